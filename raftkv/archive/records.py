@@ -77,7 +77,7 @@ class Former(NamedTuple):
 
     ``records`` has the first later change of each key that has one, in the order that was asked for. ``gone``
     has the keys for which that change isn't known, and which have no record. ``rest`` is where the range
-    continues, as in ``Listing``, or None at its end.
+    continues, as in ``ListingPage``, or None at its end.
 
     ``range_gaps`` are the later gaps that overlap the range. The record of a key within such a gap may not be
     its first change.

@@ -16,7 +16,7 @@ from raftkv.backup.source import opened_backup
 from raftkv.base.platforms import require_unix
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
-from raftkv.state_machine.engine.restore import initial_chunks, unused_revision
+from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.backup import BackupSummary, backup_chunks
 from raftkv.storage.bootstrap import check_empty, write_starting_data
@@ -106,7 +106,7 @@ def first_revision(known: int, bump_revision: int | None) -> int:
     """
     if bump_revision is not None and bump_revision < 0:
         raise BackupError(f"bump_revision must not be negative, got {bump_revision}")
-    revision = unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
+    revision = choose_unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
     if revision > MAX_REVISION:
         raise BackupError(f"revision {known} can't be raised by {revision - known}")
     if known < _EXACT_FLOAT_LIMIT <= revision:
@@ -155,7 +155,7 @@ def prepare_from_backup(
             config.node_id,
             last=summary.meta,
             cluster_ids=summary.cluster_ids,
-            chunks=initial_chunks(chunks(), 0 if by_clock else revision),
+            chunks=convert_for_new_cluster(chunks(), 0 if by_clock else revision),
             min_revision=revision if by_clock else 0,
         )
     assert identity.starting_data is not None

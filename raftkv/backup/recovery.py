@@ -10,7 +10,7 @@ from raftkv.backup.files import bootstrap_config, first_revision, locked
 from raftkv.config import Config
 from raftkv.server.bootstrap.force_new_cluster import Survivor, read_survivor
 from raftkv.server.bootstrap.rules import make_beginning, own_initial_member
-from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.storage.bootstrap import begin_log, check_empty, write_starting_data
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import random_id
@@ -60,7 +60,7 @@ def _create_from(config: Config, survivor: Survivor, revision: int) -> str:
     directory = config.data_dir
     previous = survivor.cluster_ids
     cluster_id = random_id(files)
-    chunks = initial_chunks(survivor.machine.export(), revision)
+    chunks = convert_for_new_cluster(survivor.machine.export(), revision)
     with locked(directory):
         check_empty(files, directory)
         identity = write_starting_data(

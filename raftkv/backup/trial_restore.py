@@ -26,7 +26,7 @@ from raftkv.config import Config
 from raftkv.launcher import NodeProcess
 from raftkv.server.embedding import Node, node_config
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
-from raftkv.state_machine.store.row import lease_of
+from raftkv.state_machine.store.row import unpack_lease_id
 from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import ReadFile
@@ -163,8 +163,8 @@ class _ContentChecker(SnapshotChecker):
     def _append_custom_state(self, piece: bytes) -> None:
         self.custom_hash.update(piece)
 
-    def _append(self, key: bytes, row: bytes) -> None:
-        super()._append(key, row)
-        if not lease_of(row) and not key.startswith(GROUP_ROWS):
+    def _append_row(self, key: bytes, row: bytes) -> None:
+        super()._append_row(key, row)
+        if not unpack_lease_id(row) and not key.startswith(GROUP_ROWS):
             self.compared += 1
             self.hash.update(b"%d %d " % (len(key), len(row)) + key + row)

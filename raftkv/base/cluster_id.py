@@ -38,7 +38,7 @@ REQUEST_ID = "Raftkv-Request-Id"
 WHOLE_BATCH = "Raftkv-Batch"
 # In a response, this says that the group doesn't serve the shard.
 MOVED = "raftkv-moved"
-# In a part of a list, this is ``Shards.serving``, in hex.
+# In a part of a list, this is ``GroupShardState.serving``, in hex.
 SHARDS_SERVED = "Raftkv-Shards"
 
 

@@ -42,7 +42,7 @@ Differences from the paper
 - *Fast election*: when the connection to the leader breaks, followers ask for PreVotes within milliseconds.
   See ``election.py``.
 - An AppendEntries refusal has a hint that skips whole terms. Both sides use the same rule
-  (``Log.last_at_or_below``).
+  (``Log.find_conflict_by_term``).
 - The leader sends a new commit index at once to followers that wait for it, and to others with the next
   message or after a short pause.
 - *Leases* (6.4.1) are off by default. A follower is bound by the leases that it granted (``LeaseGrant``), not

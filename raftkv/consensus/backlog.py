@@ -9,16 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftkv.consensus.core import Core
-from raftkv.consensus.replication import Replication
+from raftkv.consensus.core import RaftState
+from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, NodeId
 
 
-class Backlog:
+class ProposalBacklog:
     """Appends batches to the leader's log as room becomes free. The queue itself is ``Leader.backlog``."""
 
-    def __init__(self, core: Core, replication: Replication) -> None:
+    def __init__(self, core: RaftState, replication: LogReplicator) -> None:
         self._core = core
         self._replication = replication
 
@@ -31,32 +31,34 @@ class Backlog:
         """
         log = self._core.log
         progress = leader.progress[sender]
-        progress.forget_asked(log.boundary.index)
+        progress.prune_proposed_indexes(log.boundary.index)
         for batch in batches:
             # No correct node sends a batch of this size.
             if len(batch) > MAX_ENTRY_BYTES:
                 continue
-            is_appended = any(log.slice(index, 0, index)[0].data == batch for index in progress.asked)
+            is_appended = any(
+                log.slice(index, 0, index)[0].data == batch for index in progress.proposed_indexes
+            )
             if is_appended or (sender, batch) in leader.backlog:
                 continue
-            if not self._room(leader, sender):
+            if not self._free_slots(leader, sender):
                 leader.backlog.remove(next(each for each in leader.backlog if each[0] == sender))
             leader.backlog.append((sender, batch))
             self.append_waiting(leader)
 
-    def takes_own(self, leader: Leader) -> bool:
+    def can_accept_local(self, leader: Leader) -> bool:
         """Whether a batch of the leader's own clients would be appended or queued now."""
         if not leader.backlog:
             return self._replication.accepts_entries(leader)
-        return leader.transfer is None and self._room(leader, self._core.node_id) > 0
+        return leader.transfer is None and self._free_slots(leader, self._core.node_id) > 0
 
-    def add_own(self, leader: Leader, batches: Sequence[bytes]) -> bool:
+    def add_local(self, leader: Leader, batches: Sequence[bytes]) -> bool:
         """Queue the leader's own batches behind the waiting batches, which would otherwise take all room that
         becomes free. Returns False during a leadership transfer, or if the leader's share of the backlog is
         full.
         """
         own = self._core.node_id
-        if leader.transfer is not None or len(batches) > self._room(leader, own):
+        if leader.transfer is not None or len(batches) > self._free_slots(leader, own):
             return False
         leader.backlog += [(own, batch) for batch in batches]
         return True
@@ -67,9 +69,9 @@ class Backlog:
             sender, batch = leader.backlog.popleft()
             index = self._replication.append(leader, EntryKind.BATCH, batch)
             if (progress := leader.progress.get(sender)) is not None:
-                progress.asked.append(index)
-                leader.forwarded.append((index, sender))
+                progress.proposed_indexes.append(index)
+                leader.forwarded_entries.append((index, sender))
 
-    def _room(self, leader: Leader, sender: NodeId) -> int:
+    def _free_slots(self, leader: Leader, sender: NodeId) -> int:
         """Return how many more batches of ``sender`` may wait."""
         return self._core.limits.max_backlog_batches - sum(each == sender for each, _ in leader.backlog)

@@ -28,28 +28,28 @@ from typing import NamedTuple
 from raftkv.consensus.types import Term
 
 
-class HeardTime(NamedTuple):
+class ClusterTimestamp(NamedTuple):
     """A cluster time, with the term in which it was reached. The larger tuple is the later time."""
 
     term: Term
     time_ms: int
 
 
-NEVER = HeardTime(Term(0), 0)
+ZERO_TIMESTAMP = ClusterTimestamp(Term(0), 0)
 
 
 @dataclass(slots=True)
 class LeaderClock:
     """The cluster time of one leader in one term. ``now_ms`` is the node's monotonic clock."""
 
-    # The cluster time at ``served_ms``. It doesn't advance before the first call of ``served``.
+    # The cluster time at ``last_progress_ms``. It doesn't advance before the first call of ``record_progress``.
     time_ms: float
 
-    # At most this much of the time between two calls of ``served`` counts.
+    # At most this much of the time between two calls of ``record_progress`` counts.
     max_gap_ms: float
 
     # The last time at which this leader could commit.
-    served_ms: float = float("inf")
+    last_progress_ms: float = float("inf")
 
     # Cluster time stops when it reaches this value.
     limit_ms: int | None = None
@@ -57,25 +57,26 @@ class LeaderClock:
     # The total time for which earlier limits have stopped the clock.
     stopped_ms: int = 0
 
-    def at(self, now_ms: float) -> int:
+    def time_at(self, now_ms: float) -> int:
         """Return the cluster time at ``now_ms``. It never decreases, and never runs faster than the node's
         clock.
         """
         running_ms = (
-            int(self.time_ms + min(max(0.0, now_ms - self.served_ms), self.max_gap_ms)) - self.stopped_ms
+            int(self.time_ms + min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms))
+            - self.stopped_ms
         )
         return running_ms if self.limit_ms is None else min(running_ms, self.limit_ms)
 
-    def limit(self, now_ms: float, limit_ms: int | None) -> None:
+    def set_limit(self, now_ms: float, limit_ms: int | None) -> None:
         """Make the clock stop at the cluster time ``limit_ms``, or at once if that time has passed. None lets
         the clock run again.
         """
-        reached_ms = self.at(now_ms)
+        reached_ms = self.time_at(now_ms)
         self.limit_ms = None
-        self.stopped_ms += self.at(now_ms) - reached_ms
+        self.stopped_ms += self.time_at(now_ms) - reached_ms
         self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 
-    def served(self, now_ms: float) -> None:
+    def record_progress(self, now_ms: float) -> None:
         """Record that the leader committed a write at ``now_ms``, or could have committed a write."""
-        self.time_ms += min(max(0.0, now_ms - self.served_ms), self.max_gap_ms)
-        self.served_ms = now_ms
+        self.time_ms += min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms)
+        self.last_progress_ms = now_ms

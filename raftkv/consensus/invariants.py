@@ -25,8 +25,8 @@ def check_log_matching(one: Log, other: Log) -> None:
     matched = False
     first = max(one.boundary.index, other.boundary.index)
     for index in range(min(one.last_index, other.last_index), first, -1):
-        mine = _at(one, index)
-        theirs = _at(other, index)
+        mine = _entry_at(one, index)
+        theirs = _entry_at(other, index)
         matched = matched or mine.term == theirs.term
         if matched and mine != theirs:
             raise InvariantBroken(f"log matching: logs agree later but differ at {index}: {mine} / {theirs}")
@@ -36,7 +36,7 @@ def check_leader_completeness(leader_log: Log, committed: Sequence[Entry]) -> No
     """Check that the leader's log has every entry that was committed in an earlier term."""
     for entry in committed:
         if entry.index > leader_log.boundary.index and (
-            entry.index > leader_log.last_index or _at(leader_log, entry.index) != entry
+            entry.index > leader_log.last_index or _entry_at(leader_log, entry.index) != entry
         ):
             raise InvariantBroken(
                 f"leader completeness: committed entry {entry.index}@{entry.term} is missing"
@@ -73,5 +73,5 @@ def check_durability(committed: Entry, durable_logs: Collection[Sequence[Entry]]
         )
 
 
-def _at(log: Log, index: int) -> Entry:
+def _entry_at(log: Log, index: int) -> Entry:
     return log.slice(index, 0, index)[0]  # type: ignore[arg-type]

@@ -18,7 +18,7 @@ how late the answer leaves.
 What could end a grant too early, and why it doesn't:
 
 - *The connection breaks*, and the voter starts a fast election: the grant is independent of role, connections
-  and terms (``Core.vote_lease_expires_ms``). This is the cost of leases: without them, a leader whose
+  and terms (``RaftState.vote_lease_expires_ms``). This is the cost of leases: without them, a leader whose
   connections break is replaced within milliseconds; with them, ``lease_ms`` later.
 - *The voter restarts* and has forgotten its grant: a node behaves for ``lease_ms`` after its start as if it
   had granted a lease. NB: this uses its current setting. Before you restart a node with a shorter lease, let
@@ -38,14 +38,14 @@ suspended, or a virtual machine whose clock stops while it doesn't run, has unbo
 
 from __future__ import annotations
 
-from raftkv.consensus.core import Core
+from raftkv.consensus.core import RaftState
 from raftkv.consensus.messages import LeaseGrant
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId, Timing
 
 
-def grant_vote_lease(core: Core, leader: NodeId, number: int) -> None:
+def grant_vote_lease(core: RaftState, leader: NodeId, number: int) -> None:
     """On a follower, grant ``leader`` a lease with the reply to its round ``number``, if leases are on."""
     lease_ms = core.timing.lease_ms
     if lease_ms:
@@ -53,11 +53,11 @@ def grant_vote_lease(core: Core, leader: NodeId, number: int) -> None:
         core.send(leader, LeaseGrant(number, int(lease_ms)))
 
 
-def on_lease_grant(core: Core, leader: Leader, progress: Progress, grant: LeaseGrant) -> None:
+def on_lease_grant(core: RaftState, leader: Leader, progress: Progress, grant: LeaseGrant) -> None:
     """On the leader, record a follower's grant. The grant counts only if its round isn't confirmed yet,
     because the start of a confirmed round is no longer known.
     """
-    for number, began_ms in leader.rounds:
+    for number, began_ms in leader.unconfirmed_rounds:
         if number == grant.round:
             until_ms = lease_start_ms(began_ms, core.now_ms) + safe_lease_ms(grant.lease_ms, core.timing)
             progress.vote_lease_expires_ms = max(progress.vote_lease_expires_ms, until_ms)

@@ -15,17 +15,19 @@ from raftkv.consensus.membership import MAX_CLUSTER_IDS
 
 MAX_REPLACED_IDS = 8
 
-_REPLACED = "replaced."
+_REPLACED_PREFIX = "replaced."
 
 
 def ancestor_ids(lineage: Sequence[str]) -> tuple[str, ...]:
     """Return the ids of the clusters that the data came from, newest first."""
-    return tuple(entry for entry in lineage[1:] if not entry.startswith(_REPLACED))
+    return tuple(entry for entry in lineage[1:] if not entry.startswith(_REPLACED_PREFIX))
 
 
 def replaced_ids(lineage: Sequence[str]) -> tuple[str, ...]:
     """Return the ids of the replaced clusters that aren't ancestors."""
-    return tuple(entry.removeprefix(_REPLACED) for entry in lineage if entry.startswith(_REPLACED))
+    return tuple(
+        entry.removeprefix(_REPLACED_PREFIX) for entry in lineage if entry.startswith(_REPLACED_PREFIX)
+    )
 
 
 def new_lineage(cluster_id: str, source: Sequence[str], replaces: Sequence[str]) -> tuple[str, ...]:
@@ -34,5 +36,7 @@ def new_lineage(cluster_id: str, source: Sequence[str], replaces: Sequence[str])
     """
     ancestors = (*source[:1], *ancestor_ids(source))
     candidates = dict.fromkeys((*replaces, *replaced_ids(source)))
-    replaced = [_REPLACED + old_id for old_id in candidates if old_id not in ancestors][:MAX_REPLACED_IDS]
+    replaced = [_REPLACED_PREFIX + old_id for old_id in candidates if old_id not in ancestors][
+        :MAX_REPLACED_IDS
+    ]
     return (cluster_id, *ancestors[: MAX_CLUSTER_IDS - 1 - len(replaced)], *replaced)

@@ -27,10 +27,10 @@ class Log:
         self.boundary = boundary
         self.last_index = boundary.index
 
-        # Counts how often the end of the log was truncated (see ``Mark``).
+        # Counts how often the end of the log was truncated (see ``WriteMark``).
         self.truncations = 0
 
-        # The entries from this index on aren't part of any ``Write`` yet.
+        # The entries from this index on aren't part of any ``StorageWrite`` yet.
         self.first_unwritten: Index | None = None
 
         self._entries: list[Entry] = []
@@ -64,7 +64,7 @@ class Log:
         entry = self._entries[index - self.boundary.index - 1]
         return SnapshotMeta(entry.index, entry.term, entry.time_ms)
 
-    def tail_within(self, max_bytes: int) -> Index:
+    def find_compaction_index(self, max_bytes: int) -> Index:
         """Return the index up to which to compact, so that at most ``max_bytes`` of entry data remain."""
         kept = len(self._entries)
         size = 0
@@ -150,7 +150,7 @@ class Log:
         self.truncations += 1
         self.first_unwritten = None
 
-    def last_at_or_below(self, index: Index, term: Term) -> Index:
+    def find_conflict_by_term(self, index: Index, term: Term) -> Index:
         """Return the highest index that is at most ``index`` and whose term is at most ``term``. The result
         is never below the boundary.
 

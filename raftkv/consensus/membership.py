@@ -25,16 +25,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import lru_cache
 
-from raftkv.consensus.runs import run_conflict
+from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.types import (
     AddLearner,
-    Change,
     Entry,
     EntryKind,
     Index,
     InvariantBroken,
     Learner,
     Membership,
+    MembershipChange,
     Move,
     NodeId,
     Promote,
@@ -94,9 +94,9 @@ def decode_membership(data: bytes) -> Membership:
     for line in lines:
         match line.split(" "):
             case ["voters", *names]:
-                voters = _names(names)
+                voters = _parse_node_ids(names)
             case ["outgoing", *names]:
-                outgoing = _names(names)
+                outgoing = _parse_node_ids(names)
             case ["learner", name, ("promote" | "stay") as word]:
                 learners.append(Learner(check_name(name), word == "promote"))
             case ["learner", name, ("promote" | "force" | "stay") as word, old]:
@@ -108,7 +108,7 @@ def decode_membership(data: bytes) -> Membership:
                 run = Run(check_name(directory), int(number), start, int(memory[0]) if memory else 0)
                 runs.append((check_name(name), run))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
-                cluster_ids = _names(ids)
+                cluster_ids = _parse_node_ids(ids)
             case _:
                 raise ValueError(f"unknown line in a membership: {line[:80]!r}")
     membership = Membership(voters, outgoing, tuple(learners), tuple(addresses), tuple(runs), cluster_ids)
@@ -123,7 +123,7 @@ def _are_numbers(*words: str) -> bool:
     return all(word.isdecimal() and len(word) <= 19 for word in words)
 
 
-def _names(words: Iterable[str]) -> tuple[NodeId, ...]:
+def _parse_node_ids(words: Iterable[str]) -> tuple[NodeId, ...]:
     return tuple(check_name(word) for word in words)
 
 
@@ -146,52 +146,52 @@ def check_address(address: str) -> str:
 # -- history in the log ------------------------------------------------------------------------------------
 
 
-class Configurations:
+class MembershipHistory:
     """The history of the membership, with the index from which each membership is in force. It begins with
     the initial membership or that of the snapshot, followed by the memberships in the log.
     """
 
-    __slots__ = ("_known", "current")
+    __slots__ = ("_memberships", "current")
 
     def __init__(self, membership: Membership, since: Index, later: Iterable[Entry] = ()) -> None:
         """``membership`` is in force at ``since``; ``later`` are the entries after that."""
-        self._known = [(since, membership)]
+        self._memberships = [(since, membership)]
 
-        # This is the last membership of ``_known``. It is stored, because every message needs it.
+        # This is the last membership of ``_memberships``. It is stored, because every message needs it.
         self.current = membership
-        self.add(later)
+        self.add_entries(later)
 
     @property
-    def since(self) -> Index:
+    def current_index(self) -> Index:
         """The index from which the current membership is in force."""
-        return self._known[-1][0]
+        return self._memberships[-1][0]
 
     @property
-    def first(self) -> Index:
+    def first_index(self) -> Index:
         """The first index at which the membership is known."""
-        return self._known[0][0]
+        return self._memberships[0][0]
 
-    def at(self, index: Index) -> Membership:
-        """Return the membership in force at ``index``, which must be at or after ``first``."""
-        return self.from_index(index)[0]
+    def membership_at(self, index: Index) -> Membership:
+        """Return the membership in force at ``index``, which must be at or after ``first_index``."""
+        return self.memberships_from(index)[0]
 
     def entry_at(self, index: Index) -> tuple[Index, Membership]:
         """Return the index from which the membership at ``index`` is in force, and that membership."""
-        return self._known[self._position(index)]
+        return self._memberships[self._find_position(index)]
 
-    def from_index(self, index: Index) -> list[Membership]:
+    def memberships_from(self, index: Index) -> list[Membership]:
         """Return the memberships in force at ``index`` or later."""
-        return [membership for _, membership in self._known[self._position(index) :]]
+        return [membership for _, membership in self._memberships[self._find_position(index) :]]
 
-    def added_at(self, node: NodeId, directory: str) -> Index | None:
+    def find_join_index(self, node: NodeId, directory: str) -> Index | None:
         """Return the index at which ``node`` last became a member, even if it was removed since. The index is
-        at least ``first``. Returns None if the node never was a member, or if that member was an earlier node
+        at least ``first_index``. Returns None if the node never was a member, or if that member was an earlier node
         with the same id and another data directory.
         """
         index = None
-        for since, membership in reversed(self._known):
+        for since, membership in reversed(self._memberships):
             if node in membership.members:
-                run = membership.run(node)
+                run = membership.get_incarnation(node)
                 if run is not None and run.directory != directory:
                     return None
                 index = since
@@ -199,15 +199,15 @@ class Configurations:
                 break
         return index
 
-    def _position(self, index: Index) -> int:
-        position = len(self._known) - 1
-        while self._known[position][0] > index:
+    def _find_position(self, index: Index) -> int:
+        position = len(self._memberships) - 1
+        while self._memberships[position][0] > index:
             position -= 1
             if position < 0:
                 raise InvariantBroken(f"the membership at {index} was requested, but is no longer known")
         return position
 
-    def add(self, entries: Iterable[Entry]) -> None:
+    def add_entries(self, entries: Iterable[Entry]) -> None:
         """Record the memberships in ``entries``, which were appended to the log."""
         for entry in entries:
             if entry.kind is EntryKind.CONFIG:
@@ -215,22 +215,22 @@ class Configurations:
                     self.current = decode_membership(entry.data)
                 except ValueError as error:
                     raise InvariantBroken(f"entry {entry.index} has no valid membership: {error}") from None
-                self._known.append((entry.index, self.current))
+                self._memberships.append((entry.index, self.current))
 
-    def cut(self, index: Index) -> None:
+    def truncate(self, index: Index) -> None:
         """Drop the memberships from ``index`` on, where the log was truncated. The previous membership is in
         force again.
         """
-        while len(self._known) > 1 and self._known[-1][0] >= index:
-            self._known.pop()
-            self.current = self._known[-1][1]
+        while len(self._memberships) > 1 and self._memberships[-1][0] >= index:
+            self._memberships.pop()
+            self.current = self._memberships[-1][1]
 
-    def forget(self, index: Index) -> None:
+    def compact(self, index: Index) -> None:
         """Drop the memberships that were replaced at or before ``index``, up to which the log was
         compacted.
         """
-        while len(self._known) > 1 and self._known[1][0] <= index:
-            del self._known[0]
+        while len(self._memberships) > 1 and self._memberships[1][0] <= index:
+            del self._memberships[0]
 
 
 # -- the effect of changes ---------------------------------------------------------------------------------
@@ -240,7 +240,7 @@ class ChangeRejected(Exception):
     """A membership change that isn't possible; the message says why."""
 
 
-def apply_change(current: Membership, change: Change, *, force: bool = False) -> Membership:
+def apply_change(current: Membership, change: MembershipChange, *, force: bool = False) -> Membership:
     """Return the membership after ``change``, which equals ``current`` if nothing changes. ``current`` must
     not be joint.
 
@@ -248,25 +248,25 @@ def apply_change(current: Membership, change: Change, *, force: bool = False) ->
     """
     match change:
         case AddLearner():
-            return _with_learner(current, change, force=force)
+            return _add_learner(current, change, force=force)
         case Promote(node):
-            learner = current.learner(node)
+            learner = current.get_learner(node)
             if learner is not None:
-                return with_promoted(current, learner)
+                return promote_learner(current, learner)
             if node not in current.voters:
                 raise ChangeRejected(f"{node} is not a member; add it first")
             return current
         case Remove(node):
-            return _without(current, node)
+            return _remove_member(current, node)
         case Move(node, address):
             if node not in current.members:
                 raise ChangeRejected(f"{node} is not a member, so its address can't be changed")
-            return _copy(current, addresses=dict(current.addresses) | {node: address})
+            return _copy_membership(current, addresses=dict(current.addresses) | {node: address})
         case RegisterRun():
-            return _with_run(current, change)
+            return _register_incarnation(current, change)
 
 
-def joint_membership(current: Membership, target: Membership) -> Membership:
+def enter_joint(current: Membership, target: Membership) -> Membership:
     """Return the next membership on the way to ``target``: a joint membership if the voters change, else
     ``target`` itself.
     """
@@ -274,27 +274,27 @@ def joint_membership(current: Membership, target: Membership) -> Membership:
         return target
     addresses = dict(current.addresses) | dict(target.addresses)
     runs = dict(current.runs) | dict(target.runs)
-    return _copy(target, outgoing=current.voters, addresses=addresses, runs=runs)
+    return _copy_membership(target, outgoing=current.voters, addresses=addresses, runs=runs)
 
 
-def after_joint(membership: Membership) -> Membership:
+def leave_joint(membership: Membership) -> Membership:
     """Return the membership that ends a joint membership: only the new voters remain."""
-    return _copy(membership, outgoing=())
+    return _copy_membership(membership, outgoing=())
 
 
-def with_promoted(current: Membership, learner: Learner) -> Membership:
+def promote_learner(current: Membership, learner: Learner) -> Membership:
     """Return the membership in which ``learner`` is a voter, in place of the voter that it
     replaces, if any.
     """
     voters = ({*current.voters} | {learner.node}) - {learner.replaces}
     learners = [each for each in current.learners if each != learner]
-    return _copy(current, voters=voters, learners=learners)
+    return _copy_membership(current, voters=voters, learners=learners)
 
 
-def _with_learner(current: Membership, change: AddLearner, *, force: bool) -> Membership:
+def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Membership:
     node = change.node
     replaces = change.replaces
-    known = current.address(node)
+    known = current.get_address(node)
     if node in current.members and known != change.address:
         raise ChangeRejected(
             f"{node} is already a member, with the address {known or 'that it was started with'}"
@@ -309,34 +309,36 @@ def _with_learner(current: Membership, change: AddLearner, *, force: bool) -> Me
         raise ChangeRejected(f"a cluster has at most {MAX_MEMBERS} members")
     learners = [each for each in current.learners if each.node != node]
     learners.append(Learner(node, change.promote, replaces, force and change.promote))
-    return _copy(current, learners=learners, addresses=dict(current.addresses) | {node: change.address})
+    return _copy_membership(
+        current, learners=learners, addresses=dict(current.addresses) | {node: change.address}
+    )
 
 
-def _with_run(current: Membership, change: RegisterRun) -> Membership:
+def _register_incarnation(current: Membership, change: RegisterRun) -> Membership:
     node = change.node
     run = change.run
     if node not in current.members:
         raise ChangeRejected(f"{node} is not a member")
-    known = current.run(node)
-    if known is not None and (reason := run_conflict(known, run)):
+    known = current.get_incarnation(node)
+    if known is not None and (reason := find_incarnation_conflict(known, run)):
         raise ChangeRejected(f"{node} can't be registered: {reason}")
     addresses = dict(current.addresses) | {node: change.address}
-    return _copy(current, addresses=addresses, runs=dict(current.runs) | {node: run})
+    return _copy_membership(current, addresses=addresses, runs=dict(current.runs) | {node: run})
 
 
-def _without(current: Membership, node: NodeId) -> Membership:
+def _remove_member(current: Membership, node: NodeId) -> Membership:
     if node not in current.members:
         return current
     if current.voters == (node,):
         raise ChangeRejected(f"{node} is the last voter and can't be removed")
-    return _copy(
+    return _copy_membership(
         current,
         voters={*current.voters} - {node},
         learners=[each for each in current.learners if each.node != node],
     )
 
 
-def _copy(
+def _copy_membership(
     current: Membership,
     *,
     voters: Iterable[NodeId] | None = None,

@@ -18,13 +18,13 @@ from typing import Annotated
 from msgspec import Meta
 
 from raftkv.consensus.types import (
-    Change,
     ChangeStatus,
     Entry,
     Index,
     Membership,
+    MembershipChange,
     NodeId,
-    Number,
+    NonNegativeInt,
     SnapshotMeta,
     Term,
     WireStruct,
@@ -33,8 +33,8 @@ from raftkv.consensus.types import (
 # This limits the entries or batches in a message, and the messages in a frame.
 MAX_ARRAY_ITEMS = 1 << 16
 
-Entries = Annotated[tuple[Entry, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
-Text = Annotated[str, Meta(max_length=4096)]
+BoundedEntries = Annotated[tuple[Entry, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
+BoundedText = Annotated[str, Meta(max_length=4096)]
 
 
 class PreVote(WireStruct, frozen=True, tag=0):
@@ -72,7 +72,7 @@ class RequestVoteReply(WireStruct, frozen=True, tag=3):
 
     granted: bool
     time_term: Term = Term(0)
-    time_ms: Number = 0
+    time_ms: NonNegativeInt = 0
 
 
 class WouldPromise(PreVote, frozen=True, tag=20):
@@ -101,7 +101,7 @@ class Promise(RequestVoteReply, frozen=True, tag=22):
 
     prev_log_index: Index = Index(0)
     prev_log_term: Term = Term(0)
-    entries: Entries = ()
+    entries: BoundedEntries = ()
 
 
 class AppendEntries(WireStruct, frozen=True, tag=4):
@@ -111,7 +111,7 @@ class AppendEntries(WireStruct, frozen=True, tag=4):
 
     prev_log_index: Index
     prev_log_term: Term
-    entries: Entries
+    entries: BoundedEntries
     leader_commit: Index
 
 
@@ -159,8 +159,8 @@ class Heartbeat(WireStruct, frozen=True, tag=7):
 
     leader_commit: Index
     match_index: Index
-    round: Number
-    time_ms: Number = 0
+    round: NonNegativeInt
+    time_ms: NonNegativeInt = 0
 
 
 class HeartbeatReply(WireStruct, frozen=True, tag=8):
@@ -168,11 +168,11 @@ class HeartbeatReply(WireStruct, frozen=True, tag=8):
     durable, so it is sent at once.
 
     ``unfit`` says why the sender should not lead, or is "". ``is_slow`` says whether its disk is slow
-    (fitness.py).
+    (health.py).
     """
 
-    round: Number
-    unfit: Text = ""
+    round: NonNegativeInt
+    unfit: BoundedText = ""
     is_slow: bool = False
 
 
@@ -182,8 +182,8 @@ class LeaseGrant(WireStruct, frozen=True, tag=17):
     grant isn't durable: see ``lease.py``.
     """
 
-    round: Number
-    lease_ms: Number
+    round: NonNegativeInt
+    lease_ms: NonNegativeInt
 
 
 class ReadIndex(WireStruct, frozen=True, tag=9):
@@ -192,17 +192,17 @@ class ReadIndex(WireStruct, frozen=True, tag=9):
     """
 
     # Identifies the request in the reply. It is unique over all runs of the sender.
-    context: Number
+    context: NonNegativeInt
 
 
 class LeaseRead(WireStruct, frozen=True, tag=18):
     """Like ``ReadIndex``, but the leader may answer under its lease, without a round of heartbeats."""
 
-    context: Number
+    context: NonNegativeInt
 
 
 class ReadIndexReply(WireStruct, frozen=True, tag=10):
-    context: Number
+    context: NonNegativeInt
     index: Index
 
 
@@ -220,14 +220,14 @@ class TransferLeadership(WireStruct, frozen=True, tag=12):
     target: NodeId | None
 
     # Identifies the request in a ``TransferRejected``.
-    context: Number = 0
+    context: NonNegativeInt = 0
 
 
 class TransferRejected(WireStruct, frozen=True, tag=19):
     """The leader has not begun the transfer that ``TransferLeadership`` asked for; ``reason`` says why."""
 
-    context: Number
-    reason: Text
+    context: NonNegativeInt
+    reason: BoundedText
 
 
 class TimeoutNow(WireStruct, frozen=True, tag=13):
@@ -240,9 +240,9 @@ class ChangeMembers(WireStruct, frozen=True, tag=15):
     """A follower's client asks the leader for a membership change. Repeating the request is harmless."""
 
     # Identifies the request in the reply. It is unique over all runs of the sender.
-    context: Number
+    context: NonNegativeInt
 
-    change: Change
+    change: MembershipChange
 
     # Whether to make the change even if too few of the new voters are reachable, or the learner lags.
     force: bool
@@ -254,10 +254,10 @@ class ChangeMembersReply(WireStruct, frozen=True, tag=16):
     and REJECTED, ``reason`` says why nothing was changed.
     """
 
-    context: Number
+    context: NonNegativeInt
     status: ChangeStatus
     index: Index
-    reason: Text
+    reason: BoundedText
 
 
 class ReportApplied(WireStruct, frozen=True, tag=23):

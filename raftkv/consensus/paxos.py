@@ -42,12 +42,12 @@ of the whole log. If a leader rewrote old entries with its own term, followers w
 after the first rewritten one, and a snapshot's last entry would have different terms on different nodes.
 
 NB: a candidate truncates its own log within its own term, which no Raft node does. Writes that are still in
-progress may contain entries that the log no longer has: see ``Mark.truncations``.
+progress may contain entries that the log no longer has: see ``WriteMark.truncations``.
 """
 
 from __future__ import annotations
 
-from raftkv.consensus.core import Core
+from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Prepare, PreVote, Promise, RequestVote, RequestVoteReply, WouldPromise
 from raftkv.consensus.roles import Candidate
@@ -57,19 +57,19 @@ from raftkv.consensus.types import Index, NodeId, Term
 class PaxosElection(RaftElection):
     """How a node stands for election with Paxos. Voters behave the same with both (``votes.py``)."""
 
-    def _pre_vote(self) -> PreVote:
+    def _build_pre_vote(self) -> PreVote:
         log = self._core.log
         next_term = Term(self._core.current_term + 1)
-        return WouldPromise(next_term, log.last_index, log.last_term, *_last_committed(self._core))
+        return WouldPromise(next_term, log.last_index, log.last_term, *_last_committed_position(self._core))
 
-    def _request_vote(self, *, transfer: bool) -> RequestVote:
+    def _build_request_vote(self, *, transfer: bool) -> RequestVote:
         log = self._core.log
-        return Prepare(log.last_index, log.last_term, transfer, *_last_committed(self._core))
+        return Prepare(log.last_index, log.last_term, transfer, *_last_committed_position(self._core))
 
     def on_request_vote_reply(self, sender: NodeId, reply: RequestVoteReply) -> bool:
         if not isinstance(self._core.role, Candidate):
             self.on_late_vote(reply)
-        elif isinstance(reply, Promise) and reply.entries and not self._catch_up(reply):
+        elif isinstance(reply, Promise) and reply.entries and not self._adopt_voter_log(reply):
             return False
         return super().on_request_vote_reply(sender, reply)
 
@@ -77,10 +77,14 @@ class PaxosElection(RaftElection):
         """Adopt the entries of a late vote for the next election. NB: this is safe only if the current term
         has had no leader here, because entries that were acknowledged to that leader must stay.
         """
-        if isinstance(reply, Promise) and reply.entries and self._led_term != self._core.current_term:
-            self._catch_up(reply)
+        if (
+            isinstance(reply, Promise)
+            and reply.entries
+            and self._last_term_with_leader != self._core.current_term
+        ):
+            self._adopt_voter_log(reply)
 
-    def _catch_up(self, promise: Promise) -> bool:
+    def _adopt_voter_log(self, promise: Promise) -> bool:
         """Adopt the voter's log if it is better than ours. Returns whether ours is now at least as good."""
         core = self._core
         last = promise.entries[-1]
@@ -89,22 +93,22 @@ class PaxosElection(RaftElection):
             return True
         if not core.log.matches(promise.prev_log_index, promise.prev_log_term) or self._is_obsolete(promise):
             return False
-        core.splice(promise.entries)
+        core.splice_entries(promise.entries)
         if isinstance(core.role, Candidate):
             for peer in core.peers:
                 if peer not in asked:
-                    core.promise(peer, self._request_vote(transfer=False))
+                    core.send_when_durable(peer, self._build_request_vote(transfer=False))
         return True
 
     def _is_obsolete(self, promise: Promise) -> bool:
         """Whether the voter's log lacks an entry that this node has learned to be committed since
         it asked.
         """
-        index, term = _last_committed(self._core)
+        index, term = _last_committed_position(self._core)
         position = index - promise.prev_log_index - 1
         return position >= 0 and [each.term for each in promise.entries[position : position + 1]] != [term]
 
 
-def _last_committed(core: Core) -> tuple[Index, Term]:
+def _last_committed_position(core: RaftState) -> tuple[Index, Term]:
     meta = core.log.meta_at(core.commit_index)
     return meta.index, meta.term

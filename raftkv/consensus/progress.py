@@ -9,17 +9,17 @@ from enum import Enum
 from raftkv.consensus.types import Entry, Index, Timing
 
 # An idle follower gets a message at least once in this many times ``Timing.pace_ms``.
-_IDLE_PACES = 10
+_MAX_IDLE_PACE_INTERVALS = 10
 
 
-class Mode(Enum):
+class ReplicationMode(Enum):
     PROBE = "probe"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
 
 
 @dataclass(slots=True)
-class Pace:
+class SendPacer:
     """Limits how often a follower is sent one kind of message. If the last majority was reached without the
     follower, it gets a message at most every ``Timing.pace_ms``, because one message for several requests
     costs less. An idle follower gets one even less often (decision 129).
@@ -28,7 +28,7 @@ class Pace:
     """
 
     # Whether the follower was part of the last majority.
-    is_needed: bool = True
+    is_needed_for_quorum: bool = True
 
     # When the pace last allowed a message, and when it allows the next one.
     last_ms: float = float("-inf")
@@ -40,7 +40,7 @@ class Pace:
         So the follower still gets its message within ``pace_ms`` if the requests stall, or end.
         """
         if now_ms < self.next_ms:
-            longest_ms = min(_IDLE_PACES * timing.pace_ms, timing.heartbeat_ms)
+            longest_ms = min(_MAX_IDLE_PACE_INTERVALS * timing.pace_ms, timing.heartbeat_ms)
             self.next_ms = min(now_ms + timing.pace_ms, self.last_ms + longest_ms)
 
 
@@ -65,13 +65,13 @@ class Progress:
     last_contact_ms: float
 
     # Whether any message in this term has arrived since the connection last broke.
-    answered: bool = False
+    has_responded: bool = False
 
     # Whether the connection broke, and no message has arrived since.
     link_lost: bool = False
 
-    # The follower's own report of why it should not lead, or "" if it may (fitness.py).
-    unfit: str = ""
+    # The follower's own report of why it should not lead, or "" if it may (health.py).
+    unhealthy_reason: str = ""
 
     # Whether the follower reports a slow disk.
     is_slow: bool = False
@@ -82,13 +82,13 @@ class Progress:
     # The follower's log is durable and equal to the leader's up to this index.
     match_index: Index = Index(0)
 
-    mode: Mode = Mode.PROBE
+    mode: ReplicationMode = ReplicationMode.PROBE
 
     # Whether a probe is in flight.
-    probing: bool = False
+    is_probe_inflight: bool = False
 
     # Whether a snapshot is being sent.
-    streaming: bool = False
+    is_sending_snapshot: bool = False
 
     # The last index and the size in bytes of each unacknowledged AppendEntries, oldest first.
     inflight: deque[tuple[Index, int]] = field(default_factory=deque)
@@ -96,17 +96,17 @@ class Progress:
     inflight_bytes: int = 0
 
     # The last entry that was, or has to be, sent on the bulk connection (``Envelope.bulk``).
-    bulk_until: Index = Index(0)
+    last_bulk_index: Index = Index(0)
 
     # The last entry that was sent on the heartbeats' connection since the last probe.
-    urgent_until: Index = Index(0)
+    last_urgent_index: Index = Index(0)
 
-    entry_pace: Pace = field(default_factory=Pace)
+    entry_pacer: SendPacer = field(default_factory=SendPacer)
 
     # The pace of the heartbeats that confirm reads.
-    round_pace: Pace = field(default_factory=Pace)
+    heartbeat_pacer: SendPacer = field(default_factory=SendPacer)
 
-    # The value of ``Leader.appended_bytes`` when ``entry_pace`` last allowed a message.
+    # The value of ``Leader.appended_bytes`` when ``entry_pacer`` last allowed a message.
     paced_bytes: int = 0
 
     # Whether the follower reports that no client waits for its entries, and the leader knows of none either.
@@ -128,27 +128,27 @@ class Progress:
     vote_lease_expires_ms: float = float("-inf")
 
     # The last commit index that was sent to the follower on the heartbeats' connection.
-    commit_sent: Index = Index(0)
+    sent_commit_index: Index = Index(0)
 
     # The follower waits for the commit of this index, so it is notified without delay.
-    commit_wanted: Index = Index(0)
+    awaited_commit_index: Index = Index(0)
 
     # The indexes of the entries that the follower proposed, and may not know to be committed yet.
-    asked: deque[Index] = field(default_factory=deque)
+    proposed_indexes: deque[Index] = field(default_factory=deque)
 
     # The value of ``match_index`` at the last heartbeat, to detect a lack of progress.
     match_at_heartbeat: Index = Index(0)
 
     def record_contact(self, now_ms: float) -> None:
         self.last_contact_ms = now_ms
-        self.answered = True
+        self.has_responded = True
         self.link_lost = False
 
-    def lost(self) -> None:
+    def record_disconnect(self) -> None:
         """Record that the connection broke. Until its next message, membership changes don't count on the
         follower.
         """
-        self.answered = False
+        self.has_responded = False
         self.link_lost = True
 
     def wake(self, now_ms: float, commit_index: Index) -> None:
@@ -156,9 +156,9 @@ class Progress:
         self.awaited_ms = now_ms
         if self.is_idle:
             self.is_idle = False
-            self.entry_pace.is_needed = True
-            self.round_pace.is_needed = True
-            self.commit_wanted = max(self.commit_wanted, commit_index)
+            self.entry_pacer.is_needed_for_quorum = True
+            self.heartbeat_pacer.is_needed_for_quorum = True
+            self.awaited_commit_index = max(self.awaited_commit_index, commit_index)
 
     def is_reachable(self, now_ms: float, timing: Timing) -> bool:
         """Whether the follower was heard from within an election timeout, and its connection hasn't broken
@@ -167,61 +167,61 @@ class Progress:
         return not self.link_lost and now_ms - self.last_contact_ms <= timing.election_timeout_min_ms
 
     def become_probe(self, next_index: Index) -> None:
-        self.mode = Mode.PROBE
-        self.probing = False
+        self.mode = ReplicationMode.PROBE
+        self.is_probe_inflight = False
         self.next_index = max(next_index, Index(self.match_index + 1))
-        self._forget_inflight()
+        self._reset_inflight()
 
     def become_snapshot(self) -> None:
-        self.mode = Mode.SNAPSHOT
-        self.streaming = True
-        self.probing = False
-        self._forget_inflight()
+        self.mode = ReplicationMode.SNAPSHOT
+        self.is_sending_snapshot = True
+        self.is_probe_inflight = False
+        self._reset_inflight()
 
-    def _forget_inflight(self) -> None:
+    def _reset_inflight(self) -> None:
         self.inflight.clear()
-        self.inflight_bytes, self.urgent_until = 0, Index(0)
+        self.inflight_bytes, self.last_urgent_index = 0, Index(0)
 
-    def has_room(self, max_messages: int, max_bytes: int) -> bool:
-        if self.mode is not Mode.REPLICATE:
-            return self.mode is Mode.PROBE and not self.probing
+    def has_window_capacity(self, max_messages: int, max_bytes: int) -> bool:
+        if self.mode is not ReplicationMode.REPLICATE:
+            return self.mode is ReplicationMode.PROBE and not self.is_probe_inflight
         return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
 
-    def must_wait(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+    def must_wait_for_ordering(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         """Whether ``entries`` must wait, because on the bulk connection they could overtake earlier entries
         that are still in flight on the heartbeats' connection.
         """
-        if self.match_index >= self.urgent_until:
+        if self.match_index >= self.last_urgent_index:
             return False
         size = sum([len(entry.data) for entry in entries])
-        if self.match_index >= self.bulk_until and self.inflight_bytes + size <= max_urgent_bytes:
+        if self.match_index >= self.last_bulk_index and self.inflight_bytes + size <= max_urgent_bytes:
             return False
-        self.bulk_until = max(self.bulk_until, entries[-1].index)
+        self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
         return True
 
-    def sent(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+    def record_sent(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         """Record an AppendEntries that is about to be sent. Returns whether it must use the bulk connection,
         either because more than ``max_urgent_bytes`` would be in flight, or to stay behind an earlier bulk
         message.
         """
         size = sum([len(entry.data) for entry in entries])
-        is_bulk = self.match_index >= self.urgent_until and (
-            self.match_index < self.bulk_until or self.inflight_bytes + size > max_urgent_bytes
+        is_bulk = self.match_index >= self.last_urgent_index and (
+            self.match_index < self.last_bulk_index or self.inflight_bytes + size > max_urgent_bytes
         )
         if is_bulk and entries:
-            self.bulk_until = max(self.bulk_until, entries[-1].index)
-        if self.mode is Mode.PROBE:
+            self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
+        if self.mode is ReplicationMode.PROBE:
             # A probe doesn't advance ``next_index``. Only its reply does.
-            self.probing = True
+            self.is_probe_inflight = True
         elif entries:
             self.inflight.append((entries[-1].index, size))
             self.inflight_bytes += size
             self.next_index = Index(entries[-1].index + 1)
             if not is_bulk:
-                self.urgent_until = entries[-1].index
+                self.last_urgent_index = entries[-1].index
         return is_bulk
 
-    def acknowledged(self, match_index: Index) -> bool:
+    def record_ack(self, match_index: Index) -> bool:
         """Record that the follower's log is durable up to ``match_index``. Returns whether the index
         advanced.
         """
@@ -229,26 +229,26 @@ class Progress:
             self.inflight_bytes -= self.inflight.popleft()[1]
         advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
-        if self.mode is not Mode.REPLICATE and (advanced or match_index == self.next_index - 1):
-            self.mode = Mode.REPLICATE
-            self.probing = False
+        if self.mode is not ReplicationMode.REPLICATE and (advanced or match_index == self.next_index - 1):
+            self.mode = ReplicationMode.REPLICATE
+            self.is_probe_inflight = False
             self.next_index = Index(self.match_index + 1)
         self.next_index = max(self.next_index, Index(self.match_index + 1))
         return advanced
 
-    def forget_asked(self, boundary: Index) -> None:
-        """Remove from ``asked`` the entries that the follower has and knows to be committed, and the entries
+    def prune_proposed_indexes(self, boundary: Index) -> None:
+        """Remove from ``proposed_indexes`` the entries that the follower has and knows to be committed, and the entries
         up to ``boundary``.
         """
-        known = max(min(self.match_index, self.commit_sent), boundary)
-        while self.asked and self.asked[0] <= known:
-            self.asked.popleft()
+        known = max(min(self.match_index, self.sent_commit_index), boundary)
+        while self.proposed_indexes and self.proposed_indexes[0] <= known:
+            self.proposed_indexes.popleft()
 
-    def stalled(self) -> bool:
+    def check_stalled(self) -> bool:
         """Whether messages are unanswered, and ``match_index`` hasn't advanced since the previous heartbeat.
         Call this once at each heartbeat.
         """
         moved = self.match_index > self.match_at_heartbeat
         self.match_at_heartbeat = self.match_index
-        waiting = self.probing or bool(self.inflight)
+        waiting = self.is_probe_inflight or bool(self.inflight)
         return waiting and not moved

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from raftkv.consensus.types import NodeId
 
-Ordered = TypeVar("Ordered", bound=Any)
+ComparableT = TypeVar("ComparableT", bound=Any)
 
 
 class VoteResult(Enum):
@@ -26,7 +26,7 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def majority_value(values: Iterable[Ordered]) -> Ordered:
+def majority_value(values: Iterable[ComparableT]) -> ComparableT:
     """Return the largest value that a majority has reached, given one value per voter (at least one).
 
     For match indexes this is the index stored on a majority (section 5.3), for rounds the confirmed round,
@@ -49,14 +49,16 @@ def count_votes(voters: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteR
     return VoteResult.PENDING
 
 
-def joint_value(halves: Iterable[Iterable[NodeId]], values: Mapping[NodeId, Ordered]) -> Ordered:
+def joint_majority_value(
+    halves: Iterable[Iterable[NodeId]], values: Mapping[NodeId, ComparableT]
+) -> ComparableT:
     """Return the largest value that a majority of each half has reached. ``values`` needs a value for each
     voter; others are ignored.
     """
     return min([majority_value(map(values.__getitem__, half)) for half in halves])
 
 
-def joint_result(results: Iterable[VoteResult]) -> VoteResult:
+def joint_vote_result(results: Iterable[VoteResult]) -> VoteResult:
     """Return the result of an election, given the result in each half. It is lost if any half is lost."""
     known = set(results)
     if VoteResult.LOST in known:

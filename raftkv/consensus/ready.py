@@ -7,7 +7,16 @@ from dataclasses import dataclass
 from msgspec import Struct
 
 from raftkv.consensus.messages import ChangeMembersReply, Envelope, TransferRejected
-from raftkv.consensus.types import Entry, Index, Mark, Membership, NodeId, SnapshotMeta, Term, Write
+from raftkv.consensus.types import (
+    Entry,
+    Index,
+    Membership,
+    NodeId,
+    SnapshotMeta,
+    StorageWrite,
+    Term,
+    WriteMark,
+)
 
 
 class ReadGrant(Struct, frozen=True):
@@ -20,14 +29,14 @@ class ReadGrant(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeReply:
+class MembershipChangeReply:
     """The reply to ``ConsensusNode.change_members``, from a leader of ``term``."""
 
     term: Term
     reply: ChangeMembersReply
 
 
-_NO_MARK = Mark(Term(0), Index(0), 0)
+_NO_MARK = WriteMark(Term(0), Index(0), 0)
 
 
 # A ``Struct`` is several times as fast to create as a dataclass.
@@ -40,30 +49,30 @@ class Ready(Struct):
     2. Make ``write`` durable. Writes complete in order.
     3. Send ``promises`` only when this Ready's write *and every write before it* is durable. If there is
        none, send them at once.
-    4. Then call ``ConsensusNode.persisted(mark)``, if there was a write. It returns whether to end a turn.
-    5. If ``installed`` is set, replace the state machine by that snapshot, which includes all earlier
+    4. Then call ``ConsensusNode.on_persisted(mark)``, if there was a write. It returns whether to end a turn.
+    5. If ``installed_snapshot`` is set, replace the state machine by that snapshot, which includes all earlier
        entries.
     6. Apply ``committed`` in log order. This needn't wait for this node's disk, because a majority has them.
     7. Answer each of ``reads`` once its index is applied.
-    8. Send each of ``snapshots_for`` a snapshot that reaches at least the beginning of our log, and call
-       ``ConsensusNode.snapshot_ended`` when that is over.
+    8. Send each of ``snapshot_targets`` a snapshot that reaches at least the beginning of our log, and call
+       ``ConsensusNode.on_snapshot_send_done`` when that is over.
     9. If ``membership`` isn't None, it has changed: connect to its members. NB: it may change back, if its
        entry is truncated.
     """
 
     messages: tuple[Envelope, ...] = ()
-    write: Write | None = None
+    write: StorageWrite | None = None
     promises: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, and says how far the log is durable after it.
-    mark: Mark = _NO_MARK
+    mark: WriteMark = _NO_MARK
 
     committed: tuple[Entry, ...] = ()
     reads: tuple[ReadGrant, ...] = ()
-    installed: SnapshotMeta | None = None
-    snapshots_for: tuple[NodeId, ...] = ()
+    installed_snapshot: SnapshotMeta | None = None
+    snapshot_targets: tuple[NodeId, ...] = ()
     membership: Membership | None = None
-    change_replies: tuple[ChangeReply, ...] = ()
+    change_replies: tuple[MembershipChangeReply, ...] = ()
 
-    # The leader's rejections of requests that were made with ``ConsensusNode.transfer``.
+    # The leader's rejections of requests that were made with ``ConsensusNode.transfer_leadership``.
     transfer_rejections: tuple[TransferRejected, ...] = ()

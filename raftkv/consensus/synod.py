@@ -30,7 +30,7 @@ Value = TypeVar("Value", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
-class Accepted(Generic[Value]):
+class AcceptedProposal(Generic[Value]):
     ballot: int
     value: Value
 
@@ -43,7 +43,7 @@ class Acceptor(Generic[Value]):
     promised: int = 0
 
     # The value that the acceptor accepted last, with its ballot.
-    accepted: Accepted[Value] | None = None
+    accepted: AcceptedProposal[Value] | None = None
 
     def prepare(self, ballot: int) -> bool:
         """Promise ``ballot`` unless a higher ballot was promised (phase 1). Returns whether the acceptor has
@@ -58,11 +58,11 @@ class Acceptor(Generic[Value]):
         """Accept ``value`` unless a higher ballot was promised (phase 2). Returns whether it was accepted."""
         if ballot < self.promised:
             return False
-        self.promised, self.accepted = ballot, Accepted(ballot, value)
+        self.promised, self.accepted = ballot, AcceptedProposal(ballot, value)
         return True
 
 
-def choose(promises: Iterable[Accepted[Value] | None], value: Value) -> Value:
+def choose_value(promises: Iterable[AcceptedProposal[Value] | None], value: Value) -> Value:
     """Return the value to propose in phase 2, given what a majority had accepted when it promised."""
     known = [accepted for accepted in promises if accepted is not None]
     return max(known, key=lambda accepted: accepted.ballot).value if known else value
@@ -72,12 +72,12 @@ def choose(promises: Iterable[Accepted[Value] | None], value: Value) -> Value:
 class PaxosLearner(Generic[Value]):
     """Collects which acceptor accepted what."""
 
-    _acceptors: dict[Accepted[Value], set[str]] = field(default_factory=dict)
+    _acceptors: dict[AcceptedProposal[Value], set[str]] = field(default_factory=dict)
 
-    def learn(self, acceptor: str, accepted: Accepted[Value]) -> None:
+    def learn(self, acceptor: str, accepted: AcceptedProposal[Value]) -> None:
         self._acceptors.setdefault(accepted, set()).add(acceptor)
 
-    def chosen(self, groups: Collection[Collection[str]]) -> Value | None:
+    def chosen_value(self, groups: Collection[Collection[str]]) -> Value | None:
         """Return the value that a majority of each of ``groups`` has accepted in one ballot, if there is one.
 
         There are two groups during a membership change, else one.

@@ -11,7 +11,7 @@ from raftkv.consensus.messages import Prepare, PreVote, RequestVote, WouldPromis
 from raftkv.consensus.types import Entry, Index, Limits
 
 
-def accepted_after(log: Log, request: PreVote | RequestVote, limits: Limits) -> tuple[Entry, ...] | None:
+def entries_for_vote(log: Log, request: PreVote | RequestVote, limits: Limits) -> tuple[Entry, ...] | None:
     """Return the entries of ``log`` that a vote for the candidate must include, or None if the vote must be
     denied. These are all entries after the last entry that both logs are known to have, or () if the
     candidate needs none.
@@ -23,7 +23,7 @@ def accepted_after(log: Log, request: PreVote | RequestVote, limits: Limits) -> 
 
     # Look for the last common entry. A log that has an entry of a term also has all earlier entries of that
     # term.
-    shared = log.last_at_or_below(request.last_log_index, request.last_log_term)
+    shared = log.find_conflict_by_term(request.last_log_index, request.last_log_term)
     is_shared = log.matches(shared, request.last_log_term)
     if not (is_shared and request.commit_index <= shared <= request.last_log_index):
         shared = request.commit_index

@@ -14,7 +14,7 @@ from raftkv.errors import BadRequest
 from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import DeleteResult, LeaseResult, PutResult, RevokeResult
-from raftkv.state_machine.store.row import Item, stored_key
+from raftkv.state_machine.store.row import Item, to_stored_key
 
 
 class WriteOptions(TypedDict, total=False):
@@ -100,7 +100,7 @@ class EmbeddedDatabase:
 def _stored(key: bytes) -> bytes:
     if not key:
         raise BadRequest("the key is empty: give at least one byte")
-    return stored_key(key)
+    return to_stored_key(key)
 
 
 def _condition(if_revision: int | Condition | None) -> Condition | None:

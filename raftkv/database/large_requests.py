@@ -14,10 +14,10 @@ from raftkv.state_machine.commands.results import (
     ClaimResult,
     DeleteResult,
     PutResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     TxnResult,
-    read_bytes,
+    count_read_bytes,
 )
 
 LARGE_BYTES = 256 << 10
@@ -136,11 +136,11 @@ def within_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[lis
     if {PutResult, DeleteResult}.issuperset(map(type, results)):
         return kept, 0
     detail = f"more than {size_text(MAX_READ_BYTES)} would be read at once"
-    for index, size_bytes in enumerate(map(read_bytes, results)):
+    for index, size_bytes in enumerate(map(count_read_bytes, results)):
         if read_before + total_bytes + size_bytes <= MAX_READ_BYTES:
             total_bytes += size_bytes
         elif type(results[index]) in (TxnResult, ClaimResult):
             return None, 0
         else:
-            kept[index] = Rejected(Reason.ANSWER_TOO_LARGE, detail, results[index].revision)
+            kept[index] = RejectedResult(RejectionCode.ANSWER_TOO_LARGE, detail, results[index].revision)
     return kept, total_bytes

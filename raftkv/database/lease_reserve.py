@@ -15,7 +15,7 @@ from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.lease import MAX_LEASES
-from raftkv.state_machine.store.row import FIRST_KEY, lease_of
+from raftkv.state_machine.store.row import FIRST_KEY, unpack_lease_id
 
 RESERVED_LEASES = 20_000
 
@@ -44,9 +44,9 @@ class LeaseReserve:
                 return 0
 
     def _has_ttl(self, key: bytes) -> bool:
-        row = self._machine.store.row(key)
-        lease = None if row is None else self._machine.leases.get(lease_of(row))
-        return lease is not None and lease.own
+        row = self._machine.store.get_row(key)
+        lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
+        return lease is not None and lease.is_implicit
 
     def admits(self, added: int, user: str) -> bool:
         """Whether so many new leases leave the reserve free, and a part of the user's own share."""
@@ -54,7 +54,7 @@ class LeaseReserve:
         more = self._pending + added - 1
 
         # Each lease of a user adds to what it has, and takes from what is free.
-        return shares.admits(user, MAX_LEASES - RESERVED_LEASES - more * (1 if user == NO_USER else 2))
+        return shares.has_capacity(user, MAX_LEASES - RESERVED_LEASES - more * (1 if user == NO_USER else 2))
 
     def refusal(self, user: str) -> TooManyLeases:
         whose = "the leases" if user == NO_USER else f"the leases that user {user} may have"

@@ -14,12 +14,12 @@ from raftkv.archive.records import Former
 from raftkv.database.consistency import compacted
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, let_others_run
 from raftkv.errors import RevisionCompacted
-from raftkv.state_machine.store.history import Compacted
-from raftkv.state_machine.store.range_reader import Listing, RangeReader, folder_of
+from raftkv.state_machine.store.history import CompactedError
+from raftkv.state_machine.store.range_reader import ListingPage, RangeReader, extract_folder
 from raftkv.state_machine.store.row import FIRST_KEY, Item, has_lease
 from raftkv.state_machine.store.store import Store, prefix_end
 
-__all__ = ["Listing", "RangeView", "folder_of", "item_at", "merged", "oldest_revision"]
+__all__ = ["ListingPage", "RangeView", "extract_folder", "item_at", "merged", "oldest_revision"]
 
 # One step lists at most this many folders, because each may be in a bucket that must still be sorted.
 _FOLDERS = 40
@@ -68,7 +68,7 @@ class RangeView:
         while True:
             page = await self.page(_ITEMS, bound=bound, keys_only=True)
             count += len(page.items)
-            if (bound := page.rest) is None:
+            if (bound := page.next_bound) is None:
                 return count
             await let_others_run()
 
@@ -82,8 +82,8 @@ class RangeView:
         prefix: bytes = b"",
         max_bytes: int | None = None,
         keys_only: bool = False,
-    ) -> Listing:
-        """Returns a page like ``RangeReader.page``, but of any length. ``limit`` may be None for all keys."""
+    ) -> ListingPage:
+        """Returns a page like ``RangeReader.read_page``, but of any length. ``limit`` may be None for all keys."""
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
         size_bytes = 0
@@ -103,23 +103,23 @@ class RangeView:
             items += part.items
             folders += part.folders
             size_bytes += part.size_bytes
-            bound = part.rest
+            bound = part.next_bound
             # A part ends early when it reaches the limit on bytes.
             ended_early = len(part.items) + len(part.folders) < wanted
             has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
             if bound is None or ((ended_early or has_enough) and not part.is_paused):
-                return Listing(items, folders, bound, size_bytes)
+                return ListingPage(items, folders, bound, size_bytes)
             await let_others_run()
 
     async def rows(
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Returns rows and where the range continues, like ``state_machine.store.range_reader.RangeReader.rows``."""
+        """Returns rows and where the range continues, like ``state_machine.store.range_reader.RangeReader.read_rows``."""
         if await self._catch_up():
-            return self._view.rows(limit, bound, reverse=reverse)
+            return self._view.read_rows(limit, bound, reverse=reverse)
         start, end = self._remaining(bound, reverse=reverse)
         reader, beyond = await self._from_archive(start, end, limit, reverse=reverse)
-        rows, rest = reader.rows(limit, None, reverse=reverse)
+        rows, rest = reader.read_rows(limit, None, reverse=reverse)
         return rows, rest or beyond
 
     def _remaining(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
@@ -132,18 +132,18 @@ class RangeView:
         try:
             while not self._view.catch_up():
                 await let_others_run()
-        except Compacted:
+        except CompactedError:
             return False
         self._check()
         return True
 
-    async def _step(self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any) -> Listing:
+    async def _step(self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any) -> ListingPage:
         if await self._catch_up():
-            return self._view.page(limit, bound=bound, reverse=reverse, **options)
+            return self._view.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining(bound, reverse=reverse)
         reader, rest = await self._from_archive(start, end, min(_ITEMS, limit + 1), reverse=reverse)
-        part = reader.page(limit, bound=end if reverse else start, reverse=reverse, **options)
-        if part.rest is not None or rest is None:
+        part = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
+        if part.next_bound is not None or rest is None:
             return part
 
         # The last folder may continue beyond this step.
@@ -160,7 +160,7 @@ class RangeView:
         archive = self._archive
         while archive is not None and await archive.can_read(self.revision):
             now = store.revision
-            only_row = store.row(start) if end == start + b"\0" else None
+            only_row = store.get_row(start) if end == start + b"\0" else None
             rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS), None)
             rest = next((key + b"\0" * reverse for key, _ in rows), None)
             low, high = (rest or start, end) if reverse else (start, rest or end)
@@ -171,9 +171,11 @@ class RangeView:
             low, high = (rest or start, end) if reverse else (start, rest or end)
             _check_range_gaps(former, low, high, only_row)
             reader = RangeReader(store, now, low, high, self._hides)
-            reader.go_back((each.key, each.old) for each in former.records if not self._is_hidden(each.key))
+            reader.override_rows(
+                (each.key, each.old) for each in former.records if not self._is_hidden(each.key)
+            )
             # If the history in memory was trimmed meanwhile, try again.
-            with suppress(Compacted):
+            with suppress(CompactedError):
                 while not reader.catch_up():
                     await let_others_run()
                 self._check()
@@ -226,12 +228,14 @@ def oldest_revision(store: Store, archive: Archive | None) -> int:
     return in_memory if archive is None else min(in_memory, archive.oldest_revision)
 
 
-def merged(parts: Sequence[Listing], limit: int, max_bytes: int | None, *, reverse: bool) -> Listing:
+def merged(parts: Sequence[ListingPage], limit: int, max_bytes: int | None, *, reverse: bool) -> ListingPage:
     """Merges the pages that several groups have read with the same options into one page."""
     if len(parts) == 1:
         return parts[0]
     # A part that has more ends the page where it ended.
-    rest = (max if reverse else min)((part.rest for part in parts if part.rest is not None), default=None)
+    rest = (max if reverse else min)(
+        (part.next_bound for part in parts if part.next_bound is not None), default=None
+    )
     # A folder has no item, and may have keys in several groups.
     elements: dict[bytes, Item | None] = {folder: None for part in parts for folder in part.folders}
     elements |= {key: item for part in parts for key, item in part.items}
@@ -248,4 +252,4 @@ def merged(parts: Sequence[Listing], limit: int, max_bytes: int | None, *, rever
         found.append((name, item))
         size_bytes += more_bytes
     items = [(name, item) for name, item in found if item is not None]
-    return Listing(items, [name for name, item in found if item is None], rest, size_bytes)
+    return ListingPage(items, [name for name, item in found if item is None], rest, size_bytes)

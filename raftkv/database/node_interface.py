@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, Protocol
 
 from raftkv.base.metrics import NodeHistograms
-from raftkv.consensus.types import Change, Index, NodeId, Term
+from raftkv.consensus.types import Index, MembershipChange, NodeId, Term
 from raftkv.database.status import BriefStatus, NodeStatus
 from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
@@ -193,7 +193,7 @@ class NodeInterface(OpenNode, Protocol):
         ...
 
     def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
-        """Returns an encoded ``replica.excerpt.Excerpt`` with the committed entries after the index
+        """Returns an encoded ``replica.excerpt.LogExcerpt`` with the committed entries after the index
         ``after``: all that were acknowledged before the call, or the first few MiB of them.
 
         Raises ``RevisionCompacted`` if this node no longer has these entries, and ``BadRequest`` if there is
@@ -242,7 +242,7 @@ class NodeInterface(OpenNode, Protocol):
         """
         ...
 
-    def change_members(self, change: Change, *, force: bool, deadline: float) -> Awaitable[Index]:
+    def change_members(self, change: MembershipChange, *, force: bool, deadline: float) -> Awaitable[Index]:
         """Change the membership. Returns the index at which the change is complete, once applied here.
 
         Raises ``ChangeRefused`` (``not_applied``), and otherwise a ``RaftkvError``.

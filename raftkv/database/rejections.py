@@ -8,45 +8,51 @@ from typing import Any, assert_never
 from raftkv import errors
 from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
-from raftkv.state_machine.commands.results import ConditionNotMet, Failure, Malformed, Reason, Rejected
+from raftkv.state_machine.commands.results import (
+    ConditionNotMet,
+    FailureResult,
+    MalformedResult,
+    RejectedResult,
+    RejectionCode,
+)
 
 # Values up to this size always count as text if they are UTF-8.
 SURELY_TEXT_BYTES = 64 << 10
 _CONTROL = bytes(range(32)).translate(None, b"\t\n\r")
 
-REJECTIONS = (ConditionNotMet, Rejected, Malformed)
+REJECTIONS = (ConditionNotMet, RejectedResult, MalformedResult)
 """The results of commands that changed nothing."""
 
-_REASONS: dict[Reason, type[RaftkvError]] = {
-    Reason.NO_SUCH_LEASE: errors.NoSuchLease,
-    Reason.LEASE_EXISTS: errors.LeaseExists,
-    Reason.TOO_MANY_LEASES: errors.TooManyLeases,
-    Reason.NOT_A_NUMBER: errors.NotANumber,
-    Reason.NUMBER_TOO_LARGE: errors.NumberTooLarge,
-    Reason.KEY_REUSED: errors.TokenReused,
-    Reason.FUTURE_REVISION: errors.FutureRevision,
-    Reason.COMPACTED: errors.RevisionCompacted,
-    Reason.ANSWER_TOO_LARGE: errors.TooLarge,
-    Reason.TOO_COSTLY: errors.TooCostly,
-    Reason.TOO_MANY_KEYS: errors.TooManyKeys,
-    Reason.TOO_MANY_CLIENTS: errors.TooManyRequests,
-    Reason.KEY_RELEASED: errors.KeyReleased,
-    Reason.MOVED: errors.ShardMoved,
-    Reason.CROSS_SHARD: errors.CrossShard,
-    Reason.WRONG_STEP: errors.WrongStep,
-    Reason.NO_SUCH_KEY: errors.KeyNotFound,
-    Reason.IMPORTING: errors.Importing,
+_REASONS: dict[RejectionCode, type[RaftkvError]] = {
+    RejectionCode.NO_SUCH_LEASE: errors.NoSuchLease,
+    RejectionCode.LEASE_EXISTS: errors.LeaseExists,
+    RejectionCode.TOO_MANY_LEASES: errors.TooManyLeases,
+    RejectionCode.NOT_A_NUMBER: errors.NotANumber,
+    RejectionCode.NUMBER_TOO_LARGE: errors.NumberTooLarge,
+    RejectionCode.KEY_REUSED: errors.TokenReused,
+    RejectionCode.FUTURE_REVISION: errors.FutureRevision,
+    RejectionCode.COMPACTED: errors.RevisionCompacted,
+    RejectionCode.ANSWER_TOO_LARGE: errors.TooLarge,
+    RejectionCode.TOO_COSTLY: errors.TooCostly,
+    RejectionCode.TOO_MANY_KEYS: errors.TooManyKeys,
+    RejectionCode.TOO_MANY_CLIENTS: errors.TooManyRequests,
+    RejectionCode.KEY_RELEASED: errors.KeyReleased,
+    RejectionCode.MOVED: errors.ShardMoved,
+    RejectionCode.CROSS_SHARD: errors.CrossShard,
+    RejectionCode.WRONG_STEP: errors.WrongStep,
+    RejectionCode.NO_SUCH_KEY: errors.KeyNotFound,
+    RejectionCode.IMPORTING: errors.Importing,
 }
 
 
-def rejection(result: Failure) -> RaftkvError:
+def rejection(result: FailureResult) -> RaftkvError:
     """The error that ``result`` stands for."""
     match result:
         case ConditionNotMet():
             error: RaftkvError = condition_failed(result.mod_revision, result.revision)
-        case Malformed():
+        case MalformedResult():
             error = BadRequest(f"The command was rejected: {result.reason}")
-        case Rejected():
+        case RejectedResult():
             error = _REASONS[result.reason](result.detail, extra={"revision": result.revision})
         case _:
             assert_never(result)

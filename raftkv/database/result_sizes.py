@@ -39,7 +39,7 @@ class _Estimate:
             case Txn() | EtcdTxn():
                 return max(sum(map(self.of, command.then)), sum(map(self.of, command.otherwise)))
             case EtcdPut():
-                return len(self._store.row(command.key) or b"") if command.with_previous else 0
+                return len(self._store.get_row(command.key) or b"") if command.with_previous else 0
             case EtcdRange():
                 return (
                     0
@@ -47,7 +47,7 @@ class _Estimate:
                     else self._range(command.start, command.end, max(0, command.limit))
                 )
             case Get():
-                return len(self._store.row(command.key) or b"")
+                return len(self._store.get_row(command.key) or b"")
             case Batch():
                 return sum(map(self.of, command.commands))
             case GetRange():
@@ -62,7 +62,7 @@ class _Estimate:
     def _range(self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False) -> int:
         """Estimates the size of the first ``limit`` keys of a range, or of all keys if ``limit`` is 0."""
         if end == start + b"\0":
-            row = self._store.row(start)
+            row = self._store.get_row(start)
             return 0 if row is None else len(start) + len(row) + _ROW_BYTES
         most = max(2, self._left)
         sizes = self._sizes(start, end, min(limit or most, most), reverse=reverse)

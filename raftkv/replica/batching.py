@@ -1,6 +1,6 @@
 """The queue of commands that wait for a batch, and the choice of each batch's commands (decision 17).
 
-Once a log entry has cost ``entry_steps``, the state machine postpones its remaining commands, which must then
+Once a log entry has cost ``max_entry_steps``, the state machine postpones its remaining commands, which must then
 be replicated again. So a batch gets only the commands that are expected to be applied. The estimates are
 local to this node. A wrong estimate only costs time.
 """
@@ -12,16 +12,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.consensus.types import MAX_ENTRY_BYTES
-from raftkv.replica.waiting import ReplicaLimits, Waiter, too_many
+from raftkv.replica.pending import ReplicaLimits, Waiter, queue_full_error
 from raftkv.state_machine.commands.commands import KEEP_ALIVE_TAG, peek_tag
-from raftkv.state_machine.commands.cost import MAX_WORK, entry_steps
-from raftkv.state_machine.commands.interface import Applied
-from raftkv.state_machine.commands.results import Postponed
+from raftkv.state_machine.commands.cost import MAX_WORK, max_entry_steps
+from raftkv.state_machine.commands.interface import ApplyResult
+from raftkv.state_machine.commands.results import PostponedResult
 
 # The largest command is alone in its batch, so it needs to leave room only for the batch's id.
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)
 
-_BATCH_STEPS = entry_steps(MAX_WORK)
+_BATCH_STEPS = max_entry_steps(MAX_WORK)
 
 # MessagePack's largest header for a command in a batch.
 _HEADER_BYTES = 5
@@ -42,7 +42,7 @@ class PendingCommand(Waiter):
     was_postponed: bool = False
 
 
-class PendingCommands:
+class CommandQueue:
     """Commands that aren't in a batch yet."""
 
     def __init__(self, limits: ReplicaLimits) -> None:
@@ -62,12 +62,12 @@ class PendingCommands:
         limits = self._limits
         size = len(data)
         if len(self) >= limits.max_waiting_requests or self.size_bytes + size > limits.max_waiting_bytes:
-            raise too_many()
+            raise queue_full_error()
         command = PendingCommand(ticket, deadline_ms, data, (peek_tag(data), size.bit_length()))
         self._queue_for(command).append(command)
         self.size_bytes += size
 
-    def put_back(self, commands: Sequence[PendingCommand]) -> None:
+    def requeue(self, commands: Sequence[PendingCommand]) -> None:
         """Requeue postponed commands at the front. The limits don't apply, as they were already accepted."""
         for command in reversed(commands):
             command.was_postponed = True
@@ -77,13 +77,13 @@ class PendingCommands:
     def _queue_for(self, command: PendingCommand) -> deque[PendingCommand]:
         return self._renewals if command.cost_class[0] == KEEP_ALIVE_TAG else self._commands
 
-    def update_estimates(self, batch: Sequence[PendingCommand], applied: Applied) -> None:
+    def update_estimates(self, batch: Sequence[PendingCommand], applied: ApplyResult) -> None:
         """Set the estimate of each class in an applied batch to its mean cost there."""
         if applied.results is None or not (applied.work or self._estimates):
             return
         samples: defaultdict[CostClass, list[int]] = defaultdict(list)
         for position, command in enumerate(batch):
-            if type(applied.results[position]) is not Postponed:
+            if type(applied.results[position]) is not PostponedResult:
                 samples[command.cost_class].append(applied.command_steps.get(position, 0))
         for cost_class, steps in samples.items():
             if mean := sum(steps) // len(steps):
@@ -95,7 +95,7 @@ class PendingCommands:
         estimates = self._estimates
         return sum([estimates.get(command.cost_class, 0) for command in commands]) if estimates else 0
 
-    def is_costly(self, batch: Sequence[PendingCommand], size_bytes: int) -> bool:
+    def is_expensive(self, batch: Sequence[PendingCommand], size_bytes: int) -> bool:
         """Whether a batch is expected to take so long to apply that only a few should be in flight."""
         steps = self._estimate_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
@@ -111,7 +111,7 @@ class PendingCommands:
             or self._estimate_steps(self._commands) >= _BATCH_STEPS
         )
 
-    def gather(self) -> list[PendingCommand]:
+    def pop_batch(self) -> list[PendingCommand]:
         """Remove and return the commands of the next batch, in the order in which to apply them.
 
         Lease renewals go first: behind expensive commands, the state machine would postpone those that have a
@@ -119,7 +119,7 @@ class PendingCommands:
         """
         max_count = self._limits.max_batch_commands
         reserved = min(len(self._renewals), (max_count + 1) // 2)
-        commands = self._take_commands(max_count - reserved)
+        commands = self._pop_commands(max_count - reserved)
         size = sum([len(command.data) for command in commands])
         renewals: list[PendingCommand] = []
         while self._renewals and (count := len(commands) + len(renewals)) < max_count:
@@ -131,7 +131,7 @@ class PendingCommands:
         self.size_bytes -= size
         return renewals + commands
 
-    def _take_commands(self, max_count: int) -> list[PendingCommand]:
+    def _pop_commands(self, max_count: int) -> list[PendingCommand]:
         """Take the commands that fit in an entry's steps, and the oldest one that doesn't.
 
         That one goes last, where any cost is allowed. So cheap commands overtake expensive ones.

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from raftkv.consensus.messages import Envelope
-from raftkv.consensus.types import NodeId, Write
+from raftkv.consensus.types import NodeId, StorageWrite
 
 
 class Storage(Protocol):
     """The node's durable state behind a queue. Writes complete in order."""
 
-    def write(self, write: Write, then: Callable[[], None]) -> None:
-        """Queue ``write``. Calls ``then`` on the caller's thread when it and all earlier writes are durable.
+    def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
+        """Queue ``write``. Calls ``on_durable`` on the caller's thread when it and all earlier writes are durable.
 
-        Never blocks. A failure is reported once and is fatal: no ``then`` is called after it.
+        Never blocks. A failure is reported once and is fatal: no ``on_durable`` is called after it.
         """
         ...
 
@@ -53,4 +53,4 @@ class PeerView:
     status_age_ms: float | None
 
     # Why this node and the peer can't connect, if either rejects the other.
-    rejected: str = ""
+    rejection_reason: str = ""

@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import StartError
-from raftkv.state_machine.engine.snapshot import UnknownVersion
+from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.files import ReadFile
 from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, newer
 from raftkv.storage.snapshot import MAGIC, DamagedSnapshotError, SnapshotReader
@@ -70,7 +70,7 @@ def check_backup(path: Path, file: ReadFile, feed: Callable[[bytes], None]) -> B
             for chunk in reader:
                 try:
                     feed(chunk)
-                except UnknownVersion as error:
+                except UnknownSnapshotVersion as error:
                     raise newer(path, offset, str(error)) from error
                 except ValueError as error:
                     raise BadBackup(path, offset, str(error)) from error

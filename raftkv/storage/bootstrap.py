@@ -27,8 +27,8 @@ from raftkv.consensus.types import (
     Index,
     NodeId,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
 )
 from raftkv.errors import StartError
 from raftkv.storage.datadir import LOCK_NAME
@@ -241,13 +241,13 @@ def leave_cluster(files: Files, directory: Path, identity: NodeIdentity) -> Node
     return unused
 
 
-def _first_write(last: SnapshotMeta, beginning: NewCluster) -> Write:
+def _first_write(last: SnapshotMeta, beginning: NewCluster) -> StorageWrite:
     term = Term(last.term + 1)
     entries = tuple(
         Entry(Index(last.index + number), term, kind, last.time_ms, data)
         for number, (kind, data) in enumerate(beginning.entries, start=1)
     )
-    return Write(HardState(term, None), entries, last if last.index else None)
+    return StorageWrite(HardState(term, None), entries, last if last.index else None)
 
 
 def _write_snapshot(snapshots: SnapshotFiles, last: SnapshotMeta, chunks: Iterable[bytes]) -> None:

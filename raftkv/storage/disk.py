@@ -28,7 +28,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from time import perf_counter
 
-from raftkv.consensus.types import Index, Write
+from raftkv.consensus.types import Index, StorageWrite
 from raftkv.storage.files import LockHeldError, ReadFile, Space, is_out_of_space
 from raftkv.storage.wal import Wal
 
@@ -111,7 +111,7 @@ class Disk:
         self._slow_fsync_ms = slow_fsync_ms
         self._on_slow_fsync = on_slow_fsync
         # SimpleQueue is written in C: it wakes a waiting thread in under a microsecond.
-        self._queue: SimpleQueue[tuple[Write | Index, _Callback] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[StorageWrite | Index, _Callback] | None] = SimpleQueue()
         self._closed = False
         self._statistics = DiskStatistics()
         self._syncing_since_s = float("inf")
@@ -119,13 +119,13 @@ class Disk:
         self._thread = threading.Thread(target=self._run, name="raftkv-disk", daemon=True)
         self._thread.start()
 
-    def write(self, write: Write, then: _Callback) -> None:
+    def write(self, write: StorageWrite, on_durable: _Callback) -> None:
         """Queues ``write``, as ``replica.interfaces.Storage`` describes.
 
         After ``close`` or a failure, the write is dropped and never completes.
         """
         if not (self._statistics.failed or self._closed):
-            self._queue.put((write, then))
+            self._queue.put((write, on_durable))
 
     def drop_before(self, index: Index, then: _Callback) -> None:
         """Remove old segments after everything queued before is durable; see ``Wal.drop_before``."""
@@ -217,13 +217,13 @@ class Disk:
         has_room = self._release_reserve() or self._wal.remove_before(self._removable) > 0
         return has_room or not self._closing.wait(_FULL_RETRY_S)
 
-    def _take(self) -> tuple[list[Write], int, list[_Callback], Index | None, bool]:
+    def _take(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
         """Waits for the first item, and takes all queued writes up to the size limit or the first removal.
 
         Returns the writes, the size of their entries' data, the callbacks, the index of that removal or None,
         and whether the disk is still open.
         """
-        writes: list[Write] = []
+        writes: list[StorageWrite] = []
         thens: list[_Callback] = []
         size_bytes = 0
         queue = self._queue
@@ -231,7 +231,7 @@ class Disk:
         while item is not None:
             write, then = item
             thens.append(then)
-            if not isinstance(write, Write):
+            if not isinstance(write, StorageWrite):
                 return writes, size_bytes, thens, write, True
             writes.append(write)
             size_bytes += sum([len(entry.data) for entry in write.entries])
@@ -241,7 +241,7 @@ class Disk:
             item = queue.get()
         return writes, size_bytes, thens, None, False
 
-    def _append_and_sync(self, writes: list[Write]) -> None:
+    def _append_and_sync(self, writes: list[StorageWrite]) -> None:
         size_bytes = self._wal.append(writes)
         self._statistics.is_full = False
         if not size_bytes:

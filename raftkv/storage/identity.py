@@ -2,7 +2,7 @@
 
 ``IDENTITY`` is written before the node contacts any other, when it becomes a member of a cluster, and at
 every start. Each directory has a random id, and so has each start. With these ids, peers can recognize a new
-disk under an old node id, and an older copy of the right directory (``consensus/runs.py``). The file is
+disk under an old node id, and an older copy of the right directory (``consensus/incarnations.py``). The file is
 always replaced as a whole.
 """
 
@@ -17,7 +17,7 @@ from typing import Any
 
 import google_crc32c
 
-from raftkv.consensus.runs import retained_runs
+from raftkv.consensus.incarnations import prune_incarnations
 from raftkv.consensus.types import NodeId, Run, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
@@ -102,7 +102,7 @@ def started(
             f"{last}. The node must not use it. {replacement(identity.node_id)}",
             EXIT_DAMAGED,
         )
-    runs = retained_runs({**identity.runs, number: random_id(files)}, registered)
+    runs = prune_incarnations({**identity.runs, number: random_id(files)}, registered)
     identity = replace(identity, runs=runs)
     write_identity(files, directory, identity)
     return identity

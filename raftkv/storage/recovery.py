@@ -136,7 +136,7 @@ class RecoveredLog:
     @property
     def is_repairing(self) -> bool:
         """Whether entries were lost to damage, and the log isn't as up to date as it was."""
-        return LogEnd.at(self.summary.tail) < self.lost_end
+        return LogEnd.from_entry(self.summary.tail) < self.lost_end
 
     def begin_at(self, position: SnapshotMeta) -> None:
         """Lets the log begin after ``position``, because the segments before it were removed."""

@@ -32,8 +32,8 @@ from raftkv.consensus.types import (
     Index,
     LogEnd,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
 )
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
@@ -68,7 +68,7 @@ class Repair:
 
     @property
     def kept_end(self) -> LogEnd:
-        return LogEnd.at(self.entries[-1] if self.entries else self.snapshot)
+        return LogEnd.from_entry(self.entries[-1] if self.entries else self.snapshot)
 
     @property
     def needs_peers(self) -> bool:
@@ -92,7 +92,7 @@ def plan_repair(files: Files, directory: Path, identity: NodeIdentity) -> Repair
         incarnation=max(identity.run.number, *starts),
         term=Term(max(term, snapshot.term) + 1),
         snapshot=snapshot,
-        entries=max(continuations, key=lambda entries: LogEnd.at(entries[-1]), default=()),
+        entries=max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=()),
         lost_end=end,
     )
     if repair.needs_peers and not _has_other_voters(identity, pieces, snapshot, members):
@@ -107,7 +107,7 @@ def _promises(
     ``last`` is the last piece of its log. Raises ``NotRepairable``.
     """
     term = Term(0) if last.hard_state is None else last.hard_state.current_term
-    end = max(LogEnd.at(last.tail or NO_SNAPSHOT), last.lost_end)
+    end = max(LogEnd.from_entry(last.tail or NO_SNAPSHOT), last.lost_end)
     if last.hard_state is not None and not _is_shortened(directory, manifest, last):
         if last.incarnation is not None and last.incarnation < identity.run.number:
             raise NotRepairable("the log is an older copy")
@@ -154,14 +154,14 @@ def _has_other_voters(
         membership = NO_MEMBERS if members is None else decode_membership(members)
     except ValueError as error:
         raise NotRepairable(f"a membership can't be read: {error}") from None
-    return any(node != identity.node_id for node in membership.electorate or identity.contacts)
+    return any(node != identity.node_id for node in membership.all_voters or identity.contacts)
 
 
 def carry_out(
     files: Files, directory: Path, owner: FileOwner, repair: Repair, segment_bytes: int = SEGMENT_BYTES
 ) -> None:
     """Write the new log, and rename the old segments. Raises ``StartError`` (73, 74)."""
-    writes = [Write(None, entries) for entries in _in_batches(repair.entries)]
+    writes = [StorageWrite(None, entries) for entries in _in_batches(repair.entries)]
     # A snapshot that a crash has interrupted may have taken all space.
     SnapshotFiles(files, directory, owner).remove_temporary()
     with disk_errors(directory, "repairing the log"):

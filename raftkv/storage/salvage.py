@@ -89,7 +89,7 @@ class Piece:
                 position = decode_position(record)
                 if self.tail is None:
                     self.boundary = position
-                elif LogEnd.at(self.tail) != LogEnd.at(position):
+                elif LogEnd.from_entry(self.tail) != LogEnd.from_entry(position):
                     raise NotRepairable(f"intact records disagree about entry {position.index}")
             case _:
                 raise UnknownFormatError(f"a record of type {record.type}")

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.consensus.types import HardState, NodeId, SnapshotMeta, Write
+from raftkv.consensus.types import HardState, NodeId, SnapshotMeta, StorageWrite
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.discarding import DiscardedLogError
@@ -159,6 +159,6 @@ def _join(wal: Wal, recovery: Recovery, snapshot: SnapshotMeta) -> None:
         log.hard_state = hard_state = HardState(snapshot.term, None)
     boundary = None if log.summary.term_at(snapshot.index) == snapshot.term else snapshot
     if hard_state is not None or boundary is not None:
-        wal.commit([Write(hard_state, (), boundary)])
+        wal.commit([StorageWrite(hard_state, (), boundary)])
     if boundary is not None:
         log.boundary, log.entries = boundary, []

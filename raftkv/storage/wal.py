@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, Term, Write
+from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, StorageWrite, Term
 from raftkv.errors import StartError
 from raftkv.storage.files import AppendFile, Files, is_out_of_space
 from raftkv.storage.identity import replacement
@@ -179,12 +179,12 @@ class Wal:
             EXIT_DAMAGED,
         )
 
-    def commit(self, writes: Sequence[Write]) -> None:
+    def commit(self, writes: Sequence[StorageWrite]) -> None:
         """Make ``writes`` durable in one batch, in order. Raises like ``append`` and ``sync``."""
         if self.append(writes):
             self.sync()
 
-    def append(self, writes: Sequence[Write]) -> int:
+    def append(self, writes: Sequence[StorageWrite]) -> int:
         """Write ``writes`` as one batch. Returns its size in bytes, or 0 if there was nothing to write.
 
         NB: nothing is durable before ``sync``. Raises ``StartError``: 70 for entries that leave a gap or
@@ -291,14 +291,14 @@ class Wal:
             raise StartError(f"{self._path}: the log is closed or has failed", EXIT_INVARIANT)
         return self._file
 
-    def _checked(self, writes: Sequence[Write]) -> list[Write]:
+    def _checked(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
         """Check ``writes``, and return what must be written. Every entry must follow an existing entry, or
         replace an entry that isn't final.
 
         A boundary at an existing entry removes nothing and isn't written. Once the segment with that entry is
         removed, recovery couldn't distinguish it from one that starts a new log.
         """
-        checked: list[Write] = []
+        checked: list[StorageWrite] = []
         summary = self._summary
         for write in writes:
             boundary = write.boundary
@@ -323,7 +323,7 @@ class Wal:
             EXIT_INVARIANT,
         )
 
-    def _encode(self, writes: Sequence[Write]) -> bytes:
+    def _encode(self, writes: Sequence[StorageWrite]) -> bytes:
         salt = self._salt
         records: list[bytes | tuple[bytes, ...]] = []
         for write in writes:
@@ -343,7 +343,7 @@ class Wal:
         """
         records = [encode_hard_state(self._salt, self._hard_state)]
         if self._lost_end is not NOTHING_LOST:
-            if LogEnd.at(self._summary.tail) < self._lost_end:
+            if LogEnd.from_entry(self._summary.tail) < self._lost_end:
                 records.append(encode_lost(self._salt, self._lost_end))
             else:
                 self._lost_end = NOTHING_LOST
@@ -397,7 +397,7 @@ class Wal:
             term = Term(min(term + TERMS_AHEAD, MAX_NUMBER))
             end = LogEnd(term, Index(MAX_NUMBER))
         else:
-            end = max(LogEnd.at(self._summary.tail), self._lost_end)
+            end = max(LogEnd.from_entry(self._summary.tail), self._lost_end)
         manifest = Manifest(
             self.incarnation, header.number, header.first_index, self._size_bytes, is_open, term, end
         )
@@ -521,7 +521,7 @@ class Wal:
         return self._path.with_name(self._path.name + TEMPORARY_SUFFIX)
 
 
-def room_for(writes: Sequence[Write]) -> int:
+def room_for(writes: Sequence[StorageWrite]) -> int:
     """An upper limit of the bytes that ``writes`` need as a batch, with the zeros that must follow it."""
     sizes = [len(entry.data) for write in writes for entry in write.entries]
     return sum(sizes) + _ENTRY_BYTES * len(sizes) + _WRITE_BYTES * (len(writes) + 1)

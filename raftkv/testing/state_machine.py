@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from raftkv.state_machine.commands.results import Malformed
-from raftkv.state_machine.engine.custom_machine import Guest, apply_guest, restore_guest, snapshot_guest
+from raftkv.state_machine.commands.results import MalformedResult
+from raftkv.state_machine.engine.custom_machine import (
+    CustomStateMachine,
+    apply_custom_command,
+    restore_custom_machine,
+    snapshot_custom_machine,
+)
 
 
 def check_state_machine(
-    factory: Callable[[], Guest], commands: Iterable[bytes], *, ignore: Collection[str] = ()
+    factory: Callable[[], CustomStateMachine], commands: Iterable[bytes], *, ignore: Collection[str] = ()
 ) -> None:
     """Check that a custom state machine is deterministic, and that its snapshots are complete.
 
@@ -32,7 +37,7 @@ def check_state_machine(
     original = factory()
     twin = factory()
     restored = factory()
-    restore_guest(restored, snapshot_guest(original))
+    restore_custom_machine(restored, snapshot_custom_machine(original))
 
     # Like a lagging follower, this instance restores snapshots over its earlier state.
     follower = factory()
@@ -47,17 +52,17 @@ def check_state_machine(
         merged = f"{where}: restore() doesn't replace all earlier state"
 
         time_ms = 1000 * number
-        result = apply_guest(original, time_ms, command)
+        result = apply_custom_command(original, time_ms, command)
         results.append(result)
-        _assert_equal(nondeterministic, "the result", result, apply_guest(twin, time_ms, command))
-        snapshot = snapshot_guest(original)
-        _assert_equal(nondeterministic, "the snapshot", snapshot, snapshot_guest(twin))
-        _assert_equal(incomplete, "the result", result, apply_guest(restored, time_ms, command))
+        _assert_equal(nondeterministic, "the result", result, apply_custom_command(twin, time_ms, command))
+        snapshot = snapshot_custom_machine(original)
+        _assert_equal(nondeterministic, "the snapshot", snapshot, snapshot_custom_machine(twin))
+        _assert_equal(incomplete, "the result", result, apply_custom_command(restored, time_ms, command))
 
-        data = snapshot_guest(restored)
+        data = snapshot_custom_machine(restored)
         restored = factory()
-        restore_guest(restored, data)
-        restore_guest(follower, data)
+        restore_custom_machine(restored, data)
+        restore_custom_machine(follower, data)
 
         # Attributes that differ even between identical runs, such as locks, can't be compared.
         state = {name: value for name, value in _attributes(original).items() if name not in ignore}
@@ -68,10 +73,10 @@ def check_state_machine(
 
             # Snapshots are only the fallback, because pickle can encode equal states differently.
             if not state or len(comparable) < len(state):
-                _assert_equal(problem, "the snapshot", snapshot, snapshot_guest(instance))
+                _assert_equal(problem, "the snapshot", snapshot, snapshot_custom_machine(instance))
 
     # A typo in the commands can cause this, because ``JSONDecodeError`` is a ``ValueError``.
-    if results and all(isinstance(result, Malformed) for result in results):
+    if results and all(isinstance(result, MalformedResult) for result in results):
         raise AssertionError(f"apply() rejected all commands, so nothing was checked: {results[0]}")
 
 

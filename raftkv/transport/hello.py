@@ -15,7 +15,7 @@ from enum import IntEnum
 
 from msgspec.structs import replace
 
-from raftkv.consensus.runs import run_conflict
+from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.types import NodeId, Run
 from raftkv.transport.wire.reports import Hello
 
@@ -154,7 +154,7 @@ def _wrong_data(hello: Hello, known: KnownPeer, before: KnownPeer) -> str:
     heard = known.heard
     copy = known.copy
     runs = dict(hello.runs)
-    if registered is not None and (reason := run_conflict(registered, hello.run, runs)):
+    if registered is not None and (reason := find_incarnation_conflict(registered, hello.run, runs)):
         return reason
     if heard is None or heard.directory != hello.directory:
         return ""
@@ -170,7 +170,7 @@ def _wrong_data(hello: Hello, known: KnownPeer, before: KnownPeer) -> str:
     if number >= heard.number or (registered and replace(registered, memory_bytes=0) == hello.run):
         # NB: the log decides which of two copies is the member, not the order in which they connected.
         return ""
-    return run_conflict(heard, hello.run, runs)
+    return find_incarnation_conflict(heard, hello.run, runs)
 
 
 def _range(versions: tuple[int, int]) -> str:

@@ -77,7 +77,7 @@ class Bench:
 
     def restore(self, chunks: list[bytes]) -> None:
         """Restore into the same machine, which also frees its previous state, in steps."""
-        restorer, feed, finish, free = self.machine.restorer(), Timer(), Timer(), Timer()
+        restorer, feed, finish, free = self.machine.create_restorer(), Timer(), Timer(), Timer()
         for chunk in chunks:
             feed.call(restorer.feed, chunk)
         feed.print("restore")

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raftkv import AsyncClient
 from raftkv.launcher import PROGRAM
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.cluster import access
 from tests.support.waiting import DEADLINE_S
 from tools.bench.common.harness import finish, make_directory, make_parser, run_main, say
@@ -194,7 +194,7 @@ class Scenario:
         self._say("rebalance, and move the application's shards to the second group")
         await self._raftkv("shards", "rebalance")
         for key in (PRICE, NAME):
-            await self._raftkv("shards", "move", str(shard_of(key.encode())), "g2")
+            await self._raftkv("shards", "move", str(shard_of_key(key.encode())), "g2")
 
     async def _check_results(self) -> None:
         async def unfinished() -> list[str]:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from raftkv.consensus.follower import Following
+from raftkv.consensus.follower import FollowerHandler
 from raftkv.consensus.messages import Envelope, Heartbeat
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.types import AddLearner, Change, Index, NodeId, Remove
+from raftkv.consensus.types import AddLearner, Index, MembershipChange, NodeId, Remove
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.errors import RaftkvError
-from raftkv.replica.confirmations import Confirmations
+from raftkv.replica.confirmations import PendingConfirmations
 from raftkv.replica.replica import Replica
 from raftkv.sim.node.server import SimServer
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant
 from tools.mutants.races import SETTLE_MS
 
-_END_TURN = Confirmations.end_turn
+_END_TURN = PendingConfirmations.end_turn
 _MINUTE_MS = 60_000.0
 
 
@@ -101,7 +101,7 @@ def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
     leader, follower = cluster.leader, cluster.follower
     name = follower.name
 
-    def change_members(change: Change) -> None:
+    def change_members(change: MembershipChange) -> None:
         cluster.call(leader, lambda db, until: db.service.change_members(change, force=False, deadline=until))
 
     assert _serves_stale_reads(cluster, follower, _MINUTE_MS)
@@ -125,14 +125,14 @@ def _always_a_member(self: Replica) -> None:
     self._is_member = True
 
 
-def _stored_is_confirmed(self: Confirmations, applied: Index, now_ms: float) -> None:
+def _stored_is_confirmed(self: PendingConfirmations, applied: Index, now_ms: float) -> None:
     _END_TURN(self, self._node.log.last_index, now_ms)
 
 
 ALL = (
     Mutant(
         "a member confirms what it has only stored",
-        ((Confirmations, "end_turn", _stored_is_confirmed),),
+        ((PendingConfirmations, "end_turn", _stored_is_confirmed),),
         scenario=member_misses_the_commit,
     ),
     Mutant(
@@ -142,12 +142,12 @@ ALL = (
     ),
     Mutant(
         "a restarted member trusts an old heartbeat",
-        ((Following, "_has_all_confirmed", lambda _: True),),
+        ((FollowerHandler, "_has_caught_up_since_startup", lambda _: True),),
         scenario=old_heartbeat_after_a_restart,
     ),
     Mutant(
         "a removed node serves stale reads",
-        ((Replica, "_note_membership", _always_a_member),),
+        ((Replica, "_refresh_membership", _always_a_member),),
         scenario=member_is_removed_and_added_again,
     ),
 )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.consensus.core import Core
+from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, AddLearner, Remove, Term
 from raftkv.server.bootstrap import start
@@ -428,7 +428,7 @@ ALL = (
     ),
     Mutant(
         "a damaged node stands for election",
-        ((Core, "is_repairing", property(lambda self: False)),),
+        ((RaftState, "is_repairing", property(lambda self: False)),),
         scenario=damaged_node_is_ahead,
     ),
     Mutant(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.consensus.core import Core
-from raftkv.consensus.fitness import Fitness
+from raftkv.consensus.core import RaftState
+from raftkv.consensus.health import HealthTracker
 from raftkv.consensus.messages import Message
 from raftkv.consensus.progress import Progress
-from raftkv.consensus.resignation import Resignation
+from raftkv.consensus.step_down import StepDownPolicy
 from raftkv.consensus.types import Entry, Index, NodeId
 from raftkv.server.monitors import disk_space
 from raftkv.server.monitors.disk_space import OwnSpace
@@ -27,34 +27,34 @@ def _always(*_: Any) -> bool:
 
 def _one_connection() -> Patch:
     """Large messages go with all others."""
-    original = Core.send
+    original = RaftState.send
 
-    def send(self: Core, receiver: NodeId, message: Message, *, bulk: bool = False) -> None:
+    def send(self: RaftState, receiver: NodeId, message: Message, *, bulk: bool = False) -> None:
         original(self, receiver, message)
 
-    return Core, "send", send
+    return RaftState, "send", send
 
 
 def _small_ones_overtake() -> Patch:
     """Only what is too much at the moment goes in bulk, not what follows it."""
-    original = Progress.sent
+    original = Progress.record_sent
 
     def sent(self: Progress, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
-        self.bulk_until = Index(0)
+        self.last_bulk_index = Index(0)
         return original(self, entries, max_urgent_bytes)
 
-    return Progress, "sent", sent
+    return Progress, "record_sent", sent
 
 
 def _at_once(self: Progress, entries: object, max_urgent_bytes: int) -> bool:
     """What goes in bulk doesn't wait for what is under way beside heartbeats."""
-    self.urgent_until = Index(0)
+    self.last_urgent_index = Index(0)
     return False
 
 
 def _forget_all(self: Progress, boundary: Index) -> None:
     """Each copy of what a follower asked for is appended, though the first is on its way."""
-    self.asked.clear()
+    self.proposed_indexes.clear()
 
 
 def _own_free_bytes(voters: object, me: object, own: OwnSpace, views: object) -> float:
@@ -63,12 +63,12 @@ def _own_free_bytes(voters: object, me: object, own: OwnSpace, views: object) ->
 
 
 ALL: dict[str, Patch] = {
-    "a hung disk isn't noticed": (Fitness, "is_stalled", _never),
-    "a leader resigns though no other can lead": (Resignation, "_others_can_go_on", _always),
+    "a hung disk isn't noticed": (HealthTracker, "is_disk_stalled", _never),
+    "a leader resigns though no other can lead": (StepDownPolicy, "_has_healthy_quorum", _always),
     "heartbeats wait behind large entries": _one_connection(),
     "small entries overtake large ones": _small_ones_overtake(),
-    "large entries overtake small ones": (Progress, "must_wait", _at_once),
-    "a leader appends copies of what it has": (Progress, "forget_asked", _forget_all),
+    "large entries overtake small ones": (Progress, "must_wait_for_ordering", _at_once),
+    "a leader appends copies of what it has": (Progress, "prune_proposed_indexes", _forget_all),
     "a leader stays though its disk is nearly full": (OwnSpace, "is_short", property(_never)),
     "a full disk is a full cluster": (disk_space, "majority_free_bytes", _own_free_bytes),
     "no room is kept for a full disk": (Reserve, "release", _never),

@@ -57,14 +57,16 @@ _PIN_OF_TIME = reading.HistoryReader._pin_of_time
 
 
 def _unpinned_after_a_return(self: reading.HistoryReader, moment: Moment, wall_ms: int, now_ms: int) -> Pin:
-    has_returned = not (self._machine.timeline.is_whole or self._sharding.identity.incarnation in moment.pins)
+    has_returned = not (
+        self._machine.timeline.is_complete or self._sharding.identity.incarnation in moment.pins
+    )
     return _PIN_OF_TIME(self, replace(moment, pins={}) if has_returned else moment, wall_ms, now_ms)
 
 
 ALL = (
     Mutant(
         "an age goes by a clock that was set back",
-        ((Timeline, "behind_ms", lambda *_: 0),),
+        ((Timeline, "unrecorded_rewind_ms", lambda *_: 0),),
         scenario=scenarios.clock_corrected,
     ),
     Mutant(
@@ -79,7 +81,7 @@ ALL = (
     ),
     Mutant(
         "a cluster that joins brings its past",
-        ((Timeline, "join", _nothing),),
+        ((Timeline, "on_store_joined", _nothing),),
         scenario=scenarios.cluster_with_a_past_joins,
     ),
     Mutant(
@@ -94,7 +96,7 @@ ALL = (
     ),
     Mutant(
         "a restored cluster answers for earlier times",
-        ((Timeline, "has", lambda *_: True),),
+        ((Timeline, "covers_time", lambda *_: True),),
         scenario=scenarios.restored,
     ),
     Mutant(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.consensus import membership as membership_module
-from raftkv.consensus.changes import MembershipChanges
+from raftkv.consensus.changes import MembershipChanger
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership
@@ -41,7 +41,9 @@ def _everybody_let_in(
 def _no_contradiction() -> tuple[Patch, ...]:
     """Whatever start says that it is the member's is taken for it."""
     modules = membership_module, hello_module, peers_module
-    return tuple((module, "run_conflict", lambda known, claimed, earlier=None: "") for module in modules)
+    return tuple(
+        (module, "find_incarnation_conflict", lambda known, claimed, earlier=None: "") for module in modules
+    )
 
 
 def _told_ones_call_themselves_empty() -> Patch:
@@ -59,15 +61,15 @@ def _told_ones_call_themselves_empty() -> Patch:
 
 def _progress_kept() -> Patch:
     """What a removed member had acknowledged counts for who is added under its id."""
-    original = MembershipChanges._append
+    original = MembershipChanger._append_membership
 
-    def append(self: MembershipChanges, leader: Leader, membership: Membership) -> Index:
+    def append(self: MembershipChanger, leader: Leader, membership: Membership) -> Index:
         kept = dict(leader.progress)
         index = original(self, leader, membership)
         leader.progress |= {node: progress for node, progress in kept.items() if node in leader.progress}
         return index
 
-    return MembershipChanges, "_append", append
+    return MembershipChanger, "_append_membership", append
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
@@ -87,6 +89,6 @@ ALL: dict[str, tuple[Patch, ...]] = {
         (members_module, "replaced_members", lambda node, peers: {}),
     ),
     "a learner votes before its start is registered": (
-        (MembershipChanges, "_has_started", lambda self, node: True),
+        (MembershipChanger, "_is_registered", lambda self, node: True),
     ),
 }

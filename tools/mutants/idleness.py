@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.progress import Pace
+from raftkv.consensus.progress import SendPacer
 from raftkv.consensus.types import Timing
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency
@@ -188,10 +188,10 @@ async def _without_waiting(self: Idleness, deadline: float) -> None:
 
 
 def _all_are_idle(self: Idleness) -> None:
-    self._node.note_idle(dict.fromkeys(self._node.membership.members, self._core.clock() * 1000))
+    self._node.set_idle_followers(dict.fromkeys(self._node.membership.members, self._core.clock() * 1000))
 
 
-def _until_the_heartbeat(self: Pace, now_ms: float, timing: Timing) -> None:
+def _until_the_heartbeat(self: SendPacer, now_ms: float, timing: Timing) -> None:
     self.next_ms = self.last_ms + timing.heartbeat_ms
 
 
@@ -228,7 +228,7 @@ ALL = (
     ),
     Mutant(
         "an idle follower joins the majority late",
-        ((Pace, "postpone", _until_the_heartbeat),),
+        ((SendPacer, "postpone", _until_the_heartbeat),),
         scenario=needed_follower_hangs,
     ),
     Mutant(

@@ -11,21 +11,21 @@ from raftkv.consensus.roles import Leader
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.sim.node.checked_node import CheckedMachine
 from raftkv.state_machine.commands.commands import Tick
-from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import Result, unpack_result
 from raftkv.state_machine.engine import machine as machine_module
 from raftkv.state_machine.engine import snapshot as snapshot_module
 from raftkv.state_machine.engine.idempotency import execute_once
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.txn import OpenTxn
+from raftkv.state_machine.engine.txn import TxnExecutor
 from raftkv.state_machine.idempotency.keys import IdempotencyTable
-from raftkv.state_machine.idempotency.numbers import NumberedKey
+from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
 from raftkv.state_machine.idempotency.stored_result import StoredResult
-from raftkv.state_machine.store.history import Change, History
-from raftkv.state_machine.store.lease import Lease, Leases
+from raftkv.state_machine.store.history import Change, ChangeHistory
+from raftkv.state_machine.store.lease import Lease, LeaseTable
 from raftkv.state_machine.store.range_reader import RangeReader
-from raftkv.state_machine.store.row import item_of
-from raftkv.state_machine.store.slices import Sliced, at_once
+from raftkv.state_machine.store.row import unpack_item
+from raftkv.state_machine.store.slices import Sliced, run_to_completion
 from raftkv.state_machine.store.store import Item, NewRows, Store
 
 Execute = Callable[[Any], Sliced[Result]]
@@ -41,35 +41,35 @@ def _no_keys(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
 
 
 def _leases_left_out() -> Patch:
-    original = snapshot_module._other_state
+    original = snapshot_module._export_metadata
 
-    def beyond_rows(machine: Any, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
+    def beyond_rows(machine: Any, history: ChangeHistory) -> tuple[dict[str, int], Iterator[list[Any]]]:
         without = copy(machine)
-        without.leases = Leases()
+        without.leases = LeaseTable()
         without.leases.next_id = machine.leases.next_id
         return original(without, history)
 
-    return snapshot_module, "_other_state", beyond_rows
+    return snapshot_module, "_export_metadata", beyond_rows
 
 
 def _history_left_out() -> Patch:
     """As if all of it had been compacted."""
-    original = snapshot_module._other_state
+    original = snapshot_module._export_metadata
 
-    def beyond_rows(machine: Any, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
-        return original(machine, History(machine.store.revision, history.checksum))
+    def beyond_rows(machine: Any, history: ChangeHistory) -> tuple[dict[str, int], Iterator[list[Any]]]:
+        return original(machine, ChangeHistory(machine.store.revision, history.checksum))
 
-    return snapshot_module, "_other_state", beyond_rows
+    return snapshot_module, "_export_metadata", beyond_rows
 
 
-def _new_checksum(compacted: int, checksum: int) -> History:
-    return History(compacted)
+def _new_checksum(compacted: int, checksum: int) -> ChangeHistory:
+    return ChangeHistory(compacted)
 
 
 # -- time --------------------------------------------------------------------------------------------------
 
 
-def _apply_by_own_clock(self: CheckedMachine, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+def _apply_by_own_clock(self: CheckedMachine, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
     self.current = time_ms, data, False
     server = self._on_applied.__self__  # type: ignore[attr-defined]
     applied = yield from KvMachine.apply_in_slices(self, int(server.clock_ms), data)
@@ -82,15 +82,15 @@ def _time_of_each_leader() -> Patch:
 
 
 def _fast_time(self: Leader, now_ms: float) -> int:
-    return 2 * self.clock.at(now_ms)
+    return 2 * self.clock.time_at(now_ms)
 
 
 def _time_before_it_led(self: Leader, now_ms: float) -> int:
     """A new leader adds what its process has lived before."""
-    return self.clock.at(now_ms) + int(self.since_ms)
+    return self.clock.time_at(now_ms) + int(self.since_ms)
 
 
-def _only_says_so(self: Leases, lease: int, time_ms: int) -> Lease | None:
+def _only_says_so(self: LeaseTable, lease: int, time_ms: int) -> Lease | None:
     """A lease that was renewed ends when it would have ended without."""
     known = self.get(lease)
     return known and known._replace(expires_ms=time_ms + known.ttl_ms)
@@ -114,14 +114,14 @@ def _take_one_by_one(self: Store, changes: NewRows) -> None:
         _take(self, {key: row})
 
 
-_take = Store.take
+_take = Store.commit
 
 
-def _commit_half(self: OpenTxn) -> None:
-    at_once(self.commit())
+def _commit_half(self: TxnExecutor) -> None:
+    run_to_completion(self.commit())
 
 
-def _leases_stay(self: OpenTxn) -> None:
+def _leases_stay(self: TxnExecutor) -> None:
     pass
 
 
@@ -149,35 +149,35 @@ def _own_leases_stay(self: KvMachine) -> Sliced[None]:
 # -- what was ----------------------------------------------------------------------------------------------
 
 
-def _since_and_then(self: History, revision: int, skipped: int = 0) -> Iterator[Change]:
-    self.check(revision)
-    return self._from(revision)
+def _since_and_then(self: ChangeHistory, revision: int, skipped: int = 0) -> Iterator[Change]:
+    self.check_not_compacted(revision)
+    return self._iter_changes_from(revision)
 
 
-def _since_the_next(self: History, revision: int, skipped: int = 0) -> Iterator[Change]:
-    self.check(revision)
-    return self._from(revision + 2)
+def _since_the_next(self: ChangeHistory, revision: int, skipped: int = 0) -> Iterator[Change]:
+    self.check_not_compacted(revision)
+    return self._iter_changes_from(revision + 2)
 
 
 def _pages_all_the_same() -> Patch:
     """Pages of the history don't suffer from what is done to watches."""
-    original, since = RangeReader.catch_up, History.since
+    original, since = RangeReader.catch_up, ChangeHistory.changes_since
 
     def catch_up(self: RangeReader) -> bool:
-        broken = History.since
-        History.since = since  # type: ignore[method-assign]
+        broken = ChangeHistory.changes_since
+        ChangeHistory.changes_since = since  # type: ignore[method-assign]
         try:
             return original(self)
         finally:
-            History.since = broken  # type: ignore[method-assign]
+            ChangeHistory.changes_since = broken  # type: ignore[method-assign]
 
     return RangeReader, "catch_up", catch_up
 
 
 def _get_now(self: Store, key: bytes, revision: int) -> Item | None:
-    self.history.check(revision)
-    row = self.row(key)
-    return None if row is None else item_of(row)
+    self.history.check_not_compacted(revision)
+    row = self.get_row(key)
+    return None if row is None else unpack_item(row)
 
 
 def _deleted_not_seen() -> Patch:
@@ -186,34 +186,37 @@ def _deleted_not_seen() -> Patch:
 
     def catch_up(self: RangeReader) -> bool:
         is_done = original(self)
-        self._former.remove_all(list(self._store.history._deleted))
+        self._old_rows.remove_all(list(self._store.history._last_deletions))
         return is_done
 
     return RangeReader, "catch_up", catch_up
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "idempotency keys left out of snapshots": ((IdempotencyTable, "rows", _no_keys),),
+    "idempotency keys left out of snapshots": ((IdempotencyTable, "export_rows", _no_keys),),
     "leases left out of snapshots": (_leases_left_out(),),
     "history left out of snapshots": (_history_left_out(),),
-    "checksum begins anew with a snapshot": ((snapshot_module, "History", _new_checksum),),
+    "checksum begins anew with a snapshot": ((snapshot_module, "ChangeHistory", _new_checksum),),
     "leases end by a node's own clock": ((CheckedMachine, "apply_in_slices", _apply_by_own_clock),),
     "cluster time begins anew with a leader": (_time_of_each_leader(),),
     "cluster time runs ahead of all clocks": ((Leader, "cluster_time_ms", _fast_time),),
     "time before it led counts": ((Leader, "cluster_time_ms", _time_before_it_led),),
-    "a renewed lease ends as if it were not": ((Leases, "keep_alive", _only_says_so),),
+    "a renewed lease ends as if it were not": ((LeaseTable, "keep_alive", _only_says_so),),
     "nobody lets time pass": (_nobody_lets_time_pass(),),
-    "a revision for each part of a transaction": ((Store, "take", _take_one_by_one),),
-    "what is undone stays": ((OpenTxn, "roll_back", _commit_half),),
-    "leases of what is undone stay": ((OpenTxn, "roll_back", _leases_stay),),
+    "a revision for each part of a transaction": ((Store, "commit", _take_one_by_one),),
+    "what is undone stays": ((TxnExecutor, "roll_back", _commit_half),),
+    "leases of what is undone stay": ((TxnExecutor, "roll_back", _leases_stay),),
     "an idempotency key is applied each time": ((machine_module, "execute_once", _always_execute),),
     "an idempotency key's fingerprint is not compared": ((machine_module, "execute_once", _same_for_all),),
     "leases of their own outlive their key": ((KvMachine, "_remove_unused_leases", _own_leases_stay),),
     "a resumed watch tells of a revision again": (
-        (History, "since", _since_and_then),
+        (ChangeHistory, "changes_since", _since_and_then),
         _pages_all_the_same(),
     ),
-    "a resumed watch leaves one revision out": ((History, "since", _since_the_next), _pages_all_the_same()),
+    "a resumed watch leaves one revision out": (
+        (ChangeHistory, "changes_since", _since_the_next),
+        _pages_all_the_same(),
+    ),
     "old revisions are read as they are now": ((Store, "get_at", _get_now),),
     "old revisions lack what was deleted": (_deleted_not_seen(),),
 }

@@ -6,15 +6,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.consensus import changes as changes_module
-from raftkv.consensus.changes import MembershipChanges
-from raftkv.consensus.core import Core
+from raftkv.consensus.changes import MembershipChanger
+from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
-from raftkv.consensus.membership import Configurations
+from raftkv.consensus.membership import MembershipHistory
 from raftkv.consensus.messages import Envelope, PreVote, RequestVote
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.quorum import VoteResult, count_votes, majority_value
-from raftkv.consensus.replication import Replication
+from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership, NodeId, SnapshotMeta
 
@@ -27,43 +27,43 @@ Patch = tuple[Any, str, Any]
 def in_force_when_committed() -> Patch:
     """A membership counts from its commit on, not from when it is in the log."""
 
-    def membership(self: Core) -> Membership:
-        known = self.configurations
-        return known.at(min(known.since, max(self.commit_index, known.first)))
+    def membership(self: RaftState) -> Membership:
+        known = self.membership_history
+        return known.membership_at(min(known.current_index, max(self.commit_index, known.first_index)))
 
-    return Core, "membership", property(membership)
+    return RaftState, "membership", property(membership)
 
 
 def never_rolled_back() -> Patch:
     """A cut log's membership stays in force."""
-    return Configurations, "cut", lambda self, index: None
+    return MembershipHistory, "truncate", lambda self, index: None
 
 
 def not_in_snapshots() -> Patch:
     """Who installs a snapshot goes on with the membership that it had."""
-    original = Core.install
+    original = RaftState.install_snapshot
 
-    def install(self: Core, boundary: SnapshotMeta, membership: Membership) -> None:
+    def install(self: RaftState, boundary: SnapshotMeta, membership: Membership) -> None:
         original(self, boundary, self.membership)
 
-    return Core, "install", install
+    return RaftState, "install_snapshot", install
 
 
 # -- majorities --------------------------------------------------------------------------------------------
 
 
-def _agreed_by(voters: Callable[[Core], Sequence[NodeId]]) -> Patch:
-    def quorum_value(self: Replication, leader: Leader, own: Any, of: Callable[[Progress], Any]) -> Any:
+def _agreed_by(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
+    def quorum_value(self: LogReplicator, leader: Leader, own: Any, of: Callable[[Progress], Any]) -> Any:
         values = {peer: of(progress) for peer, progress in leader.progress.items()}
         values[self._core.node_id] = own
         return majority_value([values[voter] for voter in voters(self._core)])
 
-    return Replication, "quorum_value", quorum_value
+    return LogReplicator, "quorum_value", quorum_value
 
 
 def decided_by_the_union() -> Patch:
     """One majority of both halves together commits, and confirms reads."""
-    return _agreed_by(lambda core: core.membership.electorate)
+    return _agreed_by(lambda core: core.membership.all_voters)
 
 
 def decided_by_those_to_come() -> Patch:
@@ -73,9 +73,9 @@ def decided_by_those_to_come() -> Patch:
 
 def elected_by_the_union() -> Patch:
     def result(self: RaftElection, votes: dict[NodeId, bool]) -> VoteResult:
-        return count_votes(self._core.membership.electorate, votes)
+        return count_votes(self._core.membership.all_voters, votes)
 
-    return RaftElection, "_result", result
+    return RaftElection, "_tally_votes", result
 
 
 def learners_counted() -> Patch:
@@ -92,83 +92,87 @@ def removed_leader_counted() -> Patch:
 
 def joint_skipped() -> Patch:
     """Whatever the change, the new membership follows on the old one in one step."""
-    return changes_module, "joint_membership", lambda current, target: target
+    return changes_module, "enter_joint", lambda current, target: target
 
 
 def before_an_own_commit() -> Patch:
     """A new leader changes members before it has committed anything (Ongaro 2015)."""
-    original = MembershipChanges._reason_to_wait
+    original = MembershipChanger._busy_reason
 
-    def hindrance(self: MembershipChanges, leader: Leader) -> str | None:
-        kept, leader.term_start = leader.term_start, Index(0)
+    def hindrance(self: MembershipChanger, leader: Leader) -> str | None:
+        kept, leader.term_start_index = leader.term_start_index, Index(0)
         try:
             return original(self, leader)
         finally:
-            leader.term_start = kept
+            leader.term_start_index = kept
 
-    return MembershipChanges, "_reason_to_wait", hindrance
+    return MembershipChanger, "_busy_reason", hindrance
 
 
 def two_at_once() -> Patch:
     """A change begins while the one before isn't committed."""
 
-    def hindrance(self: MembershipChanges, leader: Leader) -> str | None:
+    def hindrance(self: MembershipChanger, leader: Leader) -> str | None:
         core = self._core
-        if core.commit_index < leader.term_start or core.membership.is_joint or leader.transfer is not None:
+        if (
+            core.commit_index < leader.term_start_index
+            or core.membership.is_joint
+            or leader.transfer is not None
+        ):
             return "not now"
         return None
 
-    return MembershipChanges, "_reason_to_wait", hindrance
+    return MembershipChanger, "_busy_reason", hindrance
 
 
 def unhealthy_taken() -> Patch:
     """Whether the voters to be are heard from isn't looked at."""
-    return MembershipChanges, "_missing_quorum", lambda self, leader, target: None
+    return MembershipChanger, "_no_quorum_reason", lambda self, leader, target: None
 
 
 def promoted_at_once() -> Patch:
     """A learner votes before it has caught up."""
-    return MembershipChanges, "_has_caught_up", lambda self, leader, node: True
+    return MembershipChanger, "_has_caught_up", lambda self, leader, node: True
 
 
 def left_by_its_own_leader_only() -> Patch:
     """A joint membership that a leader has from the one before it stays."""
-    original = MembershipChanges._continue
+    original = MembershipChanger._leave_joint_or_promote
 
-    def go_on(self: MembershipChanges, leader: Leader) -> None:
-        if self._core.configurations.since >= leader.term_start:
+    def go_on(self: MembershipChanger, leader: Leader) -> None:
+        if self._core.membership_history.current_index >= leader.term_start_index:
             original(self, leader)
 
-    return MembershipChanges, "_continue", go_on
+    return MembershipChanger, "_leave_joint_or_promote", go_on
 
 
 # -- those who go, and those who come -----------------------------------------------------------------------
 
 
 def removed_leader_stays() -> Patch:
-    return MembershipChanges, "_resign", lambda self, leader: None
+    return MembershipChanger, "_transfer_or_step_down", lambda self, leader: None
 
 
 def removed_are_forgotten_at_once() -> Patch:
     """Nothing is sent to who is no longer a member."""
-    original = MembershipChanges._append
+    original = MembershipChanger._append_membership
 
-    def append(self: MembershipChanges, leader: Leader, membership: Membership) -> Index:
+    def append(self: MembershipChanger, leader: Leader, membership: Membership) -> Index:
         index = original(self, leader, membership)
         for node in [each for each in leader.progress if each not in membership.members]:
             del leader.progress[node]
         return index
 
-    return MembershipChanges, "_append", append
+    return MembershipChanger, "_append_membership", append
 
 
 def removed_do_not_stand() -> Patch:
     """Not even while others may still need their votes."""
-    return Core, "may_stand", property(lambda self: self.node_id in self.membership.electorate)
+    return RaftState, "can_campaign", property(lambda self: self.node_id in self.membership.all_voters)
 
 
 def learners_stand() -> Patch:
-    return Core, "may_stand", property(lambda self: True)
+    return RaftState, "can_campaign", property(lambda self: True)
 
 
 def only_members_are_heard() -> Patch:
@@ -177,7 +181,7 @@ def only_members_are_heard() -> Patch:
 
     def step(self: ConsensusNode, envelope: Envelope) -> None:
         is_candidate = isinstance(envelope.message, PreVote | RequestVote)
-        if not is_candidate or envelope.sender in self.membership.electorate:
+        if not is_candidate or envelope.sender in self.membership.all_voters:
             original(self, envelope)
 
     return ConsensusNode, "step", step

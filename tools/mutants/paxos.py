@@ -11,25 +11,25 @@ from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Promise
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.paxos import PaxosElection
-from raftkv.consensus.quorum import VoteResult, count_votes, joint_result
+from raftkv.consensus.quorum import VoteResult, count_votes, joint_vote_result
 from raftkv.consensus.roles import Candidate
-from raftkv.consensus.types import Entry, Mark, NodeId
+from raftkv.consensus.types import Entry, NodeId, WriteMark
 
 Patch = tuple[Any, str, Any]
 
 
 def promises_without_the_log() -> tuple[Patch, ...]:
-    original = votes.accepted_after
+    original = votes.entries_for_vote
 
     def accepted_after(*arguments: Any) -> tuple[Entry, ...] | None:
         return None if original(*arguments) is None else ()
 
-    return ((election_module, "accepted_after", accepted_after),)
+    return ((election_module, "entries_for_vote", accepted_after),)
 
 
 def the_first_log_wins() -> tuple[Patch, ...]:
     """Who has got a log in its term takes no better one."""
-    original = PaxosElection._catch_up
+    original = PaxosElection._adopt_voter_log
 
     def catch_up(self: PaxosElection, promise: Promise) -> bool:
         term = self._core.current_term
@@ -38,12 +38,12 @@ def the_first_log_wins() -> tuple[Patch, ...]:
         self.adopted_in = term  # type: ignore[attr-defined]
         return original(self, promise)
 
-    return ((PaxosElection, "_catch_up", catch_up),)
+    return ((PaxosElection, "_adopt_voter_log", catch_up),)
 
 
 def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
     """By the one that the candidate knew when it stood, not by the one that it has learned of."""
-    original_stand, original_result = RaftElection._become_candidate, RaftElection._result
+    original_stand, original_result = RaftElection._become_candidate, RaftElection._tally_votes
 
     def stand(self: RaftElection, *, transfer: bool = False) -> None:
         self.stood_in = self._core.membership  # type: ignore[attr-defined]
@@ -51,20 +51,20 @@ def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
 
     def result(self: RaftElection, given: dict[NodeId, bool]) -> VoteResult:
         if isinstance(self._core.role, Candidate):
-            return joint_result(count_votes(half, given) for half in self.stood_in.halves)  # type: ignore[attr-defined]
+            return joint_vote_result(count_votes(half, given) for half in self.stood_in.voter_sets)  # type: ignore[attr-defined]
         return original_result(self, given)
 
-    return ((RaftElection, "_become_candidate", stand), (RaftElection, "_result", result))
+    return ((RaftElection, "_become_candidate", stand), (RaftElection, "_tally_votes", result))
 
 
 def marks_of_another_log_counted() -> tuple[Patch, ...]:
     """A leader counts its disk for entries that it wrote as a candidate and has replaced since."""
-    original = ConsensusNode.persisted
+    original = ConsensusNode.on_persisted
 
-    def persisted(self: ConsensusNode, mark: Mark) -> bool:
+    def persisted(self: ConsensusNode, mark: WriteMark) -> bool:
         return original(self, replace(mark, truncations=self._core.log.truncations))
 
-    return ((ConsensusNode, "persisted", persisted),)
+    return ((ConsensusNode, "on_persisted", persisted),)
 
 
 ALL = {

@@ -17,9 +17,9 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
 from raftkv.state_machine.commands.commands import Grant, Revoke
-from raftkv.state_machine.commands.cost import SHORT_WORK, most_leased
+from raftkv.state_machine.commands.cost import SHORT_WORK, max_keys_per_lease
 from raftkv.state_machine.commands.operations import Put, Txn
-from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.storage.bootstrap import write_starting_data
 from tools.mutants.cluster import PLAN, ScriptedCluster, scenario
@@ -108,7 +108,7 @@ def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
 @scenario()
 def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     """A client attaches keys until that is rejected. The end of the lease must not delete more."""
-    leader, most = cluster.leader, most_leased(SHORT_WORK)
+    leader, most = cluster.leader, max_keys_per_lease(SHORT_WORK)
     leader.machine.work_limit, step = SHORT_WORK, most // 10
     lease = cluster.call(
         leader, lambda db, deadline: db.execute(Grant(0, MINUTE_MS), deadline=deadline)
@@ -158,7 +158,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
     leader = cluster.leader
     assert leader.node is not None
     last = leader.node.replica.node.log.meta_at(leader.node.replica.last_applied)
-    chunks = list(initial_chunks(leader.machine.export(), leader.machine.store.revision + 1_000))
+    chunks = list(convert_for_new_cluster(leader.machine.export(), leader.machine.store.revision + 1_000))
     write = partial(write_starting_data, last=last, cluster_ids=(leader.node.service.cluster_id,))
 
     def restore(server: SimServer) -> None:

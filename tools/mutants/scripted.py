@@ -7,19 +7,19 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 from raftkv.consensus import membership as membership_module
-from raftkv.consensus.backlog import Backlog
+from raftkv.consensus.backlog import ProposalBacklog
+from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.runs import run_conflict
-from raftkv.consensus.transfer import Transfers
+from raftkv.consensus.transfer import LeaderTransferHandler
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
 from raftkv.server.bootstrap import initial_members
 from raftkv.server.bootstrap.rules import InitialMember, missing
 from raftkv.server.snapshots.retention import Retention
-from raftkv.state_machine.commands.results import Objection
-from raftkv.state_machine.engine.txn import OpenTxn
-from raftkv.state_machine.idempotency.keys import KEPT_MS, IdempotencyTable
+from raftkv.state_machine.commands.results import RejectionReason
+from raftkv.state_machine.engine.txn import TxnExecutor
+from raftkv.state_machine.idempotency.keys import RETENTION_MS, IdempotencyTable
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
@@ -32,31 +32,33 @@ def _nothing(*_: object) -> None:
 
 
 def _unreachable_target_accepted() -> Patch:
-    original = Transfers._reason_to_reject
+    original = LeaderTransferHandler._rejection_reason
 
-    def objection(self: Transfers, leader: Leader, target: NodeId) -> str:
+    def objection(self: LeaderTransferHandler, leader: Leader, target: NodeId) -> str:
         reason = original(self, leader, target)
         return "" if reason.endswith("not reachable") else reason
 
-    return Transfers, "_reason_to_reject", objection
+    return LeaderTransferHandler, "_rejection_reason", objection
 
 
 def _forwarded_dropped() -> Patch:
-    original = Backlog.add_forwarded
+    original = ProposalBacklog.add_forwarded
 
-    def add_forwarded(self: Backlog, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
+    def add_forwarded(
+        self: ProposalBacklog, leader: Leader, sender: NodeId, batches: Sequence[bytes]
+    ) -> None:
         original(self, leader, sender, batches)
         leader.backlog.clear()
 
-    return Backlog, "add_forwarded", add_forwarded
+    return ProposalBacklog, "add_forwarded", add_forwarded
 
 
 def _oldest_evicted() -> Patch:
     original = IdempotencyTable.look_up
 
     def look_up(self: IdempotencyTable, key: str, time_ms: int) -> StoredResult | None:
-        while isinstance(known := original(self, key, time_ms), Objection):
-            self._forget(self.rows()[0][1].time_ms + KEPT_MS)
+        while isinstance(known := original(self, key, time_ms), RejectionReason):
+            self._evict_expired(self.export_rows()[0][1].time_ms + RETENTION_MS)
         return known
 
     return IdempotencyTable, "look_up", look_up
@@ -74,7 +76,7 @@ def _by_number_alone(known: Run, claimed: Run, *earlier: Mapping[int, str]) -> s
     """Two starts of a directory with the same number count as one."""
     if (known.directory, known.number) == (claimed.directory, claimed.number):
         return ""
-    return run_conflict(known, claimed, *earlier)
+    return find_incarnation_conflict(known, claimed, *earlier)
 
 
 ALL = (
@@ -105,7 +107,7 @@ ALL = (
     ),
     Mutant(
         "a lease may have any number of keys",
-        ((OpenTxn, "_check_leases", lambda self: ()),),
+        ((TxnExecutor, "_check_lease_key_limits", lambda self: ()),),
         scenario=scenarios.too_many_keys_of_a_lease,
     ),
     Mutant(
@@ -116,7 +118,7 @@ ALL = (
     Mutant(
         "a second process on a copy is accepted",
         tuple(
-            (each, "run_conflict", _by_number_alone)
+            (each, "find_incarnation_conflict", _by_number_alone)
             for each in (membership_module, hello_module, peers_module)
         ),
         scenario=scenarios.second_process_on_a_copy,

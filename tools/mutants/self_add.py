@@ -82,7 +82,7 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     assert len(survivor.consensus.membership.voters) == 3, "a member is removed without a quorum"
     other.start()
     _until_voter(cluster, lost)
-    assert cluster.checks.membership.address(lost.name) == f"{lost.name}:3"
+    assert cluster.checks.membership.get_address(lost.name) == f"{lost.name}:3"
     assert lost.machine.store.revision == revision
 
 

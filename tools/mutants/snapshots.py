@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Any
 
-from raftkv.consensus.core import Core
-from raftkv.consensus.follower import Following
+from raftkv.consensus.core import RaftState
+from raftkv.consensus.follower import FollowerHandler
 from raftkv.consensus.messages import AppendEntriesReply, InstallSnapshot
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
@@ -15,8 +15,8 @@ from raftkv.consensus.types import Index, NodeId, SnapshotMeta
 from raftkv.replica.replica import Replica
 from raftkv.server.snapshots.policy import SnapshotPolicy
 from raftkv.server.snapshots.receiving import _IncomingSnapshot
-from raftkv.state_machine.commands.commands import Sessions
-from raftkv.state_machine.commands.interface import Exporting
+from raftkv.state_machine.commands.commands import AppliedBatches
+from raftkv.state_machine.commands.interface import SnapshotChunkStream
 from raftkv.state_machine.store.store_snapshot import StoreSnapshot
 from raftkv.storage.snapshot import SnapshotWriter
 from raftkv.storage.snapshot_files import SnapshotFiles
@@ -54,10 +54,10 @@ def only_the_newest_kept() -> Patch:
 
 
 def sessions_left_out() -> Patch:
-    def rows(self: Sessions) -> list[list[Any]]:
+    def rows(self: AppliedBatches) -> list[list[Any]]:
         return []
 
-    return Sessions, "rows", rows
+    return AppliedBatches, "export_rows", rows
 
 
 def later_writes_exported() -> Patch:
@@ -66,26 +66,26 @@ def later_writes_exported() -> Patch:
     def keep(self: StoreSnapshot, key: bytes, row: bytes) -> None:
         pass
 
-    return StoreSnapshot, "keep", keep
+    return StoreSnapshot, "retain_row", keep
 
 
 def suffix_truncated() -> Patch:
     """A snapshot that the log agrees with cuts what follows it (L12)."""
 
-    def on_install(self: Following, sender: NodeId, message: InstallSnapshot) -> None:
+    def on_install(self: FollowerHandler, sender: NodeId, message: InstallSnapshot) -> None:
         core, meta = self._core, message.meta
         if meta.index > core.commit_index:
-            core.install(meta, message.membership)
-        core.promise(sender, AppendEntriesReply(meta.index))
+            core.install_snapshot(meta, message.membership)
+        core.send_when_durable(sender, AppendEntriesReply(meta.index))
 
-    return Following, "on_install", on_install
+    return FollowerHandler, "on_install_snapshot", on_install
 
 
 def machine_not_swapped() -> Patch:
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        self._restoring = dict.fromkeys(self._restoring, _Nothing())
+        self._restorers = dict.fromkeys(self._restorers, _Nothing())
         return original(self, ready)
 
     return Replica, "apply", apply
@@ -124,10 +124,10 @@ def compacted_beyond() -> Patch:
 def named_too_late() -> Patch:
     """A snapshot is said to cover what is committed, and holds what is applied."""
 
-    def capture(self: Replica) -> tuple[SnapshotMeta, Exporting]:
+    def capture(self: Replica) -> tuple[SnapshotMeta, SnapshotChunkStream]:
         return self.node.log.meta_at(self.node.commit_index), self._machine.export()
 
-    return Replica, "capture", capture
+    return Replica, "capture_snapshot", capture
 
 
 def stale_one_used() -> Patch:
@@ -135,12 +135,12 @@ def stale_one_used() -> Patch:
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        came = self._restoring
-        if ready.installed is not None and came:
-            self._restoring = {ready.installed: next(iter(came.values()))}
+        came = self._restorers
+        if ready.installed_snapshot is not None and came:
+            self._restorers = {ready.installed_snapshot: next(iter(came.values()))}
         answers = original(self, ready)
-        if ready.installed is None:
-            self._restoring = came
+        if ready.installed_snapshot is None:
+            self._restorers = came
         return answers
 
     return Replica, "apply", apply
@@ -158,15 +158,15 @@ def damage_not_noticed() -> Patch:
 
 def boundary_not_written() -> Patch:
     """An installed snapshot replaces the log in memory only."""
-    original = Core.take_write
+    original = RaftState.take_write
 
-    def take_write(self: Core) -> Any:
-        kept, self.ready.installed = self.ready.installed, None
+    def take_write(self: RaftState) -> Any:
+        kept, self.ready.installed_snapshot = self.ready.installed_snapshot, None
         taken = original(self)
-        self.ready.installed = kept
+        self.ready.installed_snapshot = kept
         return taken
 
-    return Core, "take_write", take_write
+    return RaftState, "take_write", take_write
 
 
 def pieces_of_two() -> Patch:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.consensus.fitness import Fitness
+from raftkv.consensus.health import HealthTracker
 from raftkv.consensus.types import Limits
 from raftkv.server.monitors import disk_space as disk_space_module
 from raftkv.server.monitors.disk_space import DiskSpace
@@ -261,13 +261,13 @@ def _discards_only_applied() -> Patch:
 
 
 def _reasons_stay() -> Patch:
-    original = Fitness.avoid
+    original = HealthTracker.set_unhealthy_reason
 
-    def avoid(self: Fitness, source: str, reason: str | None) -> None:
+    def avoid(self: HealthTracker, source: str, reason: str | None) -> None:
         if reason is not None:
             original(self, source, reason)
 
-    return Fitness, "avoid", avoid
+    return HealthTracker, "set_unhealthy_reason", avoid
 
 
 ALL = (

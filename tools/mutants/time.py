@@ -8,13 +8,13 @@ from raftkv.consensus import core as core_module
 from raftkv.consensus import election as election_module
 from raftkv.consensus import follower as follower_module
 from raftkv.consensus import heartbeats as heartbeats_module
-from raftkv.consensus.clock import HeardTime, LeaderClock
-from raftkv.consensus.core import Core
+from raftkv.consensus.clock import ClusterTimestamp, LeaderClock
+from raftkv.consensus.core import RaftState
 
 Patch = tuple[Any, str, Any]
 
 
-class _ByTimeAlone(HeardTime):
+class _ByTimeAlone(ClusterTimestamp):
     """The larger time is the later one, whichever term it was heard in."""
 
     __slots__ = ()
@@ -25,19 +25,19 @@ class _ByTimeAlone(HeardTime):
 
 def _all_counts(self: LeaderClock, now_ms: float) -> None:
     """All the time since this leader last served, though nobody could write meanwhile."""
-    self.time_ms += max(0.0, now_ms - self.served_ms)
-    self.served_ms = now_ms
+    self.time_ms += max(0.0, now_ms - self.last_progress_ms)
+    self.last_progress_ms = now_ms
 
 
-def _of_the_last_entry(self: Core) -> HeardTime:
-    return HeardTime(self.log.last_term, self.log.last_time_ms)
+def _of_the_last_entry(self: RaftState) -> ClusterTimestamp:
+    return ClusterTimestamp(self.log.last_term, self.log.last_time_ms)
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
     "heard times compared without their terms": tuple(
-        (module, "HeardTime", _ByTimeAlone)
+        (module, "ClusterTimestamp", _ByTimeAlone)
         for module in (core_module, election_module, follower_module, heartbeats_module)
     ),
-    "time without a serving leader counts": ((LeaderClock, "served", _all_counts),),
-    "a new leader goes on from the last entry": ((Core, "latest_time", property(_of_the_last_entry)),),
+    "time without a serving leader counts": ((LeaderClock, "record_progress", _all_counts),),
+    "a new leader goes on from the last entry": ((RaftState, "latest_time", property(_of_the_last_entry)),),
 }

@@ -7,9 +7,9 @@ from typing import Any
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Envelope, RequestVote, TimeoutNow
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.replication import Replication
+from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.transfer import Transfers
+from raftkv.consensus.transfer import LeaderTransferHandler
 from raftkv.consensus.types import NodeId
 
 Patch = tuple[Any, str, Any]
@@ -21,22 +21,22 @@ def old_terms_obeyed() -> Patch:
 
     def step(self: ConsensusNode, envelope: Envelope) -> None:
         if isinstance(envelope.message, TimeoutNow) and envelope.term < self.current_term:
-            self._election.stand_now()
+            self._election.campaign_now()
         original(self, envelope)
 
     return ConsensusNode, "step", step
 
 
 def proposals_taken() -> Patch:
-    def accepts_entries(self: Replication, leader: Leader) -> bool:
+    def accepts_entries(self: LogReplicator, leader: Leader) -> bool:
         return leader.pending_bytes <= self._core.limits.max_pending_bytes
 
-    return Replication, "accepts_entries", accepts_entries
+    return LogReplicator, "accepts_entries", accepts_entries
 
 
 def vote_not_awaited() -> Patch:
     """Who is told to stand asks for votes before its own term and vote are on its disk."""
-    original = RaftElection.stand_now
+    original = RaftElection.campaign_now
 
     def stand_now(self: RaftElection) -> None:
         core = self._core
@@ -45,7 +45,7 @@ def vote_not_awaited() -> Patch:
         core.messages += core.promises[before:]
         del core.promises[before:]
 
-    return RaftElection, "stand_now", stand_now
+    return RaftElection, "campaign_now", stand_now
 
 
 def spent_votes_given() -> Patch:
@@ -62,9 +62,9 @@ def spent_votes_given() -> Patch:
 
 def told_too_early() -> Patch:
     """The target is told to stand whatever its log lacks."""
-    original = Transfers.end_turn
+    original = LeaderTransferHandler.end_turn
 
-    def end_turn(self: Transfers, leader: Leader) -> None:
+    def end_turn(self: LeaderTransferHandler, leader: Leader) -> None:
         transfer = leader.transfer
         if transfer is None:
             return
@@ -73,7 +73,7 @@ def told_too_early() -> Patch:
         original(self, leader)
         progress.match_index = kept
 
-    return Transfers, "end_turn", end_turn
+    return LeaderTransferHandler, "end_turn", end_turn
 
 
 def every_request_a_transfer() -> Patch:

@@ -20,7 +20,7 @@ from typing import Any
 import aiohttp
 
 from raftkv.launcher import kill_all
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.cluster.harness import Cluster, Node
 from tests.support.waiting import until
 from tools.nemesis.fault_log import FaultLog
@@ -215,7 +215,7 @@ class Groups:
         """Move the shards of keys that clients use now."""
         keys = [draw_key(self._rng, time.monotonic()) for _ in range(MOVED_KEYS)]
         keys += [key.encode() for key in self._rng.sample(BUSY_KEYS, MOVED_KEYS)]
-        shards = set(map(shard_of, keys))
+        shards = set(map(shard_of_key, keys))
         for shard in shards:
             # If the group is being removed, the shard stays.
             to = self._rng.choice([group.name for group in self.groups if group.has_joined])

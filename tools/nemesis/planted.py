@@ -19,8 +19,8 @@ from raftkv.database.auth.sessions import Session
 from raftkv.server.driver import Driver
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.state_machine.engine.sharding import copying
-from raftkv.state_machine.engine.state import State
-from raftkv.state_machine.store.lease import Leases
+from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.store.lease import LeaseTable
 from raftkv.state_machine.store.locks import LockEntry
 from raftkv.storage.disk import OsAppendFile
 from tools.mutants.table import MUTANTS
@@ -110,7 +110,7 @@ def reads_without_vote() -> Iterator[None]:
 
     def confirmed(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         node = self._replica.node
-        if node.node_id in node.membership.electorate:
+        if node.node_id in node.membership.all_voters:
             return barrier(self, deadline, by_lease=by_lease)
         return _done()
 
@@ -162,7 +162,7 @@ def locks_without_queue() -> Iterator[None]:
 
 def leases_never_expire() -> AbstractContextManager[object]:
     """Expired leases are kept."""
-    return mock.patch.object(Leases, "first_ended", return_value=None)
+    return mock.patch.object(LeaseTable, "find_first_expired", return_value=None)
 
 
 def permissions_ignored() -> AbstractContextManager[object]:
@@ -174,7 +174,7 @@ def moves_lose_keys() -> AbstractContextManager[object]:
     """A move copies only the changes that are made meanwhile."""
     read_rows = copying.read_rows
 
-    def read_none(state: State, shards: Collection[int], after: bytes) -> copying.Piece:
+    def read_none(state: MachineState, shards: Collection[int], after: bytes) -> copying.ShardChunk:
         return read_rows(state, (), after)
 
     return mock.patch.object(copying, "read_rows", read_none)

@@ -16,7 +16,7 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.node.server import EPOCH_MS
 from raftkv.sim.world.world import World
 from raftkv.state_machine.store.history import Change
-from raftkv.state_machine.store.row import item_of
+from raftkv.state_machine.store.row import unpack_item
 from tools.shared_client.store import PREFIX
 
 MAX_ATTEMPTS = 3
@@ -108,7 +108,7 @@ class QueueModel:
             # This has the changes of each job, by the kind of key. A deleted key has no value.
             by_job: dict[str, dict[str, bytes | None]] = {}
             for _, key, _, row in some:
-                value = None if row is None else item_of(row).value
+                value = None if row is None else unpack_item(row).value
                 if found := _JOB.fullmatch(key.decode("latin-1")):
                     if found["claim"]:
                         by_job.setdefault(found["id"], {})["claim"] = value

@@ -12,7 +12,7 @@ from raftkv import AsyncQueue
 from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import Report, report
-from raftkv.state_machine.commands.operations import CLAIM
+from raftkv.state_machine.commands.operations import CLAIM_SUFFIX
 from raftkv.state_machine.store.history import Change
 from tools.shared_client.store import ROOT_TOKEN, StoreRun
 from tools.shared_client.transport import SimClient
@@ -51,7 +51,7 @@ class _StreamRun(StoreRun):
             entry = max(server._position for server in self.groups[0].servers.values())
             keys = [key for _, key, _, row in changes if row is not None]
             adding.update(entry for key in keys if b"/ids/" in key)
-            claiming.update(entry for key in keys if key.endswith(CLAIM))
+            claiming.update(entry for key in keys if key.endswith(CLAIM_SUFFIX))
 
         self._observe(note_entry)
         for _ in range(_SINGLE_JOBS):

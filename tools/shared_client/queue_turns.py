@@ -14,7 +14,7 @@ from raftkv import AsyncJob
 from raftkv.client.recipes import life_cycle
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import Report, report
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tools.shared_client.queue_model import QueueModel
 from tools.shared_client.queue_users import Producer
 from tools.shared_client.store import PREFIX, StoreRun
@@ -58,7 +58,7 @@ class _TurnsRun(StoreRun):
         await self.operators.join()
         home = self._group_of(b"{mail}")
         mover = self.clusters.start_task(self._move_shards([b"{images}"], 2.0))
-        while home.serving[shard_of(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
+        while home.serving[shard_of_key(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
             await asyncio.sleep(_WORK_S)
         mover.cancel()
 

@@ -15,7 +15,7 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import ConditionFailed, JobLost, NoSuchLease, Outcome, RaftkvError
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.world.network_loop import NetworkLoop
-from raftkv.state_machine.commands.results import MAX_KEPT_BYTES
+from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from tools.shared_client.queue_model import MAX_ATTEMPTS, Delivery, Job, QueueModel
 from tools.shared_client.workload import UNAVAILABLE
 
@@ -23,7 +23,7 @@ from tools.shared_client.workload import UNAVAILABLE
 QUEUES = {"mail": (0, 0, 1, 100), "images": (-100, -1, 0, 0, 7)}
 
 # The node doesn't keep a large job for the retry of a request.
-_SMALL, _LARGE, _FAILS, _KILLS = b"small", bytes(MAX_KEPT_BYTES + 1), b"fails", b"kills"
+_SMALL, _LARGE, _FAILS, _KILLS = b"small", bytes(MAX_STORED_RESULT_BYTES + 1), b"fails", b"kills"
 _VALUES = (*[_SMALL] * 40, *[_LARGE] * 8, _FAILS, _FAILS, _KILLS)
 _DELAYS_S = (0.0, 0.0, 0.0, 0.05, 0.5, 2.0)
 _TIMEOUTS_S = (0.15, 1.0, 5.0, 5.0)

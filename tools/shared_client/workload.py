@@ -19,7 +19,7 @@ from raftkv import errors
 from raftkv.client import operations
 from raftkv.client.errors import Unreachable
 from raftkv.consensus.types import InvariantBroken
-from raftkv.state_machine.commands.results import MAX_KEPT_BYTES
+from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from raftkv.verify import history
 from raftkv.verify.history import Condition, ConditionKind, Operation, RecordedOutcome
 
@@ -32,7 +32,7 @@ UNAVAILABLE = (
     *(errors.Overloaded, errors.TooManyRequests, errors.DiskFull, errors.NotInStore, errors.WrongCluster),
 )
 # Transactions read this value up to twice. A node keeps such a result for a retry, but not much more.
-_VALUE_TO_READ = b"v" * (MAX_KEPT_BYTES // 3)
+_VALUE_TO_READ = b"v" * (MAX_STORED_RESULT_BYTES // 3)
 _TIMEOUTS_S = (0.02, 0.15, 0.5, 2.0, 5.0, 5.0)
 _CANCELLED = 0.1  # share of the calls
 _CANCEL_AFTER_S = 0.005  # on average

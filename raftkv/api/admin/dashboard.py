@@ -17,7 +17,7 @@ from raftkv.database.auth.permissions import ADMINISTRATOR, KEY_ACTIONS
 from raftkv.database.auth.sessions import Session
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import NotFound
-from raftkv.state_machine.store.row import client_key
+from raftkv.state_machine.store.row import to_client_key
 
 routes = Routes("nodes", served_by="own_cluster")
 
@@ -111,8 +111,8 @@ def _user_fields(session: Session | None) -> dict[str, Any]:
     access = ADMINISTRATOR if session is None else session.access
     permissions = {
         action.value: [
-            text_or_base64("start", client_key(start))
-            | ({} if end is None else text_or_base64("end", client_key(end)))
+            text_or_base64("start", to_client_key(start))
+            | ({} if end is None else text_or_base64("end", to_client_key(end)))
             for start, end in access.ranges(action)
         ]
         for action in KEY_ACTIONS

@@ -15,7 +15,7 @@ from raftkv.base.text import over_limit
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly, TooLarge
 from raftkv.state_machine.commands.commands import decode_import
 from raftkv.state_machine.commands.etcd import ImportChanges, ImportLeases
-from raftkv.state_machine.store.row import FIRST_KEY, client_key, key_text
+from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
 
 routes = Routes("nodes", served_by="own_cluster", are_large=True)
 
@@ -64,9 +64,9 @@ def _check_keys(part: ImportChanges, most_bytes: int) -> None:
     Such a key could be neither written nor used as the cursor of a page (decision 71).
     """
     for _, key, _ in part.changes:
-        if key >= FIRST_KEY and (size_bytes := len(client_key(key))) > most_bytes:
+        if key >= FIRST_KEY and (size_bytes := len(to_client_key(key))) > most_bytes:
             raise TooLarge(
                 f"etcd has a key that is {over_limit(size_bytes, most_bytes)}. It begins with "
-                f"{key_text(key[:60])!r}. Raise --max-key-bytes, or delete the key in etcd and compact its "
+                f"{format_stored_key(key[:60])!r}. Raise --max-key-bytes, or delete the key in etcd and compact its "
                 "history. Then run the import again"
             )

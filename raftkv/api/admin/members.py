@@ -16,7 +16,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response, json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.config import Address
-from raftkv.consensus.types import AddLearner, Change, Move, Promote, Remove
+from raftkv.consensus.types import AddLearner, MembershipChange, Move, Promote, Remove
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, StartError
 
 routes = Routes("members", served_by="own_cluster")
@@ -133,7 +133,7 @@ async def promote_member(request: Request) -> Response:
     return await _change(request, Promote(request[NODE_ID]), force=request[_FORCE])
 
 
-async def _change(request: Request, change: Change, *, force: bool) -> Response:
+async def _change(request: Request, change: MembershipChange, *, force: bool) -> Response:
     node = request.database.node
     index = await node.change_members(change, force=force, deadline=request.deadline)
     return json_response({"index": index, **node.members()})

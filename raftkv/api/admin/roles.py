@@ -19,7 +19,7 @@ from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS
 from raftkv.database.auth.permissions import Action
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound
-from raftkv.state_machine.store.row import stored_key
+from raftkv.state_machine.store.row import to_stored_key
 
 routes = Routes("accounts", served_by="home_cluster")
 
@@ -184,7 +184,7 @@ def _parse_permission(given: NewPermission) -> permissions.Permission:
     if isinstance(selection, bytes):
         if not selection:
             raise BadRequest("a key can't be empty: for all keys, give an empty prefix")
-        return permissions.Permission(allowed, stored_key(selection), stored_key(selection) + b"\0")
+        return permissions.Permission(allowed, to_stored_key(selection), to_stored_key(selection) + b"\0")
     start, end = selection
     if end is not None and end <= start:
         raise BadRequest("a permission's range contains no key: start must be before end")

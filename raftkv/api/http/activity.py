@@ -26,8 +26,8 @@ from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.documents import Document
 from raftkv.base.metrics import NodeHistograms
 from raftkv.database.auth.permissions import Action, needs_of
-from raftkv.state_machine.store.locks import governing_keys
-from raftkv.state_machine.store.row import client_key
+from raftkv.state_machine.store.locks import effective_key_range
+from raftkv.state_machine.store.row import to_client_key
 
 SLOW_S = 0.1
 MAX_SLOW = 200
@@ -251,8 +251,8 @@ def _keys_of(record: AuditRecord, named: bytes | None) -> Iterator[bytes]:
         yield named
     needs = (need for command in record.commands for need in needs_of(command))
     for action, start, end, lease in islice(needs, _KEYS):
-        if action is not Action.ADMIN and not lease and (keys := governing_keys(start, end)) is not None:
-            yield client_key(keys[0])
+        if action is not Action.ADMIN and not lease and (keys := effective_key_range(start, end)) is not None:
+            yield to_client_key(keys[0])
 
 
 def _text(key: bytes) -> str:

@@ -23,7 +23,7 @@ from raftkv.database import Database
 from raftkv.database.auth.usage import Usage, require_share
 from raftkv.database.authorized import UserDatabase
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
-from raftkv.state_machine.store.fair_share import NO_USER, FairShares
+from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 
 # A request that only shows the node's state waits this long for the latest users and tokens.
 _STATE_TIMEOUT_S = 0.5
@@ -69,7 +69,7 @@ class Admission:
         self._max_connections = max_connections
 
         # This counts the requests in progress. A connection that has any is never closed to make room.
-        self._in_progress = FairShares()
+        self._in_progress = FairShareQuota()
 
     async def admit(
         self,

@@ -17,7 +17,7 @@ from typing import Protocol
 from raftkv.base.text import size_text
 from raftkv.database.auth.usage import require_share
 from raftkv.errors import Overloaded
-from raftkv.state_machine.store.fair_share import FairShares
+from raftkv.state_machine.store.fair_share import FairShareQuota
 
 
 class ByteBudget:
@@ -41,7 +41,7 @@ class ByteBudget:
         self._limit_bytes = limit_bytes
 
         # This counts the bytes that each user's requests hold.
-        self._shares = FairShares()
+        self._shares = FairShareQuota()
         self.used_bytes = 0
 
         # This is an attribute instead of a property, because every request reads it.

@@ -104,11 +104,11 @@ class OriginCheck:
             sender, receiver = (GroupIdentity.parse(headers.get(name, "")) for name in (SENDER, RECEIVER))
         except ValueError:
             raise BadRequest(f"a request between groups names them in {SENDER} and {RECEIVER}") from None
-        if not receiver.means(own := self._sharding.identity):
+        if not receiver.matches(own := self._sharding.identity):
             raise WrongCluster(f"this node belongs to {own}, not to {str(receiver)[:200]}")
 
         # Even in a store that isn't sharded, the members ask each other for their activity.
-        if FORWARDED in headers and not (path == "/v1/activity" and sender.means(own)):
+        if FORWARDED in headers and not (path == "/v1/activity" and sender.matches(own)):
             try:
                 self._sharding.check_sender(sender)
             except NotInStore:

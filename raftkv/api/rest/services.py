@@ -150,7 +150,7 @@ async def list_instances(request: Request) -> AnyResponse:
         entries, revision = list(known), request.database.revision
         found = await TimeSlice().collect(_instance(service, entry, request.form) for entry in entries)
         return request.respond(Instances(service.name, found, revision), revision)
-    with open_watch(request, service.prefix, service.end) as watch:
+    with open_watch(request, service.prefix, service.range_end) as watch:
         return await stream(request, States(request, watch, "instances", instances))
 
 
@@ -172,7 +172,7 @@ async def register_instance(request: Request) -> Response:
             f"in up to {_MAX_META_DEPTH} levels of lists and objects"
         )
     service = LockId(SERVICE, request[SERVICE_NAME])
-    key = service.key(parse_name(body.id.encode(), request.limits))
+    key = service.entry_key(parse_name(body.id.encode(), request.limits))
     value = msgspec.json.encode(StoredInstance(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
     request.database.locks.require_room(service, key, value)
     condition = Condition(ConditionKind.ABSENT) if body.if_absent else None
@@ -195,7 +195,7 @@ async def deregister_instance(request: Request) -> Response:
 
     If a Python client or `raftkv service register` still keeps the instance registered, it comes back.
     """
-    command = Delete(LockId(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]))
+    command = Delete(LockId(SERVICE, request[SERVICE_NAME]).entry_key(request[INSTANCE_ID]))
     result: DeleteResult = await request.database.execute(command, **request.write_options)
     return request.respond(Deleted(result.deleted, result.revision), result.revision)
 

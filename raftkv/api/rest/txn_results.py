@@ -25,17 +25,17 @@ from raftkv.state_machine.commands.results import (
     ClaimResult,
     ConditionNotMet,
     DeleteResult,
-    Failure,
+    FailureResult,
     GetResult,
     IncrementResult,
-    Malformed,
+    MalformedResult,
     OperationResult,
     PutResult,
     RangeResult,
-    Rejected,
+    RejectedResult,
     TxnResult,
 )
-from raftkv.state_machine.store.row import stored_key
+from raftkv.state_machine.store.row import to_stored_key
 
 # An error message names at most this many keys.
 _NAMED_KEYS = 5
@@ -123,7 +123,7 @@ def outcomes(
 
 
 def _outcome(
-    operation: OneOperation, result: OperationResult | Failure | Outcome, revision: int | None
+    operation: OneOperation, result: OperationResult | FailureResult | Outcome, revision: int | None
 ) -> Outcome:
     match result:
         case PutResult(applied_at, version, lease):
@@ -135,7 +135,7 @@ def _outcome(
             return result
         case GetResult(item=item):
             assert isinstance(operation.get, GetFields)
-            key = stored_key(operation.get.given_key or b"")
+            key = to_stored_key(operation.get.given_key or b"")
             return Outcome(get=FoundItem(None if item is None else Envelope.of(key, item)))
         case RangeResult(items=items, more=more):
             assert isinstance(operation.get, GetFields)
@@ -150,7 +150,7 @@ def _outcome(
         case TxnResult():
             assert isinstance(operation.txn, Transaction)
             return Outcome(txn=branch(operation.txn, result, revision))
-        case ConditionNotMet() | Malformed() | Rejected():
+        case ConditionNotMet() | MalformedResult() | RejectedResult():
             error = rejection(result)
             name_keys(error, operation.fields)
             return Outcome(error=Failed(error.code, error.detail))

@@ -25,7 +25,7 @@ from raftkv.backup.errors import BackupError, os_errors_translated, start_errors
 from raftkv.base.threads import in_background
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import RevisionCompacted
-from raftkv.replica.excerpt import Excerpt
+from raftkv.replica.excerpt import LogExcerpt
 from raftkv.storage.files import ReadFile
 from raftkv.storage.snapshot import SnapshotReader
 
@@ -171,7 +171,7 @@ class Copier:
         asked_s = self._clock()
         try:
             data = self._source.read_log(last.index)
-            excerpt = Excerpt.decode(data)
+            excerpt = LogExcerpt.decode(data)
         except RevisionCompacted:
             self._warn(
                 f"the cluster no longer has the entries after {last.index}, so the moments since then can't "

@@ -13,7 +13,7 @@ from typing import IO
 from raftkv.backup.continuous.bucket import Bucket
 from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot
 from raftkv.backup.errors import BackupError
-from raftkv.replica.excerpt import Excerpt
+from raftkv.replica.excerpt import LogExcerpt
 
 # Snapshots are stored in pieces, because an object that must not replace another is sent in one request.
 PIECE_BYTES = 8 << 20
@@ -21,14 +21,14 @@ PIECE_BYTES = 8 << 20
 _READERS = 8
 
 
-def write_segment(bucket: Bucket, chain: Chain, excerpt: Excerpt, since_ms: int) -> None:
+def write_segment(bucket: Bucket, chain: Chain, excerpt: LogExcerpt, since_ms: int) -> None:
     segment = Segment(excerpt.previous.index, excerpt.last.index, since_ms, excerpt.until_ms)
     bucket.create(chain.segment_name(segment), excerpt.encode())
 
 
-def read_segments(bucket: Bucket, chain: Chain, segments: Iterable[Segment]) -> Iterator[Excerpt]:
+def read_segments(bucket: Bucket, chain: Chain, segments: Iterable[Segment]) -> Iterator[LogExcerpt]:
     """Yield the content of each segment, in order. Raises ``Unusable``."""
-    return map(Excerpt.decode, _read_all(bucket, map(chain.segment_name, segments)))
+    return map(LogExcerpt.decode, _read_all(bucket, map(chain.segment_name, segments)))
 
 
 def write_snapshot(bucket: Bucket, chain: Chain, file: IO[bytes], last: int, taken_ms: int) -> None:

@@ -24,11 +24,11 @@ from raftkv.backup.errors import BackupError, os_errors_translated
 from raftkv.backup.parts import BackupPart, source_of, write_tar
 from raftkv.backup.progress import PIECES, Progress, step
 from raftkv.consensus.types import Entry, EntryKind
-from raftkv.replica.excerpt import meta_of, stamp_of
+from raftkv.replica.excerpt import entry_meta, entry_wall_ms
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, Table
-from raftkv.state_machine.engine.shards import STATE_KEY, Holding, Stage
+from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
+from raftkv.state_machine.engine.shards import STATE_KEY, LocalShard, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 
@@ -66,8 +66,8 @@ class _Part:
     # The group's name, or "" if the store isn't sharded.
     group: str
 
-    held: Sequence[Holding]
-    table: Table | None
+    held: Sequence[LocalShard]
+    table: ShardOwnerTable | None
 
     # For each shard, the index of the entry that last changed ``held``, or of a later entry.
     changed_at: list[int]
@@ -279,7 +279,7 @@ class _Replay:
         if (bounds := chain.bounds(moment_ms)) is None or (segments := chain.cover(*bounds)) is None:
             return None
         entries = self._entries(chain, segments, *bounds)
-        return next((entry.index - 1 for entry in entries if stamp_of(entry) > moment_ms), bounds[1])
+        return next((entry.index - 1 for entry in entries if entry_wall_ms(entry) > moment_ms), bounds[1])
 
     def _entries(self, chain: Chain, segments: Sequence[Segment], after: int, last: int) -> Iterator[Entry]:
         for excerpt in read_segments(self._bucket, chain, segments):
@@ -296,7 +296,7 @@ class _Replay:
         meta = source.meta
         revisions = (-1, -1)
         file = self._files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        part = _Part(chain, file, "", [Holding()] * SHARDS, None, [meta.index] * SHARDS, {})
+        part = _Part(chain, file, "", [LocalShard()] * SHARDS, None, [meta.index] * SHARDS, {})
 
         def note_changes() -> None:
             nonlocal revisions
@@ -310,7 +310,7 @@ class _Replay:
             for entry in self._entries(chain, segments, meta.index, last):
                 if entry.kind is EntryKind.BATCH:
                     machine.apply(entry.time_ms, entry.data)
-                meta = meta_of(entry)
+                meta = entry_meta(entry)
                 note_changes()
                 advance(1)
         encoder = SnapshotEncoder(source.owner, meta)
@@ -327,7 +327,7 @@ class _Replay:
                     file.write(piece)
                     advance(1)
             size_bytes = file.tell()
-            restore = KvMachine().restorer()
+            restore = KvMachine().create_restorer()
             file.seek(0)
             reader = SnapshotReader(file, Path(chain.piece_names(snapshot)[-1]))
             with step(self._progress, "bytes loaded", size_bytes) as advance:
@@ -363,7 +363,7 @@ def _note_groups(part: _Part, machine: KvMachine, index: int) -> None:
                 part.changed_at[shard] = index
         part.group, part.held = machine.shards.group, list(machine.shards.held)
     if (item := machine.store.get(TABLE_KEY)) is not None:
-        part.table = Table.decode(item.value)
+        part.table = ShardOwnerTable.decode(item.value)
         for group in part.table.groups.values():
             part.listed_at.setdefault(group.cluster_id, index)
 
@@ -378,7 +378,7 @@ def _clusters_ahead(parts: Sequence[_Part]) -> dict[str, int]:
         held = [part.held[shard] for part in parts]
         if source_of(held, 0) is None:
             part = parts[
-                max(range(len(parts)), key=lambda at: (held[at].epoch, held[at].stage is Stage.NONE))
+                max(range(len(parts)), key=lambda at: (held[at].epoch, held[at].stage is ShardStage.NONE))
             ]
             index = part.changed_at[shard]
             found[part.chain.cluster_id] = min(index, found.get(part.chain.cluster_id, index))

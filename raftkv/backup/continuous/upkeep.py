@@ -15,7 +15,7 @@ from raftkv.backup.continuous.bucket import Bucket, Unusable
 from raftkv.backup.continuous.catalog import Chain, Segment, runs
 from raftkv.backup.continuous.objects import read_segments, write_segment
 from raftkv.consensus.types import Entry
-from raftkv.replica.excerpt import Excerpt
+from raftkv.replica.excerpt import LogExcerpt
 
 # The segments within each period of this length are merged.
 MERGED_MS = 600_000
@@ -120,7 +120,7 @@ def _merge(bucket: Bucket, chain: Chain, lot: Sequence[Segment]) -> None:
     until_ms = max(each.until_ms for each in lot)
     since_ms = min(each.since_ms for each in lot)
     whole = Segment(previous.index, previous.index + len(entries), since_ms, until_ms)
-    write_segment(bucket, chain, Excerpt(previous, tuple(entries), level, until_ms), since_ms)
+    write_segment(bucket, chain, LogExcerpt(previous, tuple(entries), level, until_ms), since_ms)
     bucket.delete([name for name in map(chain.segment_name, lot) if name != chain.segment_name(whole)])
 
 

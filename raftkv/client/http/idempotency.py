@@ -1,7 +1,7 @@
 """Idempotency keys that a client generates, so that it can retry writes.
 
 Nodes store them separately, and delete each key as soon as the client confirms that it has the response; the
-next key does that (see ``state_machine/idempotency/numbers.py``).
+next key does that (see ``state_machine/idempotency/numbered_keys.py``).
 
 Copies of a process from a memory snapshot have the same client id, and nothing tells them so. But they don't
 use the same numbers: a write skips a random count of numbers, unless it overlaps with another one. Nodes then
@@ -19,8 +19,8 @@ from math import inf
 from raftkv.client.forks import SNAPSHOT_S, notify_after_fork
 from raftkv.client.native import native_lock
 from raftkv.errors import KeyReleased
-from raftkv.state_machine.commands.commands import MAX_SPAN
-from raftkv.state_machine.idempotency.numbers import MAX_NUMBER, MAX_RETRY_MS, numbered_key
+from raftkv.state_machine.commands.commands import MAX_SEQ_WINDOW
+from raftkv.state_machine.idempotency.numbered_keys import MAX_RETRY_MS, MAX_SEQ, format_numbered_key
 
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after the first attempt a write may be sent again with such a key."""
@@ -94,10 +94,10 @@ class WriteKeys:
                 needs_id = True
             else:
                 # One write may hang while thousands overtake it.
-                needs_id = self._next - next(iter(self._open)) >= MAX_SPAN
+                needs_id = self._next - next(iter(self._open)) >= MAX_SEQ_WINDOW
 
             # After a long pause, a new id costs the nodes little, and spares copies a rejection.
-            if needs_id or pause_s >= MAX_RETRY_S or self._next > MAX_NUMBER:
+            if needs_id or pause_s >= MAX_RETRY_S or self._next > MAX_SEQ:
                 self._client = self._draw_id()
                 self._next = 1
                 self._open = {}
@@ -105,7 +105,7 @@ class WriteKeys:
             number = self._next
             self._next += 1
             self._open[number] = None
-            return _OpenKey(numbered_key(client, number, next(iter(self._open))), self, client, number)
+            return _OpenKey(format_numbered_key(client, number, next(iter(self._open))), self, client, number)
 
     def settle(self, client: str, number: int, *, is_shared: bool) -> None:
         """Records that a write will never be sent again, and whether another process has used its id."""

@@ -30,7 +30,7 @@ _SAME_TOKEN_S = 5.0
 
 class _Issued(NamedTuple):
     token: str
-    # This is the digest of the stored password: see ``Login``.
+    # This is the digest of the stored password: see ``EtcdLoginSession``.
     password: bytes
     at_s: float  # the event loop's time
 
@@ -63,9 +63,9 @@ class EtcdLogins:
         logins = self._machine.etcd.logins
         digest = _digest(token)
         login, (now_ms, _) = logins.get(digest), self._executor.service.cluster_time()
-        if login is None or now_ms - login.used_ms > MAX_IDLE_MS:
+        if login is None or now_ms - login.last_used_ms > MAX_IDLE_MS:
             return False
-        login.used_ms = max(login.used_ms, now_ms)
+        login.last_used_ms = max(login.last_used_ms, now_ms)
         logins.move_to_end(digest)
         return True
 
@@ -76,7 +76,7 @@ class EtcdLogins:
             self._accounts,
             login.user,
             f"the password of {login.user}",
-            lambda: self._password(login.user) == login.password,
+            lambda: self._password(login.user) == login.password_digest,
         )
 
     def _password(self, name: str) -> bytes:

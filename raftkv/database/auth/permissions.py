@@ -19,10 +19,10 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from raftkv.errors import BadRequest
-from raftkv.state_machine.commands.base import NotAboutKeys
+from raftkv.state_machine.commands.base import KeylessCommandError
 from raftkv.state_machine.commands.commands import UserCommand
-from raftkv.state_machine.store.locks import governing_keys
-from raftkv.state_machine.store.row import FIRST_KEY, client_key
+from raftkv.state_machine.store.locks import effective_key_range
+from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
 from raftkv.state_machine.store.store import prefix_end
 
 
@@ -128,7 +128,7 @@ class Access:
         """Whether all keys from ``start`` to before ``end`` (None: to the last) are permitted."""
         if self.is_admin:
             return True
-        governing = governing_keys(start, end)
+        governing = effective_key_range(start, end)
         return governing is not None and self._keys[action].covers(*governing)
 
 
@@ -193,7 +193,7 @@ def needs_of(command: UserCommand) -> Iterator[Need]:
                 yield Need(Action.READ, start, end)
             if writes:
                 yield Need(Action.WRITE, start, end)
-    except NotAboutKeys:
+    except KeylessCommandError:
         yield ADMIN
 
 
@@ -203,18 +203,18 @@ def selection_of(start: bytes, end: bytes | None) -> dict[str, bytes]:
     if end is not None and end < FIRST_KEY:
         end = start
     if end == start + b"\0":
-        return {"key": client_key(start)}
+        return {"key": to_client_key(start)}
     if end == prefix_end(start):
-        return {"prefix": client_key(start)}
-    first = b"" if start == FIRST_KEY else client_key(start)
+        return {"prefix": to_client_key(start)}
+    first = b"" if start == FIRST_KEY else to_client_key(start)
     if end is None:
         return {"start" if first else "prefix": first}
-    return {"start": first, "end": client_key(end)}
+    return {"start": first, "end": to_client_key(end)}
 
 
 def permission_to_grant(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
     """Like ``permission_text``, but names all keys of a recipe instead of those that one request uses."""
-    governing = governing_keys(start, end)
+    governing = effective_key_range(start, end)
     if governing is not None and (recipe := _RECIPE.match(governing[0])) is not None:
         after = prefix_end(recipe[0]) or b""
         if governing[1] is not None and governing[1] <= after:
@@ -227,7 +227,7 @@ def permission_text(actions: Iterable[Action], start: bytes = FIRST_KEY, end: by
     ``read:a..b``.
     """
     names = sorted(actions, key=list(Action).index)
-    if Action.ADMIN in names or (governing := governing_keys(start, end)) is None:
+    if Action.ADMIN in names or (governing := effective_key_range(start, end)) is None:
         return Action.ADMIN
     match selection_of(*governing):
         case {"key": key}:

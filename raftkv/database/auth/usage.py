@@ -11,18 +11,18 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from raftkv.errors import UserLimit
-from raftkv.state_machine.store.fair_share import NO_USER, FairShares, share_used_up
+from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
 
 # A user may have this many more streams than watches.
 _SPARE_STREAMS = 8
 
 
-def require_share(shares: FairShares, user: str, capacity: int, what: str) -> None:
+def require_share(shares: FairShareQuota, user: str, capacity: int, what: str) -> None:
     """Raises ``UserLimit`` if ``user`` has its share of something that this node limits, such as "watches".
     The caller checks the limit itself.
     """
-    if user != NO_USER and not shares.admits(user, capacity):
-        raise UserLimit(f"{share_used_up(user, what)}: ask another node", retry_after_ms=1000)
+    if user != NO_USER and not shares.has_capacity(user, capacity):
+        raise UserLimit(f"{format_share_exhausted(user, what)}: ask another node", retry_after_ms=1000)
 
 
 class UserLimits(NamedTuple):

@@ -94,4 +94,4 @@ def _own_bytes(page: RowPage, revision: int, store: Store) -> int:
     if revision >= store.history.compacted:
         return 0
     rows = zip(page.keys, page.rows, strict=True)
-    return sum([len(key) + len(row) for key, row in rows if store.row(key) is not row])
+    return sum([len(key) + len(row) for key, row in rows if store.get_row(key) is not row])

@@ -18,7 +18,7 @@ from raftkv.database.large_requests import ARCHIVE_READ_BYTES, TimeSlice
 from raftkv.database.listing import RangeView
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.state_machine.commands.commands import Etcd, UserCommand
-from raftkv.state_machine.commands.compare import row_holds
+from raftkv.state_machine.commands.compare import compare_row
 from raftkv.state_machine.commands.etcd import (
     EtcdAlarm,
     EtcdGrant,
@@ -30,9 +30,9 @@ from raftkv.state_machine.commands.etcd import (
 )
 from raftkv.state_machine.commands.operations import Compare
 from raftkv.state_machine.commands.results import EtcdResult, LeaseResult, TxnResult
-from raftkv.state_machine.engine.etcd.execution import SHARDED
-from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, Selection, in_pages
-from raftkv.state_machine.engine.etcd_state import Phase
+from raftkv.state_machine.engine.etcd.execution import SHARDED_STORE_MESSAGE
+from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, RangeCollector, paginate_rows
+from raftkv.state_machine.engine.etcd_state import ImportPhase
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import Item
@@ -88,19 +88,19 @@ class EtcdOperations:
         """Whether ``prepare`` has nothing to do. Raises ``CrossShard`` if the store is sharded."""
         machine = self._machine
         if machine.shards is not None:
-            raise CrossShard(SHARDED)
+            raise CrossShard(SHARDED_STORE_MESSAGE)
         return bool(machine.store.revision and not self.is_loading)
 
     @property
     def is_loading(self) -> bool:
         """Whether an import has copied only a part of the keys."""
-        return self._machine.etcd.last_import.phase == Phase.LOADING
+        return self._machine.etcd.last_import.phase == ImportPhase.LOADING
 
     async def catch_up(self, deadline: float) -> None:
         """Wait until this node is current. Raises ``CrossShard`` if the store turns out to be sharded."""
         await self._all.service.barrier(deadline)
         if self._machine.shards is not None:
-            raise CrossShard(SHARDED)
+            raise CrossShard(SHARDED_STORE_MESSAGE)
 
     async def prepare(self, deadline: float) -> None:
         """Return once the other operations may be used."""
@@ -154,13 +154,13 @@ class EtcdOperations:
             held.reserve(ARCHIVE_READ_BYTES)
         count = await view.count()
         bound = None
-        selection = Selection(query)
-        while wanted := min(selection.wanted, PAGE_ROWS):
+        selection = RangeCollector(query)
+        while wanted := min(selection.rows_needed, PAGE_ROWS):
             is_first = bound is None
             rows, bound = await view.rows(wanted, bound, reverse=selection.is_reversed)
             if held is not None and is_first and rows:
-                held.expect(min(count, selection.wanted), rows)
-            for page in map(selection.add, in_pages(rows)):
+                held.expect(min(count, selection.rows_needed), rows)
+            for page in map(selection.add, paginate_rows(rows)):
                 if held is not None:
                     held.add(page, self._machine.store, view.revision)
                 await pace.step()
@@ -192,7 +192,7 @@ class EtcdOperations:
         return await run(txn)
 
     async def _holds(self, compare: Compare, revision: int, pace: TimeSlice) -> bool:
-        """Evaluates a comparison like ``state_machine.commands.compare.range_holds``, while the store may change."""
+        """Evaluates a comparison like ``state_machine.commands.compare.compare_range``, while the store may change."""
         end = compare.key + b"\0" if compare.end is None else compare.end or None
         view = self._keys.view(compare.key, end, revision)
         bound = None
@@ -200,13 +200,13 @@ class EtcdOperations:
         while True:
             await pace.step()
             rows, bound = await view.rows(PAGE_ROWS, bound, reverse=False)
-            for page in in_pages(rows):
-                if not all(row_holds(row, compare) for _, row in page):
+            for page in paginate_rows(rows):
+                if not all(compare_row(row, compare) for _, row in page):
                     return False
                 is_empty = False
                 await pace.step()
             if bound is None:
-                return not is_empty or row_holds(None, compare)
+                return not is_empty or compare_row(None, compare)
 
     async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
         """Apply ``operation``. Returns an ``EtcdResult`` or ``TxnResult``."""
@@ -217,10 +217,12 @@ class EtcdOperations:
         if self._session is not None:
             self._session.require(Action.WATCH, start, end)
         history = self._machine.store.history
-        if history.last_compacted is None or history.compacted != self.compacted_by_clients:
+        if history.last_compacted_changes is None or history.compacted != self.compacted_by_clients:
             return None
         return [
-            each for each in history.last_compacted if start <= each[1] and (end is None or each[1] < end)
+            each
+            for each in history.last_compacted_changes
+            if start <= each[1] and (end is None or each[1] < end)
         ]
 
     async def grant_lease(self, ttl_ms: int, lease: int, deadline: float) -> LeaseResult:

@@ -11,7 +11,7 @@ from itertools import chain
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import TooManyRequests
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.row import FIRST_KEY, client_key, revisions_of
+from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, unpack_revisions
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 
 # This many rows are sorted at once.
@@ -26,7 +26,9 @@ class Versions:
         self.revision = machine.store.revision
         self.compacted = history.compacted
         self.leases = machine.leases.rows()
-        self._blocks = [some for _, changes in history.blocks() for some in batched(changes, SLICE_ROWS)]
+        self._blocks = [
+            some for _, changes in history.export_blocks() for some in batched(changes, SLICE_ROWS)
+        ]
         # These are the rows as of the compaction, in sorted runs.
         self._runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]
         # For each of those rows that has changed since, this has the revision of the change.
@@ -44,14 +46,14 @@ class Versions:
         except RuntimeError as error:
             raise TooManyRequests(str(error), retry_after_ms=1000) from None
         try:
-            while not snapshot.is_read:
-                piece = snapshot.step()
+            while not snapshot.is_exhausted:
+                piece = snapshot.read_chunk()
                 for key, row in zip(piece[::2], piece[1::2], strict=True):
                     found._maybe_add(key, row)
                     if pace.is_due:
                         await pace.step()
         finally:
-            machine.store.release(snapshot)
+            machine.store.release_snapshot(snapshot)
         for changes in found._blocks:
             for revision, key, old, _ in changes:
                 if old is not None and found._maybe_add(key, old):
@@ -68,7 +70,7 @@ class Versions:
             await pace.step()
 
     def _maybe_add(self, key: bytes, row: bytes) -> bool:
-        revision, sub_revision = revisions_of(row)
+        revision, sub_revision = unpack_revisions(row)
         if revision > self.compacted or key < FIRST_KEY:
             return False
         run = self._runs[-1]
@@ -106,10 +108,10 @@ class Versions:
             # NB: transactions of the REST API record no sub-revisions.
             last, position = at, max(sub_revision, position + 1 if at == last else 0)
             if not is_pruned or self._replaced.get(key, revision + 1) > revision:
-                yield at, position, key if key[0] else client_key(key), row
+                yield at, position, key if key[0] else to_client_key(key), row
         for at, key, _, new in chain(*self._blocks):
             if at > revision:
                 return
             if key >= FIRST_KEY:
                 last, position = at, position + 1 if at == last else 0
-                yield at, position, key if key[0] else client_key(key), new
+                yield at, position, key if key[0] else to_client_key(key), new

@@ -14,8 +14,8 @@ from raftkv.archive.records import ChangeRecord, Former, RangeGap
 from raftkv.database.history.moments import Moment, of_another_history
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
-from raftkv.state_machine.store.ring import shard_of
-from raftkv.state_machine.store.row import Item, item_of, mod_revision_of
+from raftkv.state_machine.store.ring import shard_of_key
+from raftkv.state_machine.store.row import Item, unpack_item, unpack_mod_revision
 
 _REVISION = attrgetter("revision")
 
@@ -113,7 +113,7 @@ def _drop_doubtful_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequen
     since_ms = max(each.since_ms for each in pages)
     epochs = [max(of_shard) for of_shard in zip(*(each.epochs for each in pages), strict=True)]
     for key, deletion in list(deletions.items()):
-        has_moved = bool(epochs) and epochs[shard_of(key)] > FIRST_EPOCH
+        has_moved = bool(epochs) and epochs[shard_of_key(key)] > FIRST_EPOCH
         if has_moved and deletion.wall_ms < since_ms:
             del deletions[key]
 
@@ -156,7 +156,7 @@ class _Past(NamedTuple):
 
 
 def _item(row: bytes | None) -> Item | None:
-    return None if row is None else item_of(row)
+    return None if row is None else unpack_item(row)
 
 
 def is_same(one: Item | None, other: Item | None) -> bool:
@@ -185,7 +185,7 @@ def versions(parts: Sequence[KeyChanges], until: int | None, limit: int) -> tupl
     for record in records:
         if len(found) == limit:
             return found, found[-1].revision
-        if not (record.is_deletion if row is None else mod_revision_of(row) == record.revision):
+        if not (record.is_deletion if row is None else unpack_mod_revision(row) == record.revision):
             break
         if record.is_deletion and record.revision < removed:
             # The key may have been created and deleted again since.
@@ -196,5 +196,5 @@ def versions(parts: Sequence[KeyChanges], until: int | None, limit: int) -> tupl
         if found and (known or (row is not None and len(found) == limit)):
             return found, found[-1].revision
     if row is not None:
-        found.append(Version(mod_revision_of(row), item_of(row), None))
+        found.append(Version(unpack_mod_revision(row), unpack_item(row), None))
     return found, None

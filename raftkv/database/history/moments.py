@@ -25,7 +25,7 @@ _MS = timedelta(milliseconds=1)
 
 
 class Pin(Struct, frozen=True, array_like=True):
-    """What a moment means in one group: a revision, or else a ``Period`` of its history time."""
+    """What a moment means in one group: a revision, or else a ``HistoryTimeRange`` of its history time."""
 
     revision: Revision | None
     earliest_ms: _HistoryTime = 0

@@ -21,8 +21,8 @@ from raftkv.database.history.moments import Moment, Pin, Revision, of_another_hi
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.shards import Holding, SeveralShards, shard_of_range
-from raftkv.state_machine.store.row import key_text
+from raftkv.state_machine.engine.shards import LocalShard, MultipleShardsError, shard_of_range
+from raftkv.state_machine.store.row import format_stored_key
 
 MAX_KEYS = 1_000  # per page
 _PAGE_BYTES = 1 << 20
@@ -50,7 +50,7 @@ class HistoryPage(Struct):
     the ``moments``, or one item with the last deletions. Both are complete up to ``rest``, and may go beyond.
     """
 
-    # This is ``Shards.serving``, or empty if the store has no shards.
+    # This is ``GroupShardState.serving``, or empty if the store has no shards.
     serving: bytes
     # For each shard, this has the epoch of the last move in which this group took part.
     epochs: list[int]
@@ -172,7 +172,7 @@ class HistoryReader:
             if not moments:
                 former = await archive.deletions(low, high, question.limit, deadline)
                 former = former._replace(records=self._dated(former.records))
-                removed = (archive.timeline.wall_ms(each.wall_ms + 1) for each in former.range_gaps)
+                removed = (archive.timeline.to_wall_ms(each.wall_ms + 1) for each in former.range_gaps)
                 page.since_ms = max([self._since_ms, *removed])
             elif revision < store.revision:
                 former = await archive.former(low, high, revision, question.limit, reverse=reverse)
@@ -181,7 +181,7 @@ class HistoryReader:
             # The earliest moment has all keys that differ.
             if is_sparse and keys is None:
                 keys = {*(each.key for each in former.records), *former.gone}
-                page.rows = [(key, row) for key in keys if (row := store.row(key)) is not None]
+                page.rows = [(key, row) for key in keys if (row := store.get_row(key)) is not None]
             formers[revision] = former if keys is None else _only(former, keys)
             page.rest = former.rest or page.rest
         page.formers = [_within(formers[each], start, end) for each in revisions or [-1]]
@@ -230,7 +230,7 @@ class HistoryReader:
         if moment.pins:
             return Pin(timeline.begins_after)
         earliest_ms, latest_ms = self._archive.period_of(wall_ms, now_ms, is_age=moment.age_ms is not None)
-        if earliest_ms >= timeline.now_ms and timeline.has(earliest_ms):
+        if earliest_ms >= timeline.now_ms and timeline.covers_time(earliest_ms):
             # Pin the revision, because a later batch may still get the same time.
             return Pin(self._store.revision)
         return Pin(None, earliest_ms, min(latest_ms, timeline.now_ms))
@@ -249,9 +249,9 @@ class HistoryReader:
             return 0
         try:
             shard = shard_of_range(start, end) or 0
-        except SeveralShards:
+        except MultipleShardsError:
             return 0
-        return 0 if shards.serving[shard] else shards.held[shard].frozen_at
+        return 0 if shards.serving[shard] else shards.held[shard].frozen_revision
 
     def _own_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
         """Translates a revision of a range to the revision at which this group must read its history.
@@ -261,21 +261,21 @@ class HistoryReader:
         if (shards := self._sharding.shards) is not None:
             try:
                 shard = shard_of_range(start, end) or 0
-            except SeveralShards:
+            except MultipleShardsError:
                 raise CrossShard(
                     "these keys are in different shards, whose revisions differ: give a time or an age"
                 ) from None
             held = shards.held[shard]
             if not shards.serving[shard]:
-                is_unconcerned = held == Holding() or 0 < held.frozen_at <= revision
+                is_unconcerned = held == LocalShard() or 0 < held.frozen_revision <= revision
                 revision = self._store.revision if is_unconcerned else min(revision, self._store.revision)
-            elif self._lost_ms and revision < held.left_at:
+            elif self._lost_ms and revision < held.departure_revision:
                 error = self._lost()
-                error.extra["oldest"] = held.left_at
+                error.extra["oldest"] = held.departure_revision
                 raise error
             # After a loss, the shard's owner refuses each revision for which another group is needed.
             timeline = self._machine.timeline
-            if timeline.is_whole or (self._lost_ms and not shards.serving[shard]):
+            if timeline.is_complete or (self._lost_ms and not shards.serving[shard]):
                 return max(revision, timeline.begins_after)
         return revision
 
@@ -289,7 +289,7 @@ class HistoryReader:
         archive = self._archive
         key = question.key
         hides = self._sharding.hides()
-        row = None if hides is not None and hides(key) else self._store.row(key)
+        row = None if hides is not None and hides(key) else self._store.get_row(key)
         serving = self._sharding.layout.serving
         found = KeyChanges(serving, self._epochs, row, [], has_more=True, gap=None, since_ms=0)
         before = (self._store.revision if question.until is None else question.until) + 1
@@ -309,9 +309,9 @@ class HistoryReader:
     def _dated(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
         """Returns the records with wall times instead of history times."""
         timeline = self._machine.timeline
-        if not timeline.setbacks:
+        if not timeline.rewinds:
             return records
-        return [each._replace(wall_ms=timeline.wall_ms(each.wall_ms)) for each in records]
+        return [each._replace(wall_ms=timeline.to_wall_ms(each.wall_ms)) for each in records]
 
 
 def _check_doubt(pin: Pin, former: Former) -> None:
@@ -321,7 +321,7 @@ def _check_doubt(pin: Pin, former: Former) -> None:
     for record in former.records:
         if record.wall_ms <= pin.latest_ms:
             doubt = format_duration(pin.latest_ms - pin.earliest_ms)
-            key = key_text(record.key[:200])
+            key = format_stored_key(record.key[:200])
             raise RevisionCompacted(
                 f"the cluster's clocks were set back, so that moment is only known to within {doubt}, "
                 f"in which the key {key!r} has changed. Give a revision, which raftkv history shows"

@@ -19,9 +19,9 @@ from raftkv.database.sharding.groups import ChangeTable, GroupClient, GroupState
 from raftkv.errors import RaftkvError, WrongStep
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
-from raftkv.state_machine.commands.steps import Step
-from raftkv.state_machine.engine.sharding.owners import Owner, Table, confirmation
-from raftkv.state_machine.engine.shards import GroupStatus, Shards
+from raftkv.state_machine.commands.steps import ShardingStep
+from raftkv.state_machine.engine.sharding.owners import ShardOwner, ShardOwnerTable, plan_confirmation
+from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 
 logger = get_logger(__name__)
 
@@ -38,7 +38,7 @@ class Seen(NamedTuple):
     """The state and the shards that a group has reported."""
 
     state: GroupState
-    shards: Shards
+    shards: GroupShardState
 
 
 def call_deadline() -> float:
@@ -68,27 +68,31 @@ async def look(groups: Groups, deadline: float) -> dict[str, Seen]:
     return {name: Seen(state, shards) for name, state in states.items() if (shards := state.shards())}
 
 
-async def send_steps(group: GroupClient, home: str, sent: Iterable[Step], *, deadline: float) -> list[str]:
+async def send_steps(
+    group: GroupClient, home: str, sent: Iterable[ShardingStep], *, deadline: float
+) -> list[str]:
     """Applies steps of the incarnation ``home``. Returns for each step why it was rejected, or ""."""
     return await group.steps(home, [encode(step) for step in sent], deadline=deadline)
 
 
-async def send_step(group: GroupClient, home: str, step: Step, *, deadline: float) -> None:
+async def send_step(group: GroupClient, home: str, step: ShardingStep, *, deadline: float) -> None:
     """Apply one step of the incarnation ``home``. Raises ``WrongStep`` if it isn't possible."""
     if why := (await send_steps(group, home, [step], deadline=deadline))[0]:
         raise WrongStep(why)
 
 
 async def save_owners(
-    change_table: ChangeTable, seen: Table, owners: Mapping[int, Owner], deadline: float
-) -> Table:
+    change_table: ChangeTable, seen: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
+) -> ShardOwnerTable:
     """Stores ``owners``, which were decided from the table ``seen``, as far as that is still current."""
 
-    def change(table: Table) -> Table:
+    def change(table: ShardOwnerTable) -> ShardOwnerTable:
         # A group was replaced meanwhile, and what it had no longer counts.
         if table.fenced != seen.fenced:
             return table
-        return table.change({at: each for at, each in owners.items() if table.owners[at] == seen.owners[at]})
+        return table.with_owners(
+            {at: each for at, each in owners.items() if table.owners[at] == seen.owners[at]}
+        )
 
     return await change_table(change, deadline)
 
@@ -97,7 +101,7 @@ async def save_owners(
 
 
 async def publish(
-    table: Table, groups: Groups, states: Mapping[str, Seen], deadline: float
+    table: ShardOwnerTable, groups: Groups, states: Mapping[str, Seen], deadline: float
 ) -> dict[str, RaftkvError]:
     """Give the groups in ``states`` the table and the current accounts. Returns why some didn't get them."""
     home = groups[table.home]
@@ -125,7 +129,9 @@ async def confirm_waiting(
     """
     # NB: read the table after the states. While a group isn't a member, it neither gets nor loses a shard.
     table = await change_table(lambda table: table, deadline)
-    states = {name: seen for name, seen in states.items() if table.name_of(seen.state.cluster_id) == name}
+    states = {
+        name: seen for name, seen in states.items() if table.find_group_name(seen.state.cluster_id) == name
+    }
     waiting = {name: seen.shards for name, seen in states.items() if waits(table, name, seen.shards)}
     if undone := _undone_moves(table, waiting):
         table = await save_owners(change_table, table, undone, deadline)
@@ -134,7 +140,8 @@ async def confirm_waiting(
     missing = [
         name
         for name, group in table.groups.items()
-        if (name in failed or name not in states) and not (group.leaves and name not in table.involved())
+        if (name in failed or name not in states)
+        and not (group.is_leaving and name not in table.involved_groups())
     ]
     if missing or _undone_moves(table, waiting):
         return missing
@@ -143,33 +150,37 @@ async def confirm_waiting(
     # The home cluster comes last, because clients wait for it.
     for name in sorted(waiting, key=lambda name: name == table.home):
         shards = waiting[name]
-        stages = bytes(confirmation(table.owners[at], name, held)[0] for at, held in enumerate(shards.held))
-        step = steps.Confirm(shards.affiliation.changed_at, epochs, stages)
-        if not (await send_steps(groups[name], table.author, [step], deadline=deadline))[0]:
+        stages = bytes(
+            plan_confirmation(table.owners[at], name, held)[0] for at, held in enumerate(shards.held)
+        )
+        step = steps.Confirm(shards.membership.changed_revision, epochs, stages)
+        if not (await send_steps(groups[name], table.home_incarnation, [step], deadline=deadline))[0]:
             logger.info("Group confirmed", group=name)
     return []
 
 
-def waits(table: Table, name: str, shards: Shards) -> bool:
+def waits(table: ShardOwnerTable, name: str, shards: GroupShardState) -> bool:
     """Whether a group of the table must be confirmed."""
-    status = shards.affiliation.status
-    return status is GroupStatus.WAITING or (status is GroupStatus.REMOVED and not table.groups[name].leaves)
+    status = shards.membership.status
+    return status is GroupStatus.WAITING or (
+        status is GroupStatus.REMOVED and not table.groups[name].is_leaving
+    )
 
 
-def _undone_moves(table: Table, waiting: Mapping[str, Shards]) -> dict[int, Owner]:
+def _undone_moves(table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]) -> dict[int, ShardOwner]:
     """The owners that must be stored before these groups can be confirmed."""
     return {
         shard: after
         for name, shards in waiting.items()
         for shard, owner in enumerate(table.owners)
-        if (after := confirmation(owner, name, shards.held[shard])[1]) != owner
+        if (after := plan_confirmation(owner, name, shards.held[shard])[1]) != owner
     }
 
 
 # -- what each group does ----------------------------------------------------------------------------------
 
 
-async def report(table: Table, name: str, groups: Groups, successors: Groups) -> None:
+async def report(table: ShardOwnerTable, name: str, groups: Groups, successors: Groups) -> None:
     """Tells the home cluster where the group ``name`` is, and stops the group if it is no longer a member.
 
     ``successors`` reaches the other groups, in whichever incarnation is at their addresses.
@@ -177,7 +188,7 @@ async def report(table: Table, name: str, groups: Groups, successors: Groups) ->
     own = (await look({name: groups[name]}, call_deadline())).get(name)
     if own is None or not own.shards.is_member:
         return
-    affiliation = own.shards.affiliation
+    affiliation = own.shards.membership
     status = None
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
@@ -197,6 +208,6 @@ async def report(table: Table, name: str, groups: Groups, successors: Groups) ->
         await groups[name].fence(own.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:
         await send_step(
-            groups[name], affiliation.home, steps.Leave(affiliation.changed_at), deadline=deadline
+            groups[name], affiliation.home, steps.Leave(affiliation.changed_revision), deadline=deadline
         )
         logger.warning("Group was removed from the store: it serves no client", group=name)

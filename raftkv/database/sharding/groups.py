@@ -23,16 +23,16 @@ from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, WrongStep
 from raftkv.state_machine.commands.commands import FromHome, decode_step, encode
-from raftkv.state_machine.commands.operations import Compare, Delete, Put, Relation, Target, Txn
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
 from raftkv.state_machine.commands.steps import Fence, Freeze, Import
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding import copying
-from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, Table
+from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
 from raftkv.state_machine.engine.sharding.pins import PinnedShard, collect_pins
-from raftkv.state_machine.engine.shards import GroupStatus, Shards
-from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
+from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.lease import MIN_ID
-from raftkv.state_machine.store.row import ACCOUNTS, FIRST_KEY, Item
+from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_KEY, Item
 from raftkv.state_machine.store.store import Store, prefix_end
 
 logger = get_logger(__name__)
@@ -48,7 +48,7 @@ _BYTES_AT_ONCE = 256 << 10
 
 
 # This is cached because the mover asks every second, and the shards seldom change.
-_decode_shards = lru_cache(maxsize=32)(Shards.decode)
+_decode_shards = lru_cache(maxsize=32)(GroupShardState.decode)
 
 
 class GroupState(NamedTuple):
@@ -56,7 +56,7 @@ class GroupState(NamedTuple):
 
     cluster_id: str
     urls: Sequence[str]
-    # This is the result of ``Shards.encode``, or b"" if the cluster has no shards.
+    # This is the result of ``GroupShardState.encode``, or b"" if the cluster has no shards.
     held: bytes
     restored_revision: int
     # ``version`` and ``accounts_version`` are the versions of the group's copies of the table and the
@@ -64,12 +64,12 @@ class GroupState(NamedTuple):
     version: int
     accounts_version: int
 
-    def shards(self) -> Shards | None:
+    def shards(self) -> GroupShardState | None:
         """Returns the cluster's shards, or None if it has none. Don't modify them: they are cached."""
         return _decode_shards(self.held, self.restored_revision) if self.held else None
 
 
-ChangeTable = Callable[[Callable[[Table], Table], float], Awaitable[Table]]
+ChangeTable = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], Awaitable[ShardOwnerTable]]
 """Applies a function to the home cluster's current table, until a deadline, and returns the result."""
 
 
@@ -110,7 +110,7 @@ class OwnGroup:
             await self._host.service.barrier(deadline)
         try:
             return await found(self, *arguments, deadline=deadline)
-        except (copying.NotFrozen, copying.Pinned, Compacted) as error:
+        except (copying.ShardNotFrozenError, copying.ShardPinnedError, CompactedError) as error:
             raise WrongStep(str(error)) from None
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{method}: {error}") from None
@@ -138,7 +138,7 @@ class OwnGroup:
     async def is_empty(self, *, deadline: float) -> bool:
         """Returns whether the group has neither keys nor leases."""
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
-        return not (has_keys or self._machine.leases.page(MIN_ID - 1, 1))
+        return not (has_keys or self._machine.leases.list_page(MIN_ID - 1, 1))
 
     async def steps(self, home: str, encoded: Sequence[bytes], /, *, deadline: float) -> list[str]:
         """Applies steps that the incarnation ``home`` sends. Returns for each why it was rejected, or "".
@@ -157,7 +157,7 @@ class OwnGroup:
 
     # -- moves: see ``state_machine.engine.copying`` ------------------------------------------------------------------
 
-    async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.Piece:
+    async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.ShardChunk:
         return copying.read_rows(self._machine, frozenset(shards), after)
 
     async def pinned(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
@@ -171,7 +171,7 @@ class OwnGroup:
 
     async def changes(
         self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
-    ) -> copying.Piece:
+    ) -> copying.ShardChunk:
         return copying.read_changes(self._machine, frozenset(shards), since)
 
     async def freeze(
@@ -183,7 +183,7 @@ class OwnGroup:
         /,
         *,
         deadline: float,
-    ) -> tuple[copying.Piece, copying.Rest]:
+    ) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
         """Stops serving the shards in ``lot``, which has pairs of a shard and the epoch of its move.
 
         Returns the first results of ``changes`` and ``rest``. Raises ``WrongStep`` if another group may serve
@@ -191,18 +191,18 @@ class OwnGroup:
         """
         await self.steps(home, [encode(Freeze(*each)) for each in lot], deadline=deadline)
         shards = frozenset(shard for shard, _ in lot)
-        rest = copying.read_rest(self._machine, dict(lot), copied_ms)
+        rest = copying.read_metadata_page(self._machine, dict(lot), copied_ms)
         return copying.read_changes(self._machine, shards, since), rest
 
     async def rest(
         self, lot: Sequence[tuple[int, int]], copied_ms: int, after: Sequence[Any], /, *, deadline: float
-    ) -> copying.Rest:
-        return copying.read_rest(self._machine, dict(lot), copied_ms, after)
+    ) -> copying.ShardMetadataPage:
+        return copying.read_metadata_page(self._machine, dict(lot), copied_ms, after)
 
     async def left(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
-        return copying.read_left(self._machine, frozenset(shards), after)
+        return copying.read_leftover_keys(self._machine, frozenset(shards), after)
 
     # -- copies of what the home cluster has ----------------------------------------------------------------
 
@@ -227,13 +227,13 @@ class OwnGroup:
         ``accounts`` may be None. Otherwise this returns when the group's nodes have applied them. Raises
         ``WrongStep`` if the group obeys another home cluster.
         """
-        while not await self._try_to_keep(Table.decode(table), accounts, deadline):
+        while not await self._try_to_keep(ShardOwnerTable.decode(table), accounts, deadline):
             pass
         if accounts is not None:
             await self._host.accounts.reach_all(deadline)
 
     async def _try_to_keep(
-        self, table: Table, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
+        self, table: ShardOwnerTable, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
     ) -> bool:
         """Makes one attempt of ``keep``. Returns False if another change came in between.
 
@@ -242,7 +242,7 @@ class OwnGroup:
         store = self._machine.store
         shards = self._machine.shards
         known = self._copy()
-        if shards is None or shards.affiliation.home != table.author:
+        if shards is None or shards.membership.home != table.home_incarnation:
             raise WrongStep("this cluster obeys another home cluster")
         version = NO_COPY if known is None else known.accounts_version
         changes: list[Put | Delete] = []
@@ -261,7 +261,8 @@ class OwnGroup:
         commands.append([Put(TABLE_KEY, newest.encode())])
         for then in commands:
             unchanged = [
-                Compare(key, Target.MOD_REVISION, Relation.EQUAL, at) for key, at in revisions.items()
+                Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, at)
+                for key, at in revisions.items()
             ]
             result = await self._host.service.propose(encode(Txn(unchanged, then, [])), deadline)
             if not result.succeeded:
@@ -269,11 +270,13 @@ class OwnGroup:
             revisions[CHANGED] = result.revision
         return True
 
-    def _copy(self) -> Table | None:
+    def _copy(self) -> ShardOwnerTable | None:
         """The table, if it is from the home cluster that this group obeys."""
         table = self._host.sharding.table
         shards = self._machine.shards
-        is_current = table is not None and shards is not None and table.author == shards.affiliation.home
+        is_current = (
+            table is not None and shards is not None and table.home_incarnation == shards.membership.home
+        )
         return table if is_current else None
 
     async def fence(self, incarnation: str, /, *, deadline: float) -> None:
@@ -293,14 +296,18 @@ class OwnGroup:
         table = self._copy()
 
         # A group that is newer than all backups is in neither list. Other groups have its shards now.
-        if table is not None and not table.name_of(incarnation) and {incarnation, home} & set(table.fenced):
+        if (
+            table is not None
+            and not table.find_group_name(incarnation)
+            and {incarnation, home} & set(table.fenced)
+        ):
             return GroupStatus.REPLACED
         sharding.require_member()
         if table is None or not sharding.is_home:
             return GroupStatus.MEMBER
-        if table.name_of(incarnation) is None:
+        if table.find_group_name(incarnation) is None:
             return GroupStatus.REMOVED
-        await self._change_table(lambda now: now.located(incarnation, urls), deadline)
+        await self._change_table(lambda now: now.with_group_urls(incarnation, urls), deadline)
         return GroupStatus.MEMBER
 
 
@@ -324,9 +331,9 @@ def _read_pins(result: Any) -> dict[int, PinnedShard]:
     return {shard: PinnedShard._make(fields) for shard, fields in result.items()}
 
 
-def _read_frozen(result: Any) -> tuple[copying.Piece, copying.Rest]:
+def _read_frozen(result: Any) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
     changes, rest = result
-    return copying.Piece._make(changes), copying.Rest._make(rest)
+    return copying.ShardChunk._make(changes), copying.ShardMetadataPage._make(rest)
 
 
 class GroupClient:
@@ -344,10 +351,10 @@ class GroupClient:
     steps = _client_method(OwnGroup.steps)
     pinned = _client_method(OwnGroup.pinned)
     pins = _client_method(OwnGroup.pins, _read_pins)
-    rows = _client_method(OwnGroup.rows, copying.Piece._make)
-    changes = _client_method(OwnGroup.changes, copying.Piece._make)
+    rows = _client_method(OwnGroup.rows, copying.ShardChunk._make)
+    changes = _client_method(OwnGroup.changes, copying.ShardChunk._make)
     freeze = _client_method(OwnGroup.freeze, _read_frozen)
-    rest = _client_method(OwnGroup.rest, copying.Rest._make)
+    rest = _client_method(OwnGroup.rest, copying.ShardMetadataPage._make)
     left = _client_method(OwnGroup.left)
     accounts = _client_method(OwnGroup.accounts)
     accounts_version = _client_method(OwnGroup.accounts_version)
@@ -361,12 +368,12 @@ _METHODS = {name: getattr(OwnGroup, name) for name in vars(GroupClient) if not n
 
 
 def _account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
-    return store.page(ACCOUNTS, prefix_end(ACCOUNTS), len(store) or 1).items
+    return store.read_page(ACCOUNTS_PREFIX, prefix_end(ACCOUNTS_PREFIX), len(store) or 1).items
 
 
 def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[Put | Delete]:
     """The changes that turn this group's accounts into ``accounts``."""
-    new = {key: value for key, value in accounts if key.startswith(ACCOUNTS) and key != CHANGED}
+    new = {key: value for key, value in accounts if key.startswith(ACCOUNTS_PREFIX) and key != CHANGED}
     old = {key: item.value for key, item in _account_rows(store) if key != CHANGED}
     deleted = [Delete(key) for key in old if key not in new]
     return [*deleted, *(Put(key, value) for key, value in new.items() if old.get(key) != value)]

@@ -18,10 +18,15 @@ from raftkv.database.sharding.group_status import Seen, ask_each, look, send_ste
 from raftkv.database.sharding.groups import ChangeTable, GroupClient, GroupState
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.commands.steps import Step
-from raftkv.state_machine.engine.restore import unused_revision
-from raftkv.state_machine.engine.sharding.owners import GroupEntry, GroupIdentity, Table, recovered
-from raftkv.state_machine.engine.shards import Affiliation, GroupStatus
+from raftkv.state_machine.commands.steps import ShardingStep
+from raftkv.state_machine.engine.restore import choose_unused_revision
+from raftkv.state_machine.engine.sharding.owners import (
+    GroupEntry,
+    GroupIdentity,
+    ShardOwnerTable,
+    recover_owner,
+)
+from raftkv.state_machine.engine.shards import GroupMembership, GroupStatus
 
 logger = get_logger(__name__)
 
@@ -40,8 +45,8 @@ class Found(NamedTuple):
     client: GroupClient
     urls: tuple[str, ...]
     state: GroupState
-    affiliation: Affiliation | None
-    table: Table | None
+    affiliation: GroupMembership | None
+    table: ShardOwnerTable | None
     # Whether the cluster isn't a group, and has no keys or leases.
     is_empty: bool
 
@@ -62,7 +67,7 @@ class Confirmed(NamedTuple):
     backup.
     """
 
-    table: Table
+    table: ShardOwnerTable
     incomplete: list[int]
 
 
@@ -70,7 +75,7 @@ async def inspect(connect: Connect, urls: Sequence[str], deadline: float) -> Fou
     """Ask whichever cluster is at ``urls`` what it is. Raises ``RaftkvError``."""
     state = await connect(urls, None).state(deadline=deadline)
     shards = state.shards()
-    ids = ("", "") if shards is None else (shards.affiliation.store_id, shards.affiliation.group_id)
+    ids = ("", "") if shards is None else (shards.membership.store_id, shards.membership.group_id)
     return await _found(connect(urls, GroupIdentity(*ids, state.cluster_id)), urls, state, deadline)
 
 
@@ -81,7 +86,12 @@ async def _found(client: GroupClient, urls: Sequence[str], state: GroupState, de
         return Found(client, urls, state, None, None, await client.is_empty(deadline=deadline))
     table = await client.table(deadline=deadline)
     return Found(
-        client, urls, state, shards.affiliation, Table.decode(table) if table else None, is_empty=False
+        client,
+        urls,
+        state,
+        shards.membership,
+        ShardOwnerTable.decode(table) if table else None,
+        is_empty=False,
     )
 
 
@@ -144,13 +154,13 @@ class Confirmation:
 
     async def _find(
         self, home: Found, addresses: Mapping[str, Sequence[str]], deadline: float
-    ) -> tuple[Table, dict[str, Found]]:
+    ) -> tuple[ShardOwnerTable, dict[str, Found]]:
         """Returns the latest table, and a cluster for each group.
 
         After a restore of the home cluster, the other groups know better which groups there are.
         """
         table = home.table
-        is_current = home.table is not None and home.table.author == home.state.cluster_id
+        is_current = home.table is not None and home.table.home_incarnation == home.state.cluster_id
         answers: dict[_Urls, Found] = {}
         errors: dict[_Urls, RaftkvError] = {}
         while True:
@@ -189,21 +199,21 @@ class Confirmation:
             found = {name: each for name, each in found.items() if not each.is_removed}
         return table, {table.home: home, **found}
 
-    def _latest(self, home: Found, others: Sequence[Found]) -> Table | None:
+    def _latest(self, home: Found, others: Sequence[Found]) -> ShardOwnerTable | None:
         """Returns this store's latest table: that of the live groups, or else that of the last backup."""
         own_ids = self._ancestors if home.affiliation is None else [home.affiliation.group_id]
         having = [
             ((each.is_live, table.version), table)
             for each in (home, *others)
             if (table := each.table) is not None
-            and (table.groups[table.home].id in own_ids or table.author in self._ancestors)
+            and (table.groups[table.home].id in own_ids or table.home_incarnation in self._ancestors)
         ]
         return max(having, key=itemgetter(0))[1] if having else None
 
-    def _new_incarnations(self, old: Table, found: Mapping[str, Found]) -> list[str]:
+    def _new_incarnations(self, old: ShardOwnerTable, found: Mapping[str, Found]) -> list[str]:
         """The names of the groups whose clusters aren't those in the table. Raises ``ChangeRefused``."""
         home = found[old.home].state.cluster_id
-        new = [name for name, each in found.items() if old.name_of(each.state.cluster_id) != name]
+        new = [name for name, each in found.items() if old.find_group_name(each.state.cluster_id) != name]
         for name, each in found.items():
             if why := self._reason_to_reject(old, name, each, home):
                 raise ChangeRefused(f"nothing was changed: the cluster at {','.join(each.urls)} {why}")
@@ -221,7 +231,7 @@ class Confirmation:
                 )
         return new
 
-    def _reason_to_reject(self, old: Table, name: str, found: Found, home: str) -> str:
+    def _reason_to_reject(self, old: ShardOwnerTable, name: str, found: Found, home: str) -> str:
         """Returns why a cluster can't be the group ``name``, or "" if it can. ``home`` is this
         cluster's id.
         """
@@ -243,15 +253,19 @@ class Confirmation:
             return f"is not group {name} of this store"
         is_free = joined.status is GroupStatus.WAITING and joined.home in ("", home)
         return (
-            "" if is_free or old.name_of(cluster_id) == name else "belongs to another store, or was removed"
+            ""
+            if is_free or old.find_group_name(cluster_id) == name
+            else "belongs to another store, or was removed"
         )
 
     # -- the decision --------------------------------------------------------------------------------------
 
-    def _store_id(self, old: Table, found: Mapping[str, Found]) -> str:
+    def _store_id(self, old: ShardOwnerTable, found: Mapping[str, Found]) -> str:
         return old.store_id if self._replace else found[old.home].state.cluster_id
 
-    async def _claim(self, old: Table, found: Mapping[str, Found], deadline: float) -> dict[str, Seen]:
+    async def _claim(
+        self, old: ShardOwnerTable, found: Mapping[str, Found], deadline: float
+    ) -> dict[str, Seen]:
         """Makes all clusters obey this home cluster, and returns their states.
 
         The states no longer change then, unless this home cluster wasn't restored.
@@ -261,9 +275,9 @@ class Confirmation:
         revision = max(each.state.restored_revision for each in found.values())
         if any(each.affiliation is None for name, each in found.items() if name != old.home):
             # An empty cluster starts at an unused revision, as it would after a restore.
-            revision = unused_revision(max(revision, old.version), time.time())
+            revision = choose_unused_revision(max(revision, old.version), time.time())
         for name, each in found.items():
-            step: Step
+            step: ShardingStep
             if each.affiliation is not None:
                 step = steps.Follow(store_id, each.affiliation.home, revision)
             elif name == old.home:
@@ -277,21 +291,25 @@ class Confirmation:
         return states
 
     def _decided(
-        self, now: Table, old: Table, found: Mapping[str, Found], states: Mapping[str, Seen]
-    ) -> Table:
+        self,
+        now: ShardOwnerTable,
+        old: ShardOwnerTable,
+        found: Mapping[str, Found],
+        states: Mapping[str, Seen],
+    ) -> ShardOwnerTable:
         """Returns the table with the new incarnations.
 
         ``now`` is the home cluster's table. ``old`` is the table that ``found`` was checked against.
         """
         home = found[old.home].state.cluster_id
         groups = {
-            name: GroupEntry(states[name].shards.affiliation.group_id, each.state.cluster_id, each.urls)
+            name: GroupEntry(states[name].shards.membership.group_id, each.state.cluster_id, each.urls)
             for name, each in found.items()
         }
         if _incarnations(now.groups) == _incarnations(groups):
             # Another run of the same command was faster.
             return now
-        if now.author == home and _incarnations(now.groups) != _incarnations(old.groups):
+        if now.home_incarnation == home and _incarnations(now.groups) != _incarnations(old.groups):
             raise ChangeRefused("the groups have changed meanwhile")
         former = {group.cluster_id for name, group in old.groups.items() if name in found}
 
@@ -299,23 +317,25 @@ class Confirmation:
         former |= {each.affiliation.home for each in found.values() if each.affiliation is not None}
         replaced = sorted(former - {"", *_incarnations(groups), *old.fenced})
         fenced = (*old.fenced, *replaced) if self._replace else ()
-        if now.author == home:
+        if now.home_incarnation == home:
             groups = {
-                name: group._replace(leaves=now.groups.get(name, group).leaves)
+                name: group._replace(is_leaving=now.groups.get(name, group).is_leaving)
                 for name, group in groups.items()
             }
             return now._replace(groups=groups, fenced=fenced)
         live = [name for name, seen in states.items() if seen.shards.is_member]
         owners = [
-            recovered(owner, old.home, {name: seen.shards.held[shard] for name, seen in states.items()}, live)
+            recover_owner(
+                owner, old.home, {name: seen.shards.held[shard] for name, seen in states.items()}, live
+            )
             for shard, owner in enumerate(old.owners)
         ]
         return now._replace(groups=groups, owners=owners, store_id=self._store_id(old, found), fenced=fenced)
 
-    async def _fence(self, old: Table, new: Sequence[str], deadline: float) -> None:
+    async def _fence(self, old: ShardOwnerTable, new: Sequence[str], deadline: float) -> None:
         """Fences the old incarnations that answer. The others learn of it when they next ask any group."""
         until = _share_of(deadline)
-        former = {name: old.identity(name) for name in new if name in old.groups}
+        former = {name: old.group_identity(name) for name in new if name in old.groups}
         _, errors = await ask_each(
             {
                 name: self._connect(old.groups[name].urls, each).fence(each.incarnation, deadline=until)

@@ -22,12 +22,17 @@ from raftkv.errors import (
     ShardMoved,
     TimedOut,
 )
-from raftkv.state_machine.commands.commands import Batch, KeepAlive, Revoke, Single, UserCommand
+from raftkv.state_machine.commands.commands import Batch, BatchableCommand, KeepAlive, Revoke, UserCommand
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, GroupIdentity, Table
-from raftkv.state_machine.engine.shards import GroupStatus, SeveralShards, Shards, shard_of_range
+from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, GroupIdentity, ShardOwnerTable
+from raftkv.state_machine.engine.shards import (
+    GroupShardState,
+    GroupStatus,
+    MultipleShardsError,
+    shard_of_range,
+)
 from raftkv.state_machine.store.locks import shard_of_row
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 
 # A response that has begun by its deadline gets this much longer for its body.
 _BODY_S = 1.0
@@ -80,7 +85,7 @@ class Forwarded(NamedTuple):
 class Layout(NamedTuple):
     """Which rows this group lists. A list read while the layout changed may have too many or too few."""
 
-    # This is ``Shards.serving``, or empty if the store has no shards.
+    # This is ``GroupShardState.serving``, or empty if the store has no shards.
     serving: bytes
     hides_rows: bool
 
@@ -133,11 +138,11 @@ class Sharding:
         self.groups: Callable[[], Mapping[str, _AskedGroup]] = dict
         # This is the row that ``_table`` was decoded from.
         self._row: bytes | None = None
-        self._table: Table | None = None
+        self._table: ShardOwnerTable | None = None
         self.load = ShardLoad(machine.store)
 
     @property
-    def shards(self) -> Shards | None:
+    def shards(self) -> GroupShardState | None:
         """This group's shards, or None if this node knows of no other groups.
 
         On a lagging node, None may be outdated: check again after a barrier or a write.
@@ -145,14 +150,14 @@ class Sharding:
         return self._machine.shards
 
     @property
-    def table(self) -> Table | None:
+    def table(self) -> ShardOwnerTable | None:
         """This node's copy of the table, with its version."""
-        row = self._store.row(TABLE_KEY)
+        row = self._store.get_row(TABLE_KEY)
         if row is not self._row:
             self._row = row
             self._table = None
             if (item := self._store.get(TABLE_KEY)) is not None:
-                table = Table.decode(item.value)
+                table = ShardOwnerTable.decode(item.value)
                 self._table = table._replace(version=table.version or item.mod_revision)
         return self._table
 
@@ -168,7 +173,7 @@ class Sharding:
         """The identity of this group."""
         if self.shards is None:
             return GroupIdentity("", "", self._cluster_id)
-        own = self.shards.affiliation
+        own = self.shards.membership
         return GroupIdentity(own.store_id, own.group_id, self._cluster_id)
 
     @property
@@ -181,32 +186,34 @@ class Sharding:
         shards = self.shards
         if shards is None or shards.is_member:
             return True
-        return self.is_home and shards.affiliation.status is GroupStatus.WAITING
+        return self.is_home and shards.membership.status is GroupStatus.WAITING
 
     @property
     def has_left(self) -> bool:
         """Whether this group was removed or replaced."""
         shards = self.shards
-        return shards is not None and shards.affiliation.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
+        return shards is not None and shards.membership.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
 
     def has_group(self, cluster_id: str) -> bool:
         """Returns whether ``cluster_id`` is a group of the store, or was one until it was restored."""
         table = self.table
-        return table is not None and (table.name_of(cluster_id) is not None or cluster_id in table.fenced)
+        return table is not None and (
+            table.find_group_name(cluster_id) is not None or cluster_id in table.fenced
+        )
 
     def require_member(self) -> None:
         """Raises ``NotInStore`` unless this group answers clients."""
         shards = self.shards
         if shards is not None and not shards.is_member:
-            extra: dict[str, object] = {"group_status": shards.affiliation.status.name.lower()}
-            raise NotInStore(shards.why_idle(), retry_after_ms=1000, extra=extra)
+            extra: dict[str, object] = {"group_status": shards.membership.status.name.lower()}
+            raise NotInStore(shards.non_member_reason(), retry_after_ms=1000, extra=extra)
 
     def check_sender(self, sender: GroupIdentity) -> None:
         """Raises ``NotInStore`` unless both this group and ``sender`` are members of the same store."""
         self.require_member()
         table = self.table
-        name = None if table is None else table.name_of(sender.incarnation)
-        if table is None or name is None or table.identity(name) != sender:
+        name = None if table is None else table.find_group_name(sender.incarnation)
+        if table is None or name is None or table.group_identity(name) != sender:
             detail = "the group that forwarded the request is not part of this store. Use another group"
             raise NotInStore(detail, retry_after_ms=1000)
 
@@ -228,7 +235,7 @@ class Sharding:
     def take(self, key: bytes) -> None:
         """Check and count a request for one key."""
         shards = self._machine.shards
-        shard = shard_of(key) if key[:1] != b"\0" else shard_of_row(key)
+        shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_row(key)
         if shards is None or shard is None:
             return
         if not shards.serving[shard]:
@@ -241,7 +248,7 @@ class Sharding:
             return False
         try:
             self.require(shard_of_range(start, end))
-        except SeveralShards:
+        except MultipleShardsError:
             return True
         return False
 
@@ -269,8 +276,8 @@ class Sharding:
         if self.shards is None:
             return None
         try:
-            shard = self.shards.shard_of(command)
-        except SeveralShards as error:
+            shard = self.shards.shard_of_command(command)
+        except MultipleShardsError as error:
             raise CrossShard(str(error)) from None
         if shard is None and isinstance(command, KeepAlive | Revoke) and not self.is_home:
             raise ShardMoved(
@@ -279,10 +286,10 @@ class Sharding:
         self.require(shard)
         return shard
 
-    def _count_batch(self, shards: Shards, commands: Sequence[Single]) -> None:
+    def _count_batch(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
         """Counts the commands of a batch, which are all for one shard."""
-        with suppress(SeveralShards, IndexError):
-            shard = shards.shard_of(commands[0])
+        with suppress(MultipleShardsError, IndexError):
+            shard = shards.shard_of_command(commands[0])
             self.load.requests[shard or 0] += len(commands)
 
     def require_watched(self, key: bytes, since: int) -> None:
@@ -300,7 +307,7 @@ class Sharding:
     def moved(self, shard: int) -> ShardMoved:
         shards = self.shards
         assert shards is not None
-        error = ShardMoved(shards.why_moved(shard), retry_after_ms=10)
+        error = ShardMoved(shards.not_served_reason(shard), retry_after_ms=10)
         error.shard = shard
         return error
 
@@ -311,9 +318,9 @@ class Sharding:
         if self.shards is None or not revision:
             return revision
         shard = self.require_range(start, end)
-        found = revision if shard is None else self.shards.since(shard, revision)
+        found = revision if shard is None else self.shards.translate_revision(shard, revision)
         if found is None:
-            oldest = self.shards.held[shard or 0].since
+            oldest = self.shards.held[shard or 0].arrival_revision
             detail = (
                 f"revision {revision} is from before the shard moved; the oldest that can be read is {oldest}"
             )
@@ -323,7 +330,7 @@ class Sharding:
     def came_at(self, start: bytes, end: bytes | None) -> int:
         """Returns the revision at which a range's shard came to this group, or 0 if it was always here."""
         shard = None if self.shards is None else _one_shard(start, end)
-        return 0 if self.shards is None or shard is None else self.shards.held[shard].since
+        return 0 if self.shards is None or shard is None else self.shards.held[shard].arrival_revision
 
     def stay_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
         """A function that raises ``ShardMoved`` once the shard of a range has left, even if it is back."""
@@ -348,7 +355,7 @@ class Sharding:
         shard = None if self.shards is None else _one_shard(start, end)
         if self.shards is None or shard is None or self.shards.serving[shard]:
             return None
-        return self.shards.held[shard].frozen_at
+        return self.shards.held[shard].frozen_revision
 
     def hides(self) -> Callable[[bytes], bool] | None:
         """Returns a test for keys that are here only because their shard is moving, or None if there are
@@ -356,7 +363,7 @@ class Sharding:
         """
         shards = self.shards
         if shards is None or not any(
-            (each.has_rows or each.pieces) and not serves
+            (each.has_rows or each.last_chunk) and not serves
             for each, serves in zip(shards.held, shards.serving, strict=True)
         ):
             return None
@@ -373,5 +380,5 @@ def _one_shard(start: bytes, end: bytes | None) -> int | None:
     """Returns ``shard_of_range``, but raises ``CrossShard`` if the range has several shards."""
     try:
         return shard_of_range(start, end)
-    except SeveralShards as error:
+    except MultipleShardsError as error:
         raise CrossShard(str(error)) from None

@@ -20,7 +20,7 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Code, Status, impossible, invalid
 from raftkv.etcd.formats.messages import Fields, Message
-from raftkv.state_machine.store.row import client_key
+from raftkv.state_machine.store.row import to_client_key
 
 _AUTH = "etcdserverpb.Auth"
 _READ = frozenset({Action.READ, Action.WATCH})
@@ -274,6 +274,6 @@ def _fields(permission: Permission) -> Fields:
     actions, start, end = permission
     return {
         "permType": 0 if actions <= _READ else 1 if actions == _WRITE else 2,
-        "key": client_key(start),
-        "range_end": b"" if end == start + b"\0" else client_key(end) if end else b"\0",
+        "key": to_client_key(start),
+        "range_end": b"" if end == start + b"\0" else to_client_key(end) if end else b"\0",
     }

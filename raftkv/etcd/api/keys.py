@@ -27,23 +27,35 @@ from raftkv.state_machine.commands.etcd import (
     EtcdPut,
     EtcdRange,
     EtcdTxn,
-    Order,
-    SortBy,
+    SortOrder,
+    SortTarget,
 )
-from raftkv.state_machine.commands.operations import Compare, Put, Relation, Target
-from raftkv.state_machine.commands.results import CompactResult, Pairs, TxnResult
-from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, Pair, RowPage, Selection
-from raftkv.state_machine.store.row import stored_key
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Put
+from raftkv.state_machine.commands.results import CompactResult, KeyItemPairs, TxnResult
+from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, KeyItem, RangeCollector, RowPage
+from raftkv.state_machine.store.row import to_stored_key
 
 Span = tuple[bytes, bytes | None]
 
 # This limits a whole transaction. etcd allows 128 operations in each list, and more in nested transactions.
 MAX_OPERATIONS = 5_000
 _STALE = Consistency("stale")
-_SORTINGS = {(int(order), int(by)): (order, by) for order in Order for by in SortBy}
-_RELATIONS = dict(enumerate([Relation.EQUAL, Relation.GREATER, Relation.LESS, Relation.NOT_EQUAL]))
+_SORTINGS = {(int(order), int(by)): (order, by) for order in SortOrder for by in SortTarget}
+_RELATIONS = dict(
+    enumerate(
+        [CompareOperator.EQUAL, CompareOperator.GREATER, CompareOperator.LESS, CompareOperator.NOT_EQUAL]
+    )
+)
 _TARGETS = dict(
-    enumerate([Target.VERSION, Target.CREATE_REVISION, Target.MOD_REVISION, Target.VALUE, Target.LEASE])
+    enumerate(
+        [
+            CompareTarget.VERSION,
+            CompareTarget.CREATE_REVISION,
+            CompareTarget.MOD_REVISION,
+            CompareTarget.VALUE,
+            CompareTarget.LEASE,
+        ]
+    )
 )
 _OPERANDS = {target: target.name.lower() for target in _TARGETS.values()}
 
@@ -68,7 +80,7 @@ async def get(call: EtcdCall, request: Message) -> Fields:
 async def get_in_chunks(call: EtcdCall, request: Message) -> None:
     """Sends the keys of ``Range`` in several messages. As in etcd, only the last has the other fields."""
 
-    async def send(page: Iterable[Pair], **others: Any) -> None:
+    async def send(page: Iterable[KeyItem], **others: Any) -> None:
         response = {"range_response": {"kvs": _converted(page), **others}}
         await call.write([call.format.encode(call.method.response, response)])
 
@@ -112,8 +124,8 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
         call.check_write_size()
         _reserve(call, operation)
         if parsed.writes > 1:
-            if (steps := operation.least_cost) > (budget := call.context.limits.work_budget):
-                raise TooCostly(cost.too_costly(budget, steps))
+            if (steps := operation.min_cost) > (budget := call.context.limits.work_budget):
+                raise TooCostly(cost.format_budget_error(budget, steps))
             await _written([operation], TimeSlice())
         if call.request_bytes > LARGE_BYTES:
             await pause_if_large(call.request_bytes)
@@ -165,8 +177,8 @@ async def _counted(call: EtcdCall, result: Any) -> Any:
             await _counted(call, each)
     elif items := result.items:
         # A selection only refers to its rows.
-        if isinstance(items, Selection):
-            sizes = await TimeSlice().collect(items.size_of(each) for each in items.pages())
+        if isinstance(items, RangeCollector):
+            sizes = await TimeSlice().collect(items.page_size_bytes(each) for each in items.pages())
             # Count enough items for the response to be encoded in pieces.
             call.count(min(len(items), 2 * PAGE_ROWS), sum(sizes))
         else:
@@ -187,10 +199,10 @@ def span_of(key: bytes, range_end: bytes) -> Span:
     """The first key and the end of a range, as they are stored."""
     if not key:
         raise invalid("key is not provided")
-    start = key if key[0] else stored_key(key)
+    start = key if key[0] else to_stored_key(key)
     if not range_end:
         return start, start + b"\0"
-    return start, None if range_end == b"\0" else max(start, stored_key(range_end))
+    return start, None if range_end == b"\0" else max(start, to_stored_key(range_end))
 
 
 def check_key(call: EtcdCall, key: bytes) -> bytes:
@@ -244,8 +256,8 @@ def _compare(compare: Message) -> Compare:
     relation = _RELATIONS.get(compare.result)
     if target is None or relation is None:
         # For etcd, an unknown target is equal, and an unknown result holds. No version is below -1.
-        relation = Relation.LESS if compare.result in (1, 2, 3) else Relation.GREATER
-        return Compare(start, Target.VERSION, relation, -1)
+        relation = CompareOperator.LESS if compare.result in (1, 2, 3) else CompareOperator.GREATER
+        return Compare(start, CompareTarget.VERSION, relation, -1)
     end = None if end == start + b"\0" else end or b""
     return Compare(start, target, relation, getattr(compare, _OPERANDS[target]), end)
 
@@ -372,22 +384,22 @@ async def _response(call: EtcdCall, operation: EtcdOperation, result: Any, heade
             assert_never(operation)
 
 
-async def _key_values(call: EtcdCall, items: Pairs) -> list[Fields] | Repeated:
+async def _key_values(call: EtcdCall, items: KeyItemPairs) -> list[Fields] | Repeated:
     if len(items) >= 100:
         # Many calls may have waited for the same command.
         await let_others_run()
     return Repeated(_pages(items), _converted) if call.is_in_pieces and items else _converted(items)
 
 
-def _pages(items: Pairs) -> Iterator[Iterable[Pair]]:
-    return items.pages() if isinstance(items, Selection) else slices(items, _size_of)
+def _pages(items: KeyItemPairs) -> Iterator[Iterable[KeyItem]]:
+    return items.pages() if isinstance(items, RangeCollector) else slices(items, _size_of)
 
 
-def _size_of(pair: Pair) -> int:
+def _size_of(pair: KeyItem) -> int:
     return len(pair[0]) + len(pair[1].value)
 
 
-def _converted(pairs: Iterable[Pair]) -> list[Fields]:
+def _converted(pairs: Iterable[KeyItem]) -> list[Fields]:
     if isinstance(pairs, RowPage):
         return key_values(pairs.keys, pairs.rows, keys_only=pairs.keys_only)
     return list(starmap(key_value, pairs))

@@ -14,7 +14,7 @@ from raftkv.etcd.formats.messages import Fields, Message, Repeated, slices
 from raftkv.state_machine.commands.commands import KeepAlive, Revoke
 from raftkv.state_machine.commands.results import LeaseResult, RevokeResult
 from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS
-from raftkv.state_machine.store.row import FIRST_KEY, client_key
+from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
 
 _MIN_TTL_S = 2
 
@@ -100,7 +100,7 @@ async def list_leases(call: EtcdCall, request: Message) -> Fields:
 
 
 def _client_keys(keys: list[bytes]) -> list[bytes]:
-    return list(map(client_key, keys))
+    return list(map(to_client_key, keys))
 
 
 def _seconds(ttl_ms: int) -> int:

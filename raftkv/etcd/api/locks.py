@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
-from raftkv.database.watching import Compacted, Watch
+from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import (
     NoQuorum,
     NoSuchLease,
@@ -32,12 +32,12 @@ from raftkv.state_machine.commands.etcd import (
     EtcdPut,
     EtcdRange,
     EtcdTxn,
-    Order,
-    SortBy,
+    SortOrder,
+    SortTarget,
 )
-from raftkv.state_machine.commands.operations import Compare, Relation, Target
-from raftkv.state_machine.engine.etcd.ranges import Pair
-from raftkv.state_machine.store.row import Item, client_key, without_value
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
+from raftkv.state_machine.engine.etcd.ranges import KeyItem
+from raftkv.state_machine.store.row import Item, to_client_key, without_value
 
 # A candidate without a lease gets a lease with this TTL. Nothing renews it.
 _TTL_MS = 60_000
@@ -47,7 +47,7 @@ _RETRY_S = 0.2
 @method("v3lockpb.Lock.Lock", "lock/lock", waits=True)
 async def lock(call: EtcdCall, request: Message) -> Fields:
     key, _ = await _acquire(call, request.name, request.lease, None)
-    return {"header": call.header(), "key": client_key(key)}
+    return {"header": call.header(), "key": to_client_key(key)}
 
 
 @method("v3lockpb.Lock.Unlock", "lock/unlock")
@@ -62,7 +62,7 @@ async def campaign(call: EtcdCall, request: Message) -> Fields:
     acquiring = _acquire(call, request.name, request.lease, request.value)
     del request
     key, item = await acquiring
-    leader = {"name": name, "key": client_key(key), "rev": item.create_revision, "lease": item.lease}
+    leader = {"name": name, "key": to_client_key(key), "rev": item.create_revision, "lease": item.lease}
     return {"header": call.header(), "leader": leader}
 
 
@@ -103,7 +103,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     query = _candidates(call, request.name)
     leader = None
     while not call.is_outdated:
-        with _watch(call, query.start, query.end) as watch, suppress(Compacted, RevisionCompacted):
+        with _watch(call, query.start, query.end) as watch, suppress(CompactedError, RevisionCompacted):
             leader = await _announce(call, query, leader)
             while not call.is_outdated:
                 changes, more = watch.pull()
@@ -118,7 +118,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     raise Status(Code.UNAVAILABLE, "raftkv: this stream can't continue: call again")
 
 
-async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> Pair:
+async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> KeyItem:
     """Joins the queue, and returns once the caller's key is first. A repeated call keeps its place.
 
     A call that fails leaves the queue before its client is told, because many clients don't call again.
@@ -157,8 +157,10 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
 
 
 def _join(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
-    target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
-    return EtcdTxn([Compare(key, target, Relation.EQUAL, operand)], [], [EtcdPut(key, value or b"", lease)])
+    target, operand = (CompareTarget.EXISTS, 1) if value is None else (CompareTarget.VALUE, value)
+    return EtcdTxn(
+        [Compare(key, target, CompareOperator.EQUAL, operand)], [], [EtcdPut(key, value or b"", lease)]
+    )
 
 
 async def _leave(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
@@ -169,7 +171,11 @@ async def _leave(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
     database = call.context.database
     if (own := database.item(key)) is not None:
         is_first = Compare(
-            query.start, Target.CREATE_REVISION, Relation.GREATER, own.create_revision - 1, query.end
+            query.start,
+            CompareTarget.CREATE_REVISION,
+            CompareOperator.GREATER,
+            own.create_revision - 1,
+            query.end,
         )
         delete = _if_created(key, own.create_revision, _delete(key))
         await database.etcd.write(EtcdTxn([is_first], [], [delete]), call.deadline)
@@ -177,7 +183,7 @@ async def _leave(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
     return left if own and left and left.create_revision == own.create_revision else None
 
 
-async def _wait_for_turn(call: EtcdCall, query: EtcdRange, key: bytes) -> Pair:
+async def _wait_for_turn(call: EtcdCall, query: EtcdRange, key: bytes) -> KeyItem:
     """Waits until ``key`` is first. It keeps no values: they may be large, and the wait may take hours."""
     database = call.database
 
@@ -186,7 +192,7 @@ async def _wait_for_turn(call: EtcdCall, query: EtcdRange, key: bytes) -> Pair:
         return found and without_value(found)
 
     while (own := item(key)) is not None:
-        earlier = replace(query, order=Order.DESCEND, max_create=own.create_revision - 1, keys_only=True)
+        earlier = replace(query, order=SortOrder.DESCEND, max_create=own.create_revision - 1, keys_only=True)
         if (ahead := await _first(call, earlier)) is None:
             # Confirm with the leader, because the key's lease may have ended.
             if await _maybe_catch_up(call) and item(key) == own:
@@ -242,10 +248,10 @@ async def _announce(
 
 def _candidates(call: EtcdCall, name: bytes) -> EtcdRange:
     prefix = check_key(call, name + b"/")
-    return EtcdRange(prefix, prefix_end(prefix), limit=1, order=Order.ASCEND, sort_by=SortBy.CREATE)
+    return EtcdRange(prefix, prefix_end(prefix), limit=1, order=SortOrder.ASCEND, sort_by=SortTarget.CREATE)
 
 
-async def _first(call: EtcdCall, query: EtcdRange) -> Pair | None:
+async def _first(call: EtcdCall, query: EtcdRange) -> KeyItem | None:
     found = await call.database.etcd.read(query)
     return next(iter(found.items), None)
 
@@ -262,7 +268,7 @@ def _leader_in(call: EtcdCall, request: Message) -> tuple[bytes, int]:
 
 
 def _if_created(key: bytes, revision: int, then: EtcdOperation) -> EtcdTxn:
-    return EtcdTxn([Compare(key, Target.CREATE_REVISION, Relation.EQUAL, revision)], [then], [])
+    return EtcdTxn([Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, revision)], [then], [])
 
 
 def _delete(key: bytes) -> EtcdDelete:

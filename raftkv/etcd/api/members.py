@@ -9,7 +9,7 @@ from __future__ import annotations
 from secrets import token_hex
 
 from raftkv.api.admin.members import peer_address
-from raftkv.consensus.types import AddLearner, Change, Move, NodeId, Promote, Remove
+from raftkv.consensus.types import AddLearner, MembershipChange, Move, NodeId, Promote, Remove
 from raftkv.errors import BadRequest
 from raftkv.etcd.api.calls import EtcdCall, method, number_of
 from raftkv.etcd.api.status import Code, Status, impossible, invalid
@@ -100,6 +100,6 @@ def _address(request: Message) -> str:
         raise invalid("given member URLs are invalid") from None
 
 
-async def _change(call: EtcdCall, change: Change) -> Fields:
+async def _change(call: EtcdCall, change: MembershipChange) -> Fields:
     await call.database.node.change_members(change, force=False, deadline=call.deadline)
     return _listed(call)

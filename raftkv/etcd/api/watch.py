@@ -20,14 +20,14 @@ from functools import partial
 
 from raftkv.api.http.allowance import PAGE_BYTES, SMALL_BYTES
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice, next_slice
-from raftkv.database.watching import Change, Compacted, Watch
+from raftkv.database.watching import Change, CompactedError, Watch
 from raftkv.errors import PermissionDenied, RaftkvError, TimedOut, TooManyRequests, Unauthenticated, UserLimit
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Code, Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, key_value, slices
 from raftkv.state_machine.commands.etcd import EtcdRange
-from raftkv.state_machine.store.row import MAX_REVISION, client_key, item_of
+from raftkv.state_machine.store.row import MAX_REVISION, to_client_key, unpack_item
 
 _NO_WATCH = -1
 
@@ -268,7 +268,7 @@ class _WatchStream:
                 if more and len(changes) < _MAX_REVISIONS:
                     later, more = opened.pull(until)
                     changes += later
-        except Compacted as error:
+        except CompactedError as error:
             # The client may watch again from there.
             is_in_memory = call.database.etcd.last_compacted(opened.start, opened.end) is not None
             oldest = error.oldest if is_in_memory or opened.can_load(error.oldest) else error.oldest + 1
@@ -384,8 +384,8 @@ def _joined(call: EtcdCall, changes: Sequence[Change], *, with_previous: bool) -
 
 def _encoded(call: EtcdCall, change: Change) -> bytes:
     revision, key, old, new = change
-    event: Fields = {"type": _DELETE, "kv": {"key": client_key(key), "mod_revision": revision}}
+    event: Fields = {"type": _DELETE, "kv": {"key": to_client_key(key), "mod_revision": revision}}
     if new is not None:
-        event = {"kv": key_value(key, item_of(new))}
-    event["prev_kv"] = None if old is None else key_value(key, item_of(old))
+        event = {"kv": key_value(key, unpack_item(new))}
+    event["prev_kv"] = None if old is None else key_value(key, unpack_item(old))
     return call.format.element(call.method.response, "events", event)

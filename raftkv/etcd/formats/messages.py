@@ -15,7 +15,13 @@ from typing import Any, Protocol
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
-from raftkv.state_machine.store.row import Item, client_key, lease_of, offset_after, unpack_header
+from raftkv.state_machine.store.row import (
+    Item,
+    to_client_key,
+    unpack_header,
+    unpack_lease_id,
+    value_offset_from_header,
+)
 
 Message = Any
 Descriptor = Any
@@ -43,7 +49,7 @@ def key_value(key: bytes, item: Item) -> Fields:
     """Returns the fields of a ``KeyValue``. ``key`` is in its stored form."""
     value, created, modified, version, _, lease = item
     return {
-        "key": key if key[0] else client_key(key),
+        "key": key if key[0] else to_client_key(key),
         "create_revision": created,
         "mod_revision": modified,
         "version": version,
@@ -56,12 +62,12 @@ def key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool)
     """Returns ``key_value`` for many rows, without making an ``Item``, which takes as long as encoding."""
     return [
         {
-            "key": key if key[0] else client_key(key),
+            "key": key if key[0] else to_client_key(key),
             "create_revision": created,
             "mod_revision": modified,
             "version": version,
-            "value": None if keys_only else row[offset_after(size) :],
-            "lease": lease_of(row) or None,
+            "value": None if keys_only else row[value_offset_from_header(size) :],
+            "lease": unpack_lease_id(row) or None,
         }
         for key, row, (created, modified, version, size) in zip(
             keys, rows, map(unpack_header, rows), strict=True

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from raftkv.etcd.formats import bolt
 from raftkv.etcd.formats.messages import Message, named
-from raftkv.state_machine.store.row import item_of, pack_row
+from raftkv.state_machine.store.row import pack_row, unpack_item
 
 Version = tuple[int, int, bytes, bytes | None]
 """A version of a key: (revision, sub-revision, key, row). The row is None if the key was deleted."""
@@ -96,7 +96,7 @@ def entries(versions: Iterable[Version]) -> Iterator[bolt.Pair]:
             # Replace the message, because it keeps the memory of all values that it has had.
             each = _KeyValue()
         each.key = key
-        each.value, each.create_revision, each.mod_revision, each.version, _, each.lease = item_of(row)
+        each.value, each.create_revision, each.mod_revision, each.version, _, each.lease = unpack_item(row)
         yield at, each.SerializeToString()
 
 

@@ -36,7 +36,7 @@ from raftkv.state_machine.commands.etcd import (
     ImportPart,
 )
 from raftkv.state_machine.store.lease import MIN_TTL_MS
-from raftkv.state_machine.store.row import stored_key
+from raftkv.state_machine.store.row import to_stored_key
 
 _PART_CHANGES = SHORT_WORK // 2
 
@@ -294,7 +294,7 @@ def _parts(versions: Iterable[Version]) -> Iterator[list[tuple[int, bytes, bytes
             yield part[: whole or None]
             part, size_bytes = (part[whole:], size_bytes - whole_bytes) if whole else ([], 0)
             whole = 0
-        part.append((revision, stored_key(key), row))
+        part.append((revision, to_stored_key(key), row))
         size_bytes += more_bytes
     if part:
         yield part

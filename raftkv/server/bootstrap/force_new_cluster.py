@@ -14,7 +14,7 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
 from raftkv.errors import StartError
 from raftkv.server.bootstrap.start import restore_machine
-from raftkv.state_machine.engine.custom_machine import HasGuest, KeysOnlyMachine
+from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KeysOnlyMachine
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.files import Files
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
@@ -48,7 +48,7 @@ def read_survivor(files: Files, directory: Path, *, allow_shortened_log: bool = 
     """
     try:
         return _read(files, directory, allow_shortened_log)
-    except HasGuest:
+    except CustomStateUnsupported:
         raise StartError(
             f"{directory}: this cluster has a state machine of its own, and recoveries only support keys. "
             "Nothing was changed",

@@ -28,7 +28,7 @@ from raftkv.server.bootstrap.rules import (
     missing,
     own_initial_member,
 )
-from raftkv.state_machine.engine.restore import unused_revision
+from raftkv.state_machine.engine.restore import choose_unused_revision
 from raftkv.storage.bootstrap import NewCluster
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.segment import EXIT_DAMAGED
@@ -245,7 +245,7 @@ class Bootstrap:
 
         # Another restored cluster may have run, and used revisions, since this directory was restored.
         if min_revision:
-            min_revision = max(min_revision, unused_revision(0, time.time()))
+            min_revision = max(min_revision, choose_unused_revision(0, time.time()))
         initial_members = [self._own, *self._present]
         cluster_id = self._own.restore + self._new_id()[len(self._own.restore) :]
         beginning = make_beginning(

@@ -24,7 +24,7 @@ from raftkv.errors import StartError, one_line
 from raftkv.server.bootstrap.discovery import Discovery
 from raftkv.server.bootstrap.initial_members import Bootstrap, Rejected, Waiting
 from raftkv.server.bootstrap.rules import RestoredMoment
-from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, leave_cluster, open_identity
 from raftkv.storage.cluster_conflict import check_no_conflict
 from raftkv.storage.files import Files
@@ -117,7 +117,9 @@ async def found(
 
     async def begin(beginning: NewCluster) -> NodeIdentity:
         def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
-            return initial_chunks(chunks, beginning.min_revision) if beginning.min_revision else chunks
+            return (
+                convert_for_new_cluster(chunks, beginning.min_revision) if beginning.min_revision else chunks
+            )
 
         return await to_its_end(lambda: begin_log(files, directory, identity, beginning, raised))
 

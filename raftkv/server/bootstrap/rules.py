@@ -171,7 +171,7 @@ def make_beginning(
     lineage of their starting data. ``replaces`` has the clusters that ran on these nodes, newest first.
     """
     addresses = {str(each.node): each.address for each in initial_members}
-    plain = Membership.of(*addresses, addresses=addresses)
+    plain = Membership.from_voters(*addresses, addresses=addresses)
     membership = Membership(
         plain.voters,
         addresses=plain.addresses,
@@ -194,7 +194,7 @@ def lists(beginning: NewCluster, initial_member: InitialMember) -> bool:
     """
     if not beginning.entries:
         return True
-    run = decode_membership(beginning.entries[0][1]).run(initial_member.node)
+    run = decode_membership(beginning.entries[0][1]).get_incarnation(initial_member.node)
     return run is not None and run.directory == initial_member.directory
 
 
@@ -238,7 +238,7 @@ def _obstacle(
     it can join.
     """
     node = initial_member.node
-    known = membership.run(initial_member.node)
+    known = membership.get_incarnation(initial_member.node)
     if node not in membership.members:
         return f"{node} is not a member of it", False
 

@@ -12,7 +12,7 @@ from raftkv.base.logs import get_logger
 from raftkv.config import Config
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.log import Log
-from raftkv.consensus.membership import Configurations, decode_membership
+from raftkv.consensus.membership import MembershipHistory, decode_membership
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.types import (
@@ -28,7 +28,7 @@ from raftkv.errors import StartError
 from raftkv.server.environment import Environment
 from raftkv.state_machine.engine.custom_chunks import StateMachineMismatch
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.snapshot import UnknownVersion
+from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.discarding import DiscardedLogError
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, replacement, started
@@ -106,7 +106,7 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     durable = opened.recovery.log
     entries = len(durable.entries)
     log = Log(durable.entries, durable.boundary)
-    begin = min(applied.index, log.tail_within(config.snapshot_margin_bytes))
+    begin = min(applied.index, log.find_compaction_index(config.snapshot_margin_bytes))
     if begin > log.boundary.index:
         log.compact(begin)
 
@@ -123,7 +123,9 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
             opened.wal.close()
             raise
     _report(config, opened, applied, entries)
-    registered = Configurations(membership, applied.index, durable.entries).current.run(owner.node_id)
+    registered = MembershipHistory(membership, applied.index, durable.entries).current.get_incarnation(
+        owner.node_id
+    )
     # NB: until a new member has caught up, its log may have a former member with the same id.
     number = registered.number if registered and registered.directory == identity.directory else 0
     try:
@@ -214,7 +216,7 @@ def restore_machine(
     machine: KvMachine, snapshots: SnapshotFiles, meta: SnapshotMeta
 ) -> tuple[Membership, int]:
     """Load the snapshot into ``machine``. Returns the membership at its end, and the file's size in bytes."""
-    restoring = machine.restorer()
+    restoring = machine.create_restorer()
     with snapshots.open(meta) as reader:
         offset = reader.offset
         try:
@@ -225,7 +227,7 @@ def restore_machine(
             restoring.finish()
         except StateMachineMismatch as error:
             raise StartError(f"{reader.path}: {error}. The data is intact", EXIT_CONFIG) from error
-        except UnknownVersion as error:
+        except UnknownSnapshotVersion as error:
             raise newer(reader.path, offset, str(error)) from error
         except ValueError as error:
             # The checksums are right, so the file was written with this content.

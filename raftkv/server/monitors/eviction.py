@@ -42,7 +42,7 @@ def committed_members(node: ConsensusNode) -> MembersReport:
     """
     since, membership = node.committed_membership
     directories = {
-        member: run.directory for member, run in membership.runs if member in membership.electorate
+        member: run.directory for member, run in membership.runs if member in membership.all_voters
     }
     return {"members_index": since, "members": list(membership.members), "directories": directories}
 
@@ -55,7 +55,7 @@ def replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[Nod
     """
     latest = _latest_report(peers)
     directories = latest.get("directories")
-    if _members_index(latest) <= node.membership_since or not isinstance(directories, dict):
+    if _members_index(latest) <= node.membership_index or not isinstance(directories, dict):
         return {}
     return {
         member: Run(directories[member], 0, "")
@@ -86,7 +86,7 @@ class RejectionMonitor:
     def acknowledged(self, node: NodeId) -> int:
         """Return the highest committed index that ``node`` has acknowledged to this process."""
         self._note_acknowledgements()
-        run = self._node.membership.run(node)
+        run = self._node.membership.get_incarnation(node)
         return 0 if run is None else self._acknowledged.get(run.directory, 0)
 
     @property
@@ -140,7 +140,7 @@ class RejectionMonitor:
         if not _omits(report, node):
             self._omitted_since_s = None
             return False
-        self._replica.note_omitted(Index(_members_index(report)))
+        self._replica.on_removal_reported(Index(_members_index(report)))
         if self._omitted_since_s is None:
             self._omitted_since_s = now_s
         if now_s - self._omitted_since_s < _OMITTED_S:
@@ -168,7 +168,7 @@ def _omits(status: Mapping[str, Any], node: ConsensusNode) -> bool:
     committed, or have changes that will never be committed.
     """
     members = status.get("members")
-    added_at = node.added_at
+    added_at = node.join_index
     return (
         added_at is not None
         and _members_index(status) > added_at

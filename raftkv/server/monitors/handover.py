@@ -13,8 +13,8 @@ import msgspec
 
 from raftkv.archive.archive import KEPT_SHARE, Archive
 from raftkv.base.text import size_text
-from raftkv.consensus.membership import with_promoted
-from raftkv.consensus.types import Membership, NodeId, Obstacle
+from raftkv.consensus.membership import promote_learner
+from raftkv.consensus.types import Membership, NodeId, RemovalBlocker
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
 from raftkv.state_machine.store.row import MAX_REVISION
@@ -44,7 +44,9 @@ class Holding(NamedTuple):
         return self._replace(after=MAX_REVISION, is_fetching=True)
 
 
-def obstacle(leaving: NodeId, held: Holding, staying: Mapping[NodeId, Holding | None]) -> Obstacle | None:
+def obstacle(
+    leaving: NodeId, held: Holding, staying: Mapping[NodeId, Holding | None]
+) -> RemovalBlocker | None:
     """Return why the member ``leaving``, which has ``held``, must stay, or None if it may go. ``staying`` has
     the holdings of the other members, with None where a holding isn't known yet.
 
@@ -55,15 +57,19 @@ def obstacle(leaving: NodeId, held: Holding, staying: Mapping[NodeId, Holding | 
     if not needed_bytes or any(each is not None and each.after <= held.after for each in roomy.values()):
         return None
     if not roomy:
-        return Obstacle(
+        return RemovalBlocker(
             f"no other working member has room for the history of {leaving} ({size_text(held.size_bytes)}). "
             "Raise --archive-bytes on one of them, or free its disk, or use --force to give up that history",
-            is_lasting=True,
+            is_permanent=True,
         )
 
     # Members that have finished fetching with less history have a shorter retention, or could get no more.
     fetching = [node for node, each in roomy.items() if each is None or each.is_fetching]
-    return Obstacle(f"{fetching[0]} is still fetching history that only {leaving} has") if fetching else None
+    return (
+        RemovalBlocker(f"{fetching[0]} is still fetching history that only {leaving} has")
+        if fetching
+        else None
+    )
 
 
 class Handover:
@@ -73,7 +79,7 @@ class Handover:
         self._core = core
         self._node = core.replica.node
         self._archive = archive
-        self._node.check_removals(self.obstacle_to)
+        self._node.set_removal_check(self.obstacle_to)
 
     def report(self) -> dict[str, Any]:
         """Return the part of the status report that tells other nodes what this archive has."""
@@ -86,13 +92,13 @@ class Handover:
         """Return the fields for the list of members that say why ``node`` doesn't replace its predecessor
         yet.
         """
-        learner = self._node.membership.learner(node)
+        learner = self._node.membership.get_learner(node)
         if learner is None or learner.is_forced or learner.replaces is None:
             return {}
-        found = self.obstacle_to(with_promoted(self._node.membership, learner))
-        return {} if found is None else {"blocked" if found.is_lasting else "waiting": found.reason}
+        found = self.obstacle_to(promote_learner(self._node.membership, learner))
+        return {} if found is None else {"blocked" if found.is_permanent else "waiting": found.reason}
 
-    def obstacle_to(self, target: Membership) -> Obstacle | None:
+    def obstacle_to(self, target: Membership) -> RemovalBlocker | None:
         """Return why the members can't change to ``target`` without a loss of history, or None if
         they can.
         """

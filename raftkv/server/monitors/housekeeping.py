@@ -37,7 +37,7 @@ class Housekeeping:
         self._core = core
         self._node = core.replica.node
         self._machine = core.machine
-        self._level = core.machine.level
+        self._level = core.machine.feature_level
 
         # Whether the history is dropped because the disks are full.
         self._drops_history = False
@@ -49,8 +49,8 @@ class Housekeeping:
 
     def after_turn(self) -> None:
         """Log the feature level, if the turn has raised it."""
-        if self._machine.level != self._level:
-            self._level = self._machine.level
+        if self._machine.feature_level != self._level:
+            self._level = self._machine.feature_level
             logger.info("Enabled the features that all members support", feature_level=self._level)
 
     def note_disk_space(self, *, is_short: bool) -> None:
@@ -76,13 +76,13 @@ class Housekeeping:
             await asyncio.sleep(interval_s)
 
             # Applying an entry frees some history, too, but there may be no entries.
-            machine.store.history.free_some()
+            machine.store.history.free_compacted()
             try:
                 while (command := self._next_command()) is not None:
                     await self._core.driver.propose(encode(command), loop.time() + _TIMEOUT_S)
 
                     # Repeat only if one command wasn't enough for all expired leases.
-                    if machine.due_ms > machine.time_ms:
+                    if machine.next_expiry_ms > machine.time_ms:
                         break
             except RaftkvError as error:
                 logger.debug("Periodic command not committed, retrying", reason=str(error))
@@ -94,14 +94,14 @@ class Housekeeping:
         now_ms = node.cluster_time_ms
         if now_ms is None:
             return None
-        if machine.level < FEATURE_LEVEL:
+        if machine.feature_level < FEATURE_LEVEL:
             others = [each for each in node.membership.members if each != node.node_id]
             level = common_level(others, self._core.network.views())
-            if level > machine.level:
+            if level > machine.feature_level:
                 return Level(level)
         if _tick_due_ms(machine) <= now_ms:
             return Tick()
-        needs_stamp = machine.timeline.needs_stamp(machine.wall_clock(), now_ms)
+        needs_stamp = machine.timeline.needs_timestamp(machine.wall_clock(), now_ms)
         return self._trim(now_ms) or (Tick() if needs_stamp else None)
 
     def _trim(self, now_ms: int) -> Trim | None:
@@ -114,7 +114,9 @@ class Housekeeping:
         if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
             # The whole history is needed to compare the imported copy with etcd.
             return None
-        upto = history.compactable(config.history_changes, now_ms - config.history_ms, self.max_history_bytes)
+        upto = history.compactable_revision(
+            config.history_changes, now_ms - config.history_ms, self.max_history_bytes
+        )
         upto = max(upto, self.trim_revision)
         return Trim(upto) if upto > history.compacted else None
 
@@ -125,7 +127,7 @@ def _tick_due_ms(machine: KvMachine) -> float:
     If all nodes fail, the time since the last entry is lost (``consensus/clock.py``), and leases live longer
     by it. So the time is written at least every 10 s, and after a quarter of the time to the next expiry.
     """
-    left_ms = machine.due_ms - machine.time_ms
+    left_ms = machine.next_expiry_ms - machine.time_ms
     return machine.time_ms + min(left_ms / 4, _MAX_TIME_LOST_MS) if left_ms < float("inf") else left_ms
 
 

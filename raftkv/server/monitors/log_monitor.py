@@ -65,7 +65,7 @@ class LogMonitor:
         waits = node.leader == node.node_id and self._applied == applied < node.log.last_index
 
         # Each slice of a long entry counts as progress.
-        waits = waits and not self._replica.is_within_entry
+        waits = waits and not self._replica.is_mid_entry
         self._applied, self._waited_s = applied, self._waited_s + interval_s if waits else 0.0
         if self._waited_s >= self._limit_s and not was_stuck:
             logger.error(

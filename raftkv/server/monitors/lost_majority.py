@@ -34,7 +34,7 @@ class LostMajorityMonitor:
         lost = [
             peer.node
             for peer in self._network.views()
-            if peer.node in voters and peer.rejected.startswith(wrong_data_prefix(me, peer.node))
+            if peer.node in voters and peer.rejection_reason.startswith(wrong_data_prefix(me, peer.node))
         ]
         if self._has_logged or me not in voters or len(voters) - len(lost) >= majority(len(voters)):
             return
@@ -46,6 +46,6 @@ class LostMajorityMonitor:
             "a backup, or stop all nodes and recover from one survivor. Writes that it lacks are lost",
             members=lost,
             run=f"raftkv recover --data-dir {old_dir} --new-data-dir {new_dir} --id {me} "
-            f"--cluster {me}={self._config.peer_address or membership.address(me)} --force-new-cluster",
+            f"--cluster {me}={self._config.peer_address or membership.get_address(me)} --force-new-cluster",
             then=f"start {me} with --data-dir {new_dir} from now on, and add the others without data",
         )

@@ -110,7 +110,7 @@ class MemberTracker:
         # The roles stay the same if only an address or a start was registered.
         if roles != self._logged_roles:
             self._logged_roles = roles
-            logger.info("Members of the cluster", **roles, index=self._node.membership_since)
+            logger.info("Members of the cluster", **roles, index=self._node.membership_index)
         self._link()
 
         # This node may be a member again.
@@ -134,13 +134,13 @@ class MemberTracker:
         # A node without a membership only knows the addresses that it received when it joined.
         listed = dict(membership.addresses if membership.members else self._core.identity.contacts)
         own_address = listed.pop(self._node.node_id, "")
-        runs = dict(membership.runs) | self._replaced if self._node.may_stand else {}
+        runs = dict(membership.runs) | self._replaced if self._node.can_campaign else {}
         self._network.set_peers(listed, own_address, runs)
 
     def _maybe_end(self) -> None:
         node = self._node
         applied = self._core.replica.last_applied
-        is_removed = self._was_member and not self.is_member and applied >= node.membership_since
+        is_removed = self._was_member and not self.is_member and applied >= node.membership_index
 
         # A damaged log may end between this node's removal and its return, so a repairing node doesn't stop.
         if not is_removed or node.is_repairing or self._ended:
@@ -159,7 +159,7 @@ class MemberTracker:
                 "This node was removed from the cluster, stopping",
                 to_return="start it with --join and an empty data directory, and add it",
                 members=list(node.membership.members),
-                index=node.membership_since,
+                index=node.membership_index,
             )
             self._on_removed()
 
@@ -168,9 +168,13 @@ class MemberTracker:
         node = self._node
         run = replace(self._core.identity.run, memory_bytes=self._core.memory_bytes)
         membership = node.membership
-        listed = membership.address(node.node_id)
+        listed = membership.get_address(node.node_id)
         address = self._peer_address or listed
-        if listed is None or address is None or (listed, membership.run(node.node_id)) == (address, run):
+        if (
+            listed is None
+            or address is None
+            or (listed, membership.get_incarnation(node.node_id)) == (address, run)
+        ):
             return
         if node.leader is not None and (self._registering is None or self._registering.done()):
             self._registering = asyncio.create_task(self._register(RegisterRun(node.node_id, address, run)))
@@ -226,26 +230,31 @@ class MemberTracker:
             # The leader uses the same criterion as for membership changes.
             if member in progress:
                 silent_ms = now_ms - progress[member].last_contact_ms
-                is_heard = progress[member].answered and silent_ms <= node.timing.election_timeout_min_ms
+                is_heard = progress[member].has_responded and silent_ms <= node.timing.election_timeout_min_ms
             rows.append(
                 {
                     "id": member,
-                    "address": membership.address(member) or (peer.address if peer else self._peer_address),
+                    "address": membership.get_address(member)
+                    or (peer.address if peer else self._peer_address),
                     "role": _role(membership, member, node.leader),
                     "match_index": match,
                     "lag": None if match is None else max(0, node.commit_index - match),
                     "healthy": is_self or is_heard,
                     "version": version if type(version := report.get("version")) is str else None,
                     **_promotion(membership, member),
-                    **({"rejected": peer.rejected} if peer is not None and peer.rejected else {}),
+                    **(
+                        {"rejected": peer.rejection_reason}
+                        if peer is not None and peer.rejection_reason
+                        else {}
+                    ),
                 }
             )
         return {
             "members": rows,
             "leader": node.leader,
             "joint": membership.is_joint,
-            "index": node.membership_since,
-            "committed": node.membership_since <= node.commit_index,
+            "index": node.membership_index,
+            "committed": node.membership_index <= node.commit_index,
         }
 
 
@@ -263,11 +272,11 @@ def _ever_member(node: ConsensusNode) -> bool:
 def _role(membership: Membership, member: NodeId, leader: NodeId | None) -> str:
     if member == leader:
         return "leader"
-    if membership.learner(member) is not None:
+    if membership.get_learner(member) is not None:
         return "learner"
     return "voter" if member in membership.voters else "leaving"
 
 
 def _promotion(membership: Membership, member: NodeId) -> dict[str, Any]:
-    learner = membership.learner(member)
+    learner = membership.get_learner(member)
     return {} if learner is None else {"promote": learner.promote, "replaces": learner.replaces}

@@ -20,7 +20,7 @@ from math import inf
 from typing import Any, Final
 
 from raftkv.base.logs import get_logger
-from raftkv.consensus.quorum import joint_value
+from raftkv.consensus.quorum import joint_majority_value
 from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database.status import MemoryReport, MemoryStatus
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
@@ -155,14 +155,16 @@ def awaited_members(
 
     # If no majority responds at all, the logs aren't the problem.
     if full and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_room):
-        awaited |= {node: "needed for a majority" for node in full if node in membership.electorate}
+        awaited |= {node: "needed for a majority" for node in full if node in membership.all_voters}
     if leader is not None and reports.get(leader, {}).get(_AT_LIMIT):
         awaited[leader] = "the leader"
     return awaited
 
 
 def _is_quorum(membership: Membership, nodes: Sequence[NodeId]) -> bool:
-    return joint_value(membership.halves, {voter: voter in nodes for voter in membership.electorate})
+    return joint_majority_value(
+        membership.voter_sets, {voter: voter in nodes for voter in membership.all_voters}
+    )
 
 
 def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]]:

@@ -90,7 +90,7 @@ class StateComparison:
         return {
             "revision": self._machine.store.revision,
             "checksum": self._machine.checksum,
-            "mark": None if history.mark is None else list(history.mark),
+            "mark": None if history.checksum_checkpoint is None else list(history.checksum_checkpoint),
         }
 
     def compare(self, peers: Sequence[PeerView]) -> None:

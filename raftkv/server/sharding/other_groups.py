@@ -246,7 +246,7 @@ class HttpGroups:
         named = request._replace(headers={**request.headers, **names})
         response = await connections.open(node.url, named, head_s)
         responder = _responder(response.headers)
-        if responder is not None and (node.group is None or node.group.means(responder)):
+        if responder is not None and (node.group is None or node.group.matches(responder)):
             node.answered_s = _now()
             return response
         response.close()

@@ -7,13 +7,13 @@ from collections.abc import Generator, Iterator
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, SnapshotFailed, TooManyRequests
-from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, Excerpt, stamp_of
+from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, LogExcerpt, entry_wall_ms
 from raftkv.replica.replica import Replica
 from raftkv.server.machine_errors import log_machine_error
 from raftkv.server.snapshots.throttle import Throttle
-from raftkv.state_machine.engine.custom_machine import CustomMachineError, HostMachine
+from raftkv.state_machine.engine.custom_machine import CompositeMachine, CustomMachineError
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.snapshot import Export
+from raftkv.state_machine.engine.snapshot import StateExporter
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 
@@ -32,7 +32,9 @@ class MachineBackup(Iterator[bytes]):
     ``meta``.
     """
 
-    def __init__(self, owner: FileOwner, meta: SnapshotMeta, export: Export, members: bytes = b"") -> None:
+    def __init__(
+        self, owner: FileOwner, meta: SnapshotMeta, export: StateExporter, members: bytes = b""
+    ) -> None:
         self.name = f"raftkv-{owner.cluster_id}-{export.revision}.snap"
         self.revision = export.revision
         self.keys = export.keys
@@ -42,7 +44,7 @@ class MachineBackup(Iterator[bytes]):
 
     @property
     def kept_bytes(self) -> int:
-        return self._export.kept_bytes
+        return self._export.retained_bytes
 
     def __next__(self) -> bytes:
         with self._pace.work():
@@ -82,11 +84,11 @@ def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> Machine
     return MachineBackup(owner, meta, export, encode_membership(replica.node.membership_at(applied)))
 
 
-def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> Excerpt:
+def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> LogExcerpt:
     """Return the applied entries that follow ``after``. Everything that was acknowledged before
     ``confirmed_ms`` (since 1970) must be applied. Raises the same errors as ``NodeInterface.read_log``.
     """
-    if isinstance(machine, HostMachine) or machine.has_skipped_custom_command:
+    if isinstance(machine, CompositeMachine) or machine.has_skipped_custom_command:
         raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
     log = replica.node.log
     applied = replica.last_applied
@@ -104,11 +106,11 @@ def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms:
     # The excerpt is complete only up to just before its last time stamp, because the next entry may have the
     # same stamp.
     if has_more:
-        confirmed_ms = next(filter(None, map(stamp_of, reversed(entries))), 1) - 1
-    return Excerpt(log.meta_at(after), entries, machine.level, confirmed_ms, has_more)
+        confirmed_ms = next(filter(None, map(entry_wall_ms, reversed(entries))), 1) - 1
+    return LogExcerpt(log.meta_at(after), entries, machine.feature_level, confirmed_ms, has_more)
 
 
-def _encoded(encoder: SnapshotEncoder, extra: bytes, export: Export) -> Generator[bytes, None, None]:
+def _encoded(encoder: SnapshotEncoder, extra: bytes, export: StateExporter) -> Generator[bytes, None, None]:
     yield encoder.begin(extra)
     for chunk in export:
         yield encoder.chunk(chunk) if chunk else b""

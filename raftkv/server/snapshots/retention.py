@@ -72,7 +72,7 @@ class Retention:
             if index != progress.match_index:
                 since_s = now_s
             self._moved[peer] = progress.match_index, since_s
-            if progress.answered and now_s - since_s < STALL_S:
+            if progress.has_responded and now_s - since_s < STALL_S:
                 needed[peer] = progress.match_index
         self._sent = [sent for sent in self._sent if now_s < sent.expires_s]
         for sent in self._sent:

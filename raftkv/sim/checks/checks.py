@@ -21,7 +21,7 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.roles import Leader, Transfer
+from raftkv.consensus.roles import Leader, LeaderTransfer
 from raftkv.consensus.types import (
     NO_SNAPSHOT,
     Entry,
@@ -70,7 +70,7 @@ class Checks:
 
         # ``_halves`` has the set of voters, or the old and the new set during a joint consensus. In each set,
         # a majority must have all committed entries.
-        self._halves = initial.halves
+        self._halves = initial.voter_sets
         self._leaders: dict[Term, NodeId] = {}
 
         # ``_entries`` maps (index, term) to the entry and the term of its predecessor.
@@ -88,7 +88,7 @@ class Checks:
         self._memberships: dict[NodeId, Membership] = {}
 
         # ``_transfers`` has each leader's leadership transfer in progress, with the last index of its log.
-        self._transfers: dict[NodeId, tuple[Transfer, Index]] = {}
+        self._transfers: dict[NodeId, tuple[LeaderTransfer, Index]] = {}
 
     @property
     def elections(self) -> int:
@@ -118,7 +118,7 @@ class Checks:
             raise InvariantBroken(f"identity: {name} is in a second cluster, {identity.cluster_id}")
         for disk in self._disks.values():
             if disk.entries:
-                run = decode_membership(disk.entries[0].data).run(name)
+                run = decode_membership(disk.entries[0].data).get_incarnation(name)
                 if not joins and run is not None and run.directory != identity.directory:
                     raise InvariantBroken(f"identity: {name} is admitted with another disk than the member's")
 
@@ -210,8 +210,10 @@ class Checks:
             check_election_safety(self._leaders, name, node.current_term)
             if node.current_term not in self._leaders:
                 self._elected(node, role)
-        if ready.installed is not None and self._disks[name].holds(ready.installed):
-            raise InvariantBroken(f"{name} replaces its log by {ready.installed}, although it has that entry")
+        if ready.installed_snapshot is not None and self._disks[name].holds(ready.installed_snapshot):
+            raise InvariantBroken(
+                f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
+            )
         if boundary is not self._boundaries.get(name):
             self._check_boundary(name, boundary)
             if boundary.index > self._disks[name].covered:
@@ -248,14 +250,14 @@ class Checks:
         votes[name] = self._disks[name].hard_state.voted_for
         # The voters are taken from the log before the leader's first entry, not from the previous turn: a
         # Paxos candidate may have learned of them in the turn in which it wins.
-        check_elected(name, node.membership_at(Index(leader.term_start - 1)), votes)
+        check_elected(name, node.membership_at(Index(leader.term_start_index - 1)), votes)
         # An election may be won late, after later terms have committed more entries. The winner needn't have
         # those entries.
         earlier = [e for e, at in zip(self.committed, self._commit_terms, strict=True) if at < term]
         check_leader_completeness(node.log, earlier)
         self.on_election(name)
 
-    def _check_transfer(self, node: ConsensusNode, transfer: Transfer | None, ready: Ready) -> None:
+    def _check_transfer(self, node: ConsensusNode, transfer: LeaderTransfer | None, ready: Ready) -> None:
         """Checks a leadership transfer (thesis 3.10).
 
         The leader appends nothing during the transfer, and the target must have the whole log on disk.
@@ -325,7 +327,7 @@ class Checks:
                 self._world.tell(name, f"commits entry {after}")
             # The voters of the node's previous turn count, because the commit may have changed its membership
             # in this turn.
-            self._halves = self._memberships.get(name, node.membership).halves
+            self._halves = self._memberships.get(name, node.membership).voter_sets
             if isinstance(node.role, Leader):
                 disk = self._disks[name].entries
                 self._paxos.committed(name, node.current_term, after, disk, self._halves)
@@ -403,14 +405,18 @@ def check_changes(
     if node.membership != decode_membership(new[-1].data):
         raise InvariantBroken(f"{node.node_id} doesn't use the last membership of its log")
     role = node.role
-    if isinstance(role, Leader) and new[-1].term == node.current_term and node.commit_index < role.term_start:
+    if (
+        isinstance(role, Leader)
+        and new[-1].term == node.current_term
+        and node.commit_index < role.term_start_index
+    ):
         raise InvariantBroken(f"{node.node_id} changes members before it has committed anything of its term")
     for entry in new:
         before = node.membership_at(Index(entry.index - 1))
         after = decode_membership(entry.data)
         check_step(before, after)
         for voter in after.voters:
-            if voter not in before.voters and after.run(voter) is None and voter not in forced:
+            if voter not in before.voters and after.get_incarnation(voter) is None and voter not in forced:
                 raise InvariantBroken(f"identity: {voter} becomes a voter before its start is registered")
 
 
@@ -420,7 +426,7 @@ def check_elected(leader: NodeId, membership: Membership, votes: Mapping[NodeId,
     During a joint consensus, that must hold for both the old and the new voters. ``votes`` has the candidate
     for which each node voted in the leader's term.
     """
-    for half in membership.halves:
+    for half in membership.voter_sets:
         given = [voter for voter in half if votes[voter] == leader]
         if len(given) < majority(len(half)):
             raise InvariantBroken(f"{leader} leads, but only {given} of {half} voted for it")

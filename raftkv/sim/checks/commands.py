@@ -13,17 +13,19 @@ from raftkv.sim.world.plan import Plan
 from raftkv.sim.world.world import World
 from raftkv.state_machine.commands.commands import (
     Batch,
+    BatchableCommand,
     Grant,
     KeepAlive,
     Once,
     OnceForClient,
     Revoke,
-    Single,
     Tick,
     UserCommand,
 )
 from raftkv.state_machine.commands.operations import (
     Compare,
+    CompareOperator,
+    CompareTarget,
     Condition,
     ConditionKind,
     Delete,
@@ -33,11 +35,9 @@ from raftkv.state_machine.commands.operations import (
     Increment,
     Operation,
     Put,
-    Relation,
-    Target,
     Txn,
 )
-from raftkv.state_machine.idempotency.numbers import applied_once
+from raftkv.state_machine.idempotency.numbered_keys import make_idempotent
 
 # Clients choose this lease id repeatedly.
 REUSED_LEASE = 77
@@ -170,9 +170,9 @@ class CommandGenerator:
         else:
             key = command.idempotency_key = f"t{self._count}"
         self._count += 1
-        command.data = applied_once(key, b"%d" % self._count, inner)
+        command.data = make_idempotent(key, b"%d" % self._count, inner)
 
-    def _draw(self, kind: str, known: dict[bytes, int], command: Command) -> Single | Batch:
+    def _draw(self, kind: str, known: dict[bytes, int], command: Command) -> BatchableCommand | Batch:
         if kind != "batch":
             return self._draw_single(kind, known, command)
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "costly"), k=2)
@@ -180,7 +180,7 @@ class CommandGenerator:
         command.value = None
         return Batch([*parts, Delete(self.draw_key())])
 
-    def _draw_single(self, kind: str, known: dict[bytes, int], command: Command) -> Single:
+    def _draw_single(self, kind: str, known: dict[bytes, int], command: Command) -> BatchableCommand:
         random = self._random
         match kind:
             case "txn":
@@ -227,7 +227,7 @@ class CommandGenerator:
                 return GetRange(self.draw_key(), random.choice((None, b"l", b"k3")), limit, **flags)
             case 7 if depth < 3:
                 inner = [self._operation(depth + 1) for _ in range(random.randint(0, 2))]
-                exists = Compare(self.draw_key(), Target.EXISTS, Relation.EQUAL, 1)
+                exists = Compare(self.draw_key(), CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
                 return Txn([exists], inner, inner[:1])
             case 8 if random.random() < 0.3:
                 return self._delete_range()
@@ -256,13 +256,13 @@ class CommandGenerator:
     def _compare(self, known: dict[bytes, int]) -> Compare:
         random = self._random
         key = self.draw_key()
-        target = random.choice(list(Target))
-        relation = random.choice((Relation.EQUAL, *Relation))
+        target = random.choice(list(CompareTarget))
+        relation = random.choice((CompareOperator.EQUAL, *CompareOperator))
         operand: int | bytes = known.get(key, 0) if random.random() < 0.7 else random.randrange(4)
-        if target is Target.VALUE:
+        if target is CompareTarget.VALUE:
             key = b"n%d" % random.randrange(2)
             operand = b"%d" % (3 * random.randrange(9))
-        elif target is Target.EXISTS:
+        elif target is CompareTarget.EXISTS:
             operand = random.randrange(2)
         return Compare(key, target, relation, operand, random.choice((None, None, None, b"", b"k3")))
 
@@ -305,9 +305,9 @@ class CommandGenerator:
     def _costly_compare(self) -> Compare:
         """Returns a comparison of a range that holds for all keys in the range."""
         random = self._random
-        targets = (Target.VERSION, 0), (Target.CREATE_REVISION, 0), (Target.VALUE, b"")
+        targets = (CompareTarget.VERSION, 0), (CompareTarget.CREATE_REVISION, 0), (CompareTarget.VALUE, b"")
         target, operand = random.choice(targets)
-        relation = Relation.NOT_EQUAL if target is Target.VALUE else Relation.GREATER
+        relation = CompareOperator.NOT_EQUAL if target is CompareTarget.VALUE else CompareOperator.GREATER
         key = random.choice(_COSTLY_KEYS)
         end = random.choice((_COSTLY_END, b""))
         return Compare(key, target, relation, operand, end)

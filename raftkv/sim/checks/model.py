@@ -43,18 +43,20 @@ from raftkv.state_machine.commands.commands import (
     Trim,
 )
 from raftkv.state_machine.commands.cost import (
-    CHANGED,
-    GRANT,
-    OPERATION,
-    PLAIN,
-    RANGE,
+    CHANGE_COST,
+    GRANT_COST,
+    OPERATION_COST,
+    PLAIN_COST,
+    RANGE_COST,
+    ROW_VISIT_COST,
     SHORT_WORK,
-    VISITED,
-    WRITTEN,
+    WRITE_KIB_COST,
 )
 from raftkv.state_machine.commands.operations import (
     Claim,
     Compare,
+    CompareOperator,
+    CompareTarget,
     Condition,
     ConditionKind,
     Delete,
@@ -64,8 +66,6 @@ from raftkv.state_machine.commands.operations import (
     Increment,
     Operation,
     Put,
-    Relation,
-    Target,
     Txn,
 )
 from raftkv.state_machine.commands.results import (
@@ -74,15 +74,15 @@ from raftkv.state_machine.commands.results import (
     CompactResult,
     ConditionNotMet,
     DeleteResult,
-    Done,
+    EmptyResult,
     GetResult,
     IncrementResult,
     LeaseResult,
-    Postponed,
+    PostponedResult,
     PutResult,
     RangeResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     Result,
     RevokeResult,
     TxnResult,
@@ -91,10 +91,10 @@ from raftkv.state_machine.store.row import Item
 
 _UNLIMITED = Budget(float("inf"))
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
-    Relation.EQUAL: operator.eq,
-    Relation.NOT_EQUAL: operator.ne,
-    Relation.LESS: operator.lt,
-    Relation.GREATER: operator.gt,
+    CompareOperator.EQUAL: operator.eq,
+    CompareOperator.NOT_EQUAL: operator.ne,
+    CompareOperator.LESS: operator.lt,
+    CompareOperator.GREATER: operator.gt,
 }
 
 
@@ -191,7 +191,7 @@ class StoreModel:
         for _, lease in sorted(due):
             if self._worked >= min(work_limit, SHORT_WORK) // 8:
                 break
-            self._worked += OPERATION
+            self._worked += OPERATION_COST
             self._end_lease(lease)
             self.on_lease_end(lease)
 
@@ -208,7 +208,7 @@ class StoreModel:
         if is_free(command):
             return self._all_or_nothing(command, _UNLIMITED)
         if self._worked > min(self._limit, SHORT_WORK) // 4 and not isinstance(command, KeepAlive):
-            return Postponed(command)
+            return PostponedResult(command)
         budget = Budget(self._limit)
         result = self._execute(command, budget)
         self._worked += int(self._limit - budget.left)
@@ -219,13 +219,13 @@ class StoreModel:
         match command:
             case Level(level):
                 self._level = max(self._level, level)
-                return Done(revision)
+                return EmptyResult(revision)
             case Tick():
-                return Done(revision)
+                return EmptyResult(revision)
             case Batch(commands):
-                if budget.left < PLAIN * len(commands):
-                    return self._rejected(Reason.TOO_COSTLY)
-                budget.spend(PLAIN * len(commands))
+                if budget.left < PLAIN_COST * len(commands):
+                    return self._rejected(RejectionCode.TOO_COSTLY)
+                budget.spend(PLAIN_COST * len(commands))
                 results = tuple([self._execute_in_batch(each, budget) for each in commands])
                 return BatchResult(results, self.keys.revision)
             case Once() | OnceForClient():
@@ -238,14 +238,14 @@ class StoreModel:
             case Purge():
                 self._compacted = self.keys.revision
                 self.keys.change({})
-                return Done(self.keys.revision)
+                return EmptyResult(self.keys.revision)
             case Compact(upto) | Trim(upto):
                 if upto > revision:
-                    return self._rejected(Reason.FUTURE_REVISION)
+                    return self._rejected(RejectionCode.FUTURE_REVISION)
                 self._compacted = max(self._compacted, upto)
                 return CompactResult(self._compacted, revision)
             case KeepAlive(lease) | Revoke(lease) if lease not in self._leases:
-                return self._rejected(Reason.NO_SUCH_LEASE)
+                return self._rejected(RejectionCode.NO_SUCH_LEASE)
             case KeepAlive(lease):
                 ttl_ms = self._leases[lease].ttl_ms
                 renewed = self._leases[lease]._replace(expires_ms=self._time_ms + ttl_ms)
@@ -269,11 +269,11 @@ class StoreModel:
         name = self.known.name_of(command, self._user)
         known = self.known.look_up(name, command, self._time_ms)
         if known is RELEASED:
-            return self._rejected(Reason.KEY_RELEASED)
+            return self._rejected(RejectionCode.KEY_RELEASED)
         if known is not None:
             known_fingerprint, result = known
             if known_fingerprint != command.fingerprint:
-                return self._rejected(Reason.KEY_REUSED)
+                return self._rejected(RejectionCode.KEY_REUSED)
             return cast(Result, result)
         result = self.execute(command.command)
         self.known.add(name, command, self._time_ms, result)
@@ -290,7 +290,7 @@ class StoreModel:
             self._next_lease = next_lease
             self._pending = {}
             self._written = []
-            return undone.result if isinstance(undone, _Undone) else self._rejected(Reason.TOO_COSTLY)
+            return undone.result if isinstance(undone, _Undone) else self._rejected(RejectionCode.TOO_COSTLY)
         self._commit()
         return result
 
@@ -314,23 +314,26 @@ class StoreModel:
         match command:
             case Put(key, value, _, condition, lease, ttl_ms):
                 self._budget.spend(
-                    OPERATION + CHANGED + WRITTEN * steps_to_write(value) + GRANT * bool(ttl_ms)
+                    OPERATION_COST
+                    + CHANGE_COST
+                    + WRITE_KIB_COST * steps_to_write(value)
+                    + GRANT_COST * bool(ttl_ms)
                 )
                 return self._put(key, value, condition, lease, ttl_ms)
             case Delete(key, condition):
-                self._budget.spend(OPERATION + CHANGED)
+                self._budget.spend(OPERATION_COST + CHANGE_COST)
                 self._check(key, condition)
                 existed = self._current(key).value is not None
                 if existed:
                     self._remove(key)
                 return DeleteResult(int(existed), self._revision_now)
             case Get(key):
-                self._budget.spend(OPERATION)
+                self._budget.spend(OPERATION_COST)
                 found = self._current(key)
                 self._budget.spend(steps_to_read([found]))
                 return GetResult(None if found.value is None else _item(found), self._revision_now)
             case GetRange(start, end, limit, reverse, keys_only):
-                self._budget.spend(OPERATION + RANGE)
+                self._budget.spend(OPERATION_COST + RANGE_COST)
                 rows = [(key, _item(version)) for key, version in self._range(start, end)]
                 self._budget.spend_on_rows(ROW * min(limit, len(rows)))
                 if reverse:
@@ -339,7 +342,7 @@ class StoreModel:
                     rows = [(key, item._replace(value=b"")) for key, item in rows]
                 return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._revision_now)
             case DeleteRange(start, end, limit):
-                self._budget.spend(OPERATION + RANGE)
+                self._budget.spend(OPERATION_COST + RANGE_COST)
                 in_range = self._range(start, end)
                 leases = [item.lease for _, item in in_range[: limit or None]]
                 removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
@@ -347,20 +350,20 @@ class StoreModel:
                     self._remove(key)
                 return DeleteResult(removed, self._revision_now, removed < len(in_range))
             case Increment(key, by):
-                self._budget.spend(OPERATION + CHANGED)
+                self._budget.spend(OPERATION_COST + CHANGE_COST)
                 return self._increment(key, by)
             case Claim(start, end, lease, waiter):
-                self._budget.spend(OPERATION + RANGE + 2 * CHANGED)
-                self._budget.spend(RANGE + CHANGED if waiter or not lease else 0)
+                self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
+                self._budget.spend(RANGE_COST + CHANGE_COST if waiter or not lease else 0)
                 return self._claim(start, end, lease, waiter) if lease else self._hand_over(start, end)
             case Grant(lease, ttl_ms):
-                self._budget.spend(GRANT)
+                self._budget.spend(GRANT_COST)
                 if lease in self._leases:
-                    raise self._undone(Reason.LEASE_EXISTS)
+                    raise self._undone(RejectionCode.LEASE_EXISTS)
                 granted = self._grant(lease, ttl_ms, own=False)
                 return LeaseResult(granted, ttl_ms, self._time_ms + ttl_ms)
             case Txn(compares, then, otherwise):
-                self._budget.spend(OPERATION + OPERATION * len(compares))
+                self._budget.spend(OPERATION_COST + OPERATION_COST * len(compares))
                 succeeded = all(self._compare(each) for each in compares)
                 results = tuple([self._operate(each) for each in (then if succeeded else otherwise)])
                 return TxnResult(succeeded, results, self._revision_now)
@@ -374,7 +377,7 @@ class StoreModel:
         if ttl_ms:
             lease = self._grant(0, ttl_ms, own=True)
         elif lease and lease not in self._leases:
-            raise self._undone(Reason.NO_SUCH_LEASE)
+            raise self._undone(RejectionCode.NO_SUCH_LEASE)
         self._written.append(value)
         return PutResult(self.keys.revision + 1, self._set(key, value, lease), lease)
 
@@ -383,15 +386,15 @@ class StoreModel:
         self._budget.spend(steps_to_read([current]))
         digits = b"0" if current.value is None else current.value
         if len(digits) > 20 or not digits.removeprefix(b"-").isdigit():
-            raise self._undone(Reason.NOT_A_NUMBER)
+            raise self._undone(RejectionCode.NOT_A_NUMBER)
         value = int(digits) + by
         if abs(value) >= 1 << 63:
-            raise self._undone(Reason.NUMBER_TOO_LARGE)
+            raise self._undone(RejectionCode.NUMBER_TOO_LARGE)
         return IncrementResult(value, self.keys.revision + 1, self._set(key, b"%d" % value, current.lease))
 
     def _claim(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
         if lease not in self._leases:
-            raise self._undone(Reason.NO_SUCH_LEASE)
+            raise self._undone(RejectionCode.NO_SUCH_LEASE)
         if (key := self._unclaimed(start, end)) is None:
             if waiter:
                 self._set(start + b"waiting/" + waiter, b"", lease)
@@ -425,7 +428,7 @@ class StoreModel:
 
     def _set_claim(self, key: bytes, lease: int) -> Item:
         found = self._current(key)
-        self._budget.spend(CHANGED + WRITTEN * steps_to_write(found.value or b""))
+        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * steps_to_write(found.value or b""))
         self._set(key + b"/claim", b"", lease)
         version = self._set(key, found.value or b"", found.lease)
         self._pending[key] = self._pending[key]._replace(version=max(2, version))
@@ -470,10 +473,10 @@ class StoreModel:
         rows = [(key, self._current(key)) for key in keys if end is None or key < end]
         return [(key, version) for key, version in rows if version.value is not None]
 
-    def _rejected(self, reason: Reason) -> Rejected:
-        return Rejected(reason, "", self.keys.revision)
+    def _rejected(self, reason: RejectionCode) -> RejectedResult:
+        return RejectedResult(reason, "", self.keys.revision)
 
-    def _undone(self, reason: Reason) -> _Undone:
+    def _undone(self, reason: RejectionCode) -> _Undone:
         return _Undone(self._rejected(reason))
 
     def _check(self, key: bytes, condition: Condition | None) -> None:
@@ -489,10 +492,10 @@ class StoreModel:
         operand = compare.operand
         if end is None:
             current = self._current(key)
-            if target == Target.VALUE:
+            if target == CompareTarget.VALUE:
                 self._budget.spend(steps_to_read([current]))
             return _matches(current, target, relation, operand)
-        self._budget.spend(RANGE)
+        self._budget.spend(RANGE_COST)
         rows = self._range(key, end or None)
         visited = []
         holds = bool(rows) or _matches(ABSENT, target, relation, operand)
@@ -501,22 +504,22 @@ class StoreModel:
             holds = _matches(version, target, relation, operand)
 
             # For EXISTS, the first row decides, because all other rows exist, too.
-            if not holds or target == Target.EXISTS:
+            if not holds or target == CompareTarget.EXISTS:
                 break
-        read = steps_to_read(visited) if target == Target.VALUE else 0
-        self._budget.spend_on_rows(VISITED * len(visited) + read)
+        read = steps_to_read(visited) if target == CompareTarget.VALUE else 0
+        self._budget.spend_on_rows(ROW_VISIT_COST * len(visited) + read)
         return holds
 
 
 def _matches(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
     found: Any = {
-        Target.VALUE: version.value,
-        Target.VERSION: version.version,
-        Target.CREATE_REVISION: version.created,
-        Target.MOD_REVISION: version.modified,
-        Target.LEASE: version.lease,
-        Target.EXISTS: int(version.value is not None),
-    }[Target(target)]
+        CompareTarget.VALUE: version.value,
+        CompareTarget.VERSION: version.version,
+        CompareTarget.CREATE_REVISION: version.created,
+        CompareTarget.MOD_REVISION: version.modified,
+        CompareTarget.LEASE: version.lease,
+        CompareTarget.EXISTS: int(version.value is not None),
+    }[CompareTarget(target)]
     return found is not None and bool(_RELATIONS[relation](found, operand))
 
 

@@ -11,11 +11,11 @@ from typing import Any, Final, NamedTuple, TypeGuard
 from zlib import crc32
 
 from raftkv.state_machine.commands.commands import Command, Once, OnceForClient
-from raftkv.state_machine.commands.cost import GRANT, REMOVED, TAKEN, VISITED
+from raftkv.state_machine.commands.cost import GRANT_COST, ROW_DELETE_COST, ROW_FETCH_COST, ROW_VISIT_COST
 from raftkv.state_machine.commands.operations import Delete, Put
 
 # This is the cost of a row that is returned or removed.
-ROW = VISITED + TAKEN
+ROW = ROW_VISIT_COST + ROW_FETCH_COST
 _HEADER_BYTES = 28
 _LEASE_BYTES = 8
 _STEP_BYTES = 1024
@@ -187,8 +187,8 @@ class Budget:
 
         A page is halved until the budget is enough for its leases.
         """
-        prices = [ROW + REMOVED + GRANT * bool(lease) for lease in leases]
-        if (ROW + REMOVED) * len(prices) > self.left:
+        prices = [ROW + ROW_DELETE_COST + GRANT_COST * bool(lease) for lease in leases]
+        if (ROW + ROW_DELETE_COST) * len(prices) > self.left:
             self.left = 0
         while is_page and len(prices) > 1 and sum(prices) > self.left:
             prices = prices[: len(prices) // 2]

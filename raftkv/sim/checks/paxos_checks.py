@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from raftkv.consensus.synod import Accepted, Acceptor, PaxosLearner
+from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner
 from raftkv.consensus.types import Entry, InvariantBroken, NodeId, Term
 from raftkv.sim.world.world import World
 
@@ -57,7 +57,7 @@ class PaxosChecks:
         acceptor.prepare(self._promised.get(name, Term(0)))
         if not acceptor.accept(ballot, value):
             raise InvariantBroken(f"paxos: {name} accepts {index} in {ballot} after {acceptor.promised}")
-        self._learners.setdefault(index, PaxosLearner()).learn(name, Accepted(ballot, value))
+        self._learners.setdefault(index, PaxosLearner()).learn(name, AcceptedProposal(ballot, value))
         self._world.probes["slot accepted"] += 1
 
     def committed(
@@ -73,7 +73,7 @@ class PaxosChecks:
             self.acknowledged(leader, ballot, len(disk))
         for index in range(self._chosen_to + 1, upto + 1):
             learner = self._learners.pop(index, None)
-            if learner is None or learner.chosen(groups) is None:
+            if learner is None or learner.chosen_value(groups) is None:
                 raise InvariantBroken(f"paxos: {leader} commits {index} in {ballot}, but it wasn't chosen")
             for group in groups:
                 for name in group:

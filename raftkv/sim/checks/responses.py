@@ -20,14 +20,14 @@ from raftkv.state_machine.commands.results import (
     BatchResult,
     IncrementResult,
     LeaseResult,
-    Malformed,
+    MalformedResult,
     PutResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     TxnResult,
 )
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.range_reader import RangeReader
 
 # A lease may seem to end this much too early, because cluster time is in whole milliseconds, and a response
@@ -49,7 +49,7 @@ class Responses:
 
     def check(self, command: Command, result: Any) -> int:
         """Checks a response, and returns its revision, or 0. Raises ``InvariantBroken``."""
-        if isinstance(result, Rejected) and result.reason is Reason.KEY_RELEASED:
+        if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
             if not command.is_late:
                 raise InvariantBroken("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
@@ -61,7 +61,7 @@ class Responses:
         sent = command.data
         if isinstance(sent, Once | OnceForClient):
             if command.idempotency_key is None:
-                if not isinstance(result, Rejected) or result.reason is not Reason.KEY_REUSED:
+                if not isinstance(result, RejectedResult) or result.reason is not RejectionCode.KEY_REUSED:
                     raise InvariantBroken("an idempotency key was accepted for another request")
                 self._world.probes["idempotency key of another request refused"] += 1
                 return result.revision
@@ -81,9 +81,9 @@ class Responses:
 
         ``part`` is the command itself, or one command of its batch. It creates at most one revision.
         """
-        if isinstance(result, Malformed):
+        if isinstance(result, MalformedResult):
             raise InvariantBroken("not a result of this operation")
-        if isinstance(result, Rejected):
+        if isinstance(result, RejectedResult):
             self._world.probes[f"rejected: {result.reason}"] += 1
             return
         changed: dict[bytes, bytes | None] = {}
@@ -137,8 +137,8 @@ class Responses:
             reader = RangeReader(machine.store, revision, b"k", random.choice((None, b"l")))
             while not reader.catch_up():
                 pass
-            page = reader.page(1000)
-        except Compacted as compacted:
+            page = reader.read_page(1000)
+        except CompactedError as compacted:
             if revision >= compacted.oldest:
                 raise InvariantBroken(f"{revision} is refused, but {compacted.oldest} is kept") from None
             self._world.probes["history compacted"] += 1

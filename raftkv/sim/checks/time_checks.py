@@ -121,7 +121,7 @@ class TimeChecks:
             self._leaders[node.node_id] = now
 
     def _check_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
-        entry = node.log.meta_at(Index(role.term_start - 1))
+        entry = node.log.meta_at(Index(role.term_start_index - 1))
         name = node.node_id
         term = node.current_term
         heartbeats = self._heartbeats.get(name, _NEVER), self._voters_heartbeats.get((name, term), _NEVER)

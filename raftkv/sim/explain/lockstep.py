@@ -13,8 +13,8 @@ from math import ceil
 from random import Random
 
 from raftkv.consensus import ConsensusNode, Envelope, Ready
-from raftkv.consensus.core import Core
-from raftkv.consensus.election import Election
+from raftkv.consensus.core import RaftState
+from raftkv.consensus.election import ElectionAlgorithm
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.sim.explain.recording import Recorder, Recording, leader_of
 
@@ -22,11 +22,15 @@ from raftkv.sim.explain.recording import Recorder, Recording, leader_of
 class LockstepCluster:
     """A cluster of the nodes n1, n2 and so on, which all use the same ``election`` algorithm."""
 
-    def __init__(self, size: int, election: Callable[[Core], Election]) -> None:
+    def __init__(self, size: int, election: Callable[[RaftState], ElectionAlgorithm]) -> None:
         names = [NodeId(f"n{number}") for number in range(1, size + 1)]
         self._nodes = {
             name: ConsensusNode(
-                name, Membership.of(*names), uniform=Random(name).uniform, now_ms=0, election=election
+                name,
+                Membership.from_voters(*names),
+                uniform=Random(name).uniform,
+                now_ms=0,
+                election=election,
             )
             for name in names
         }
@@ -62,7 +66,7 @@ class LockstepCluster:
         self._links = {link for link in self._links if dead.node_id not in link}
         self._recorder.event(dead, "is killed.")
         for node in self._nodes.values():
-            node.peer_lost(dead.node_id)
+            node.on_peer_lost(dead.node_id)
 
     def link(self, name: str, *others: str) -> None:
         """Cuts all links except those between ``name`` and ``others``."""
@@ -100,12 +104,12 @@ class LockstepCluster:
         written, self._writing = self._writing, []
         for envelope in arrived:
             if envelope.receiver in self._nodes:
-                self._nodes[envelope.receiver].clock(self._now_ms)
+                self._nodes[envelope.receiver].set_time(self._now_ms)
                 self._nodes[envelope.receiver].step(envelope)
         for node, ready in written:
             self._send(ready.promises)
             if ready.write is not None:
-                node.persisted(ready.mark)
+                node.on_persisted(ready.mark)
         for node in self._nodes.values():
             node.tick(self._now_ms)
             ready = node.take_ready()

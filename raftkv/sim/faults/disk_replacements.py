@@ -198,7 +198,7 @@ class DiskReplacements:
         since: Entry | None = None
         for entry in copy.committed:
             if entry.kind is EntryKind.CONFIG:
-                run = decode_membership(entry.data).run(server.name)
+                run = decode_membership(entry.data).get_incarnation(server.name)
                 if run is None or (run.directory == copy.directory and run.number <= copy.incarnation):
                     since = None
                 elif since is None:

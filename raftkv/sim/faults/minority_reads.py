@@ -69,9 +69,11 @@ class MinorityReadFaults:
         read = self._clients.send(ONE_SHOT_CLIENT, peer, self._plan.timeout_ms, is_read=True)
         node = old_leader.consensus
         if node is not None and old_leader.leads and node.commit_index < read.committed and not read.outcome:
-            role = "learner" if node.membership.learner(peer.name) else "follower"
+            role = "learner" if node.membership.get_learner(peer.name) else "follower"
             self._world.probes[f"read at a {role} of a stale leader"] += 1
 
 
 def _has_quorum_without(membership: Membership, leader: SimServer, peer: SimServer) -> bool:
-    return all(len({*half} - {leader.name, peer.name}) >= majority(len(half)) for half in membership.halves)
+    return all(
+        len({*half} - {leader.name, peer.name}) >= majority(len(half)) for half in membership.voter_sets
+    )

@@ -8,17 +8,17 @@ from collections.abc import Mapping
 from functools import partial
 from random import Random
 
-from raftkv.consensus.types import AddLearner, Change, Membership, Move, NodeId, Promote, Remove
+from raftkv.consensus.types import AddLearner, Membership, MembershipChange, Move, NodeId, Promote, Remove
 from raftkv.sim.node.context import Context
 from raftkv.sim.node.server import SimServer
 
 POLL_MS = 10.0
 
 
-def draw_change(random: Random, names: list[NodeId]) -> Change:
+def draw_change(random: Random, names: list[NodeId]) -> MembershipChange:
     node = random.choice(names)
     replaces = random.choice(names) if random.random() < 0.3 else None
-    kinds: list[Change] = [
+    kinds: list[MembershipChange] = [
         AddLearner(node, f"{node}:1", random.random() < 0.8, replaces),
         Promote(node),
         Remove(node),
@@ -37,7 +37,7 @@ class Operator:
         self._plan = context.plan
         self._random = Random(context.plan.outage_ms)
         self.replacing: SimServer | None = None
-        self._requested: type[Change] | None = None
+        self._requested: type[MembershipChange] | None = None
 
         # Each request may take this long.
         self.timeout_ms = context.plan.timeout_ms
@@ -74,7 +74,7 @@ class Operator:
             server.start()
         self._world.after(POLL_MS, self._continue)
 
-    def _next_change(self, server: SimServer, membership: Membership) -> Change | None:
+    def _next_change(self, server: SimServer, membership: Membership) -> MembershipChange | None:
         if server.name not in membership.members:
             return AddLearner(server.name, f"{server.name}:1", promote=True)
         return None if server.joins else Remove(server.name)
@@ -86,7 +86,7 @@ class Operator:
         self._checks.forget_votes(server.name)
         server.joins = True
 
-    def _request(self, change: Change) -> None:
+    def _request(self, change: MembershipChange) -> None:
         members = [server for server in self._servers.values() if not server.is_replaced]
         servers = [server for server in members if server.takes_requests]
         if servers:

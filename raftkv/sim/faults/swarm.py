@@ -14,9 +14,9 @@ from dataclasses import replace
 from random import Random
 
 from raftkv.consensus.types import Limits, Timing
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, Plan, SnapshotPlan
-from raftkv.state_machine.commands.cost import MAX_WORK, RANGE
+from raftkv.state_machine.commands.cost import MAX_WORK, RANGE_COST
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
 SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
@@ -44,9 +44,9 @@ LITTLE_MEMORY_BYTES = 480_000
 # last tuple is mixed.
 WORK_LIMITS = (
     (MAX_WORK,),
-    (50, RANGE + 60),
-    (RANGE + 30, RANGE + 80, 2 * RANGE + 100),
-    (RANGE + 60, MAX_WORK),
+    (50, RANGE_COST + 60),
+    (RANGE_COST + 30, RANGE_COST + 80, 2 * RANGE_COST + 100),
+    (RANGE_COST + 60, MAX_WORK),
 )
 
 # With a disk timeout of fewer fsyncs, every disk would count as slow now and then.

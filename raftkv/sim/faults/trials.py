@@ -290,8 +290,8 @@ def _wait_until_fit(sim: Cluster, core: Sequence[SimServer]) -> None:
             role = server.consensus.role if server.consensus is not None else None
             if isinstance(role, Leader):
                 others = [progress for name, progress in role.progress.items() if name in names]
-                stays = role.unfit_since_ms == float("inf") and role.transfer is None
-                return stays and not any(progress.is_slow or progress.unfit for progress in others)
+                stays = role.unhealthy_since_ms == float("inf") and role.transfer is None
+                return stays and not any(progress.is_slow or progress.unhealthy_reason for progress in others)
         return False
 
     # A slow write may have begun before the faults ended.

@@ -15,7 +15,7 @@ from raftkv.sim.history.clients import HistoryClients
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.history.workload import SETTING_KEYS, Workload
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 
 SECOND = "g2"
 _RETRY_S = 0.5
@@ -71,7 +71,7 @@ class Operators:
             workload.write_in(group, Put(key, workload.value()))
             await asyncio.sleep(0.2)
         while not (group.is_member and self._is_in_table(SECOND)):
-            if any(group.machine.store.row(key) for key in SETTING_KEYS):
+            if any(group.machine.store.get_row(key) for key in SETTING_KEYS):
                 workload.write_in(group, Txn([], [Delete(key) for key in SETTING_KEYS], []))
             else:
                 self._live[HOME].ask(
@@ -82,7 +82,7 @@ class Operators:
 
     async def move(self) -> None:
         for key in self._random.sample(SETTING_KEYS, 3):
-            await self.move_shard(shard_of(key))
+            await self.move_shard(shard_of_key(key))
 
     async def move_shard(self, shard: int) -> None:
         await self._ask_until(

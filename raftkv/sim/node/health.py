@@ -19,14 +19,14 @@ def ailments(server: SimServer, true_warnings: Collection[str] = ()) -> list[str
     found = [text for name, text in service.summary()["warnings"].items() if name not in true_warnings]
 
     # An operator may have added a learner that is to stay one.
-    learner = node.membership.learner(node.node_id)
+    learner = node.membership.get_learner(node.node_id)
     if node.node_id not in node.membership.voters and (learner is None or learner.promote):
         found.append("it is no voter")
     if node.is_paused:
         found.append("it takes no entries")
-    if node.unfit:
-        found.append(f"it can't lead, because {node.unfit}")
-    if node.node_id in node.membership.voters and not node.may_stand:
+    if node.unhealthy_reason:
+        found.append(f"it can't lead, because {node.unhealthy_reason}")
+    if node.node_id in node.membership.voters and not node.can_campaign:
         found.append("it is a voter, but may not stand for election")
     if node.log.last_index > len(server.durable.entries):
         found.append("its disk lacks entries")

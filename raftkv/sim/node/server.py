@@ -18,7 +18,7 @@ from raftkv.config import Address, Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Change, InvariantBroken, NodeId, Promote, SnapshotMeta
+from raftkv.consensus.types import InvariantBroken, MembershipChange, NodeId, Promote, SnapshotMeta
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import RaftkvError, StartError
@@ -43,9 +43,9 @@ from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback
 from raftkv.state_machine.commands.commands import Compact, encode
-from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.operations import Put
-from raftkv.state_machine.commands.results import Postponed
+from raftkv.state_machine.commands.results import PostponedResult
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.datadir import LOCK_NAME
 from raftkv.storage.files import FileLock
@@ -408,7 +408,7 @@ class SimServer:
         command = encode(Compact(revision))
         self._request("compaction", timeout_ms, lambda service, deadline: service.propose(command, deadline))
 
-    def change_members(self, change: Change, *, force: bool, timeout_ms: float) -> None:
+    def change_members(self, change: MembershipChange, *, force: bool, timeout_ms: float) -> None:
         if force and isinstance(change, Promote):
             self.context.checks.forced.add(change.node)
         self._request(
@@ -461,7 +461,7 @@ class SimServer:
 
     @property
     def has_pending(self) -> bool:
-        return self.node is not None and any(self.node.replica.waiting.values())
+        return self.node is not None and any(self.node.replica.pending_counts.values())
 
     @property
     def takes_requests(self) -> bool:
@@ -474,10 +474,10 @@ class SimServer:
 
     # -- the state machine ---------------------------------------------------------------------------------
 
-    def _applied(self, time_ms: int, data: bytes, applied: Applied | None) -> None:
+    def _applied(self, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
         if applied is not None and applied.results is None:
             self.context.world.probes["duplicate batch dropped"] += 1
-        elif applied is not None and any(type(each) is Postponed for each in applied.results or ()):
+        elif applied is not None and any(type(each) is PostponedResult for each in applied.results or ()):
             self.context.world.probes["command postponed"] += 1
         self.context.reference.applied(self._position, time_ms, data, applied)
         self._position += 1
@@ -495,7 +495,7 @@ class SimServer:
         batches = self.context.checks.batches[self.node.replica.last_applied]
         if self._position != batches:
             raise InvariantBroken(f"{self.name} has applied {self._position} of {batches} batches")
-        if self.node.replica.is_within_entry:
+        if self.node.replica.is_mid_entry:
             reference.begin(batches, *self.machine.current)
             reference.check_slice(self.name, batches, self.machine)
             self.context.on_slice(self.name)

@@ -26,9 +26,9 @@ from raftkv.sim.programs.run import run_of
 from raftkv.sim.programs.sandbox import patch
 from raftkv.sim.world.internals import running_loop
 from raftkv.state_machine.commands.commands import OnceForClient
-from raftkv.state_machine.commands.results import Rejected
+from raftkv.state_machine.commands.results import RejectedResult
 from raftkv.state_machine.engine import machine
-from raftkv.state_machine.idempotency.numbers import NumberedKey, parse_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import NumberedKey, parse_numbered_key
 from raftkv.state_machine.store.slices import Sliced
 
 Method = Callable[..., Any]
@@ -60,7 +60,10 @@ def observed() -> Iterator[None]:
         for owner, name, observer in observers:
             patch(stack, owner, name, _wrapped(getattr(owner, name), observer))
         patch(stack, life_cycle, "stopping_on_sigterm", _stopping_on_sigterm)
-        for name, observer in (("execute_once", _execute_once), ("write_new_once", _write_new_once)):
+        for name, observer in (
+            ("execute_once", _execute_once),
+            ("execute_new_numbered_writes", _write_new_once),
+        ):
             patch(stack, machine, name, partial(observer, getattr(machine, name)))
         yield
 
@@ -143,7 +146,7 @@ def _write_new_once(
     writes, same = tee(writes)
     results = write(state, client, writes, *args)
     for result, each in zip(results, same, strict=False):
-        if not isinstance(result, Rejected):
+        if not isinstance(result, RejectedResult):
             _note_applied(NumberedKey(each.client, each.seq, each.low))
     return results
 

@@ -25,7 +25,7 @@ from raftkv.sim.programs.host import HostLoop, Hosts
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan, SnapshotPlan
-from raftkv.state_machine.store.lease import Leases
+from raftkv.state_machine.store.lease import LeaseTable
 
 # Nodes are idle most of the time. With their usual intervals, idling would take nearly all of a run.
 _PLAN = Plan(
@@ -64,7 +64,7 @@ class SimCluster(Simulation):
         for server in self.servers.values():
             server.files.total_bytes = 1 << 40
         # These are the leases of the node that is furthest ahead.
-        self.leases = Leases()
+        self.leases = LeaseTable()
         # The nodes refuse all requests of these processes with these errors.
         self.refused: dict[str, type[RaftkvError]] = {}
         self._run = run

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.conditions import Judged, RunFailure, summary
-from raftkv.state_machine.idempotency.numbers import NumberedKey
+from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
 
 
 class Outcomes:

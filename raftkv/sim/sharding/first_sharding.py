@@ -21,7 +21,7 @@ from raftkv.sim.node.rest import exchange
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, GroupPlan
 from raftkv.sim.sharding.groups import SimStore
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 
 _KEYS = ["k0", "k1", "k2", "k3"]
 _JSON = {"Accept": "application/json", "Content-Type": "application/json"}
@@ -66,7 +66,7 @@ class FirstShardingRun(SimStore):
         while home.table is None or other.name not in home.table.groups:
             home.ask("add a group", lambda admin, deadline: admin.add(other.name, other.urls[:2], deadline))
             await asyncio.sleep(_TIMEOUT_S / 4)
-        shard = shard_of(random.choice(_KEYS).encode())
+        shard = shard_of_key(random.choice(_KEYS).encode())
         while not other.serving[shard]:
             home.ask("move a shard", lambda admin, deadline: admin.move(shard, other.name, deadline))
             await asyncio.sleep(_TIMEOUT_S / 4)

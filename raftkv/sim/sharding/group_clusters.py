@@ -24,7 +24,7 @@ from raftkv.database.sharding import restoring
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.server.environment import FrontEnd
 from raftkv.server.sharding.other_groups import HttpGroups
 from raftkv.sim.checks.reference import Reference
@@ -37,10 +37,10 @@ from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan
 from raftkv.sim.world.sockets import Sockets
 from raftkv.sim.world.world import World
-from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.restore import initial_chunks
-from raftkv.state_machine.engine.sharding.owners import Table
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
+from raftkv.state_machine.engine.sharding.owners import ShardOwnerTable
 from raftkv.state_machine.store.ring import SHARDS
 
 _FAULTS = (
@@ -112,7 +112,7 @@ class SharedReference(Reference):
         self._on_change = on_change
 
         # This list has the results of each batch of the log.
-        self._applied: list[Applied | None] = []
+        self._applied: list[ApplyResult | None] = []
 
         # Item n is the state after n batches.
         self._states: list[tuple[Any, ...]] = [self._state_of(self.machine)]
@@ -121,7 +121,7 @@ class SharedReference(Reference):
     def _state_of(self, machine: KvMachine) -> tuple[Any, ...]:
         return machine.store.revision, machine.checksum, machine.time_ms
 
-    def applied(self, position: int, time_ms: int, data: bytes, applied: Applied | None) -> None:
+    def applied(self, position: int, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
         if position == len(self._applied):
             self._applied.append(self.machine.apply(time_ms, data))
             self._states.append(self._state_of(self.machine))
@@ -152,7 +152,9 @@ class SimGroup(Simulation):
         # The site determines the addresses of the group's nodes (see ``Clusters.place``).
         self.site = 0
         self._sockets = clusters.sockets
-        self._chunks = [] if backup is None else list(initial_chunks(backup.chunks, number * _REVISIONS))
+        self._chunks = (
+            [] if backup is None else list(convert_for_new_cluster(backup.chunks, number * _REVISIONS))
+        )
         self.machine = self.new_machine()
         self.prepare(self.machine)
         self._sharding = Sharding(self.machine)
@@ -170,7 +172,7 @@ class SimGroup(Simulation):
         return KvMachine()
 
     @property
-    def table(self) -> Table | None:
+    def table(self) -> ShardOwnerTable | None:
         return self._sharding.table
 
     @property
@@ -195,7 +197,7 @@ class SimGroup(Simulation):
 
     def prepare(self, machine: KvMachine) -> None:
         if self._chunks:
-            restorer = machine.restorer()
+            restorer = machine.create_restorer()
             for chunk in self._chunks:
                 restorer.feed(chunk)
             restorer.finish()
@@ -281,7 +283,7 @@ class Clusters:
         # revision.
         with (
             patch.object(large_requests, "perf_counter", lambda: 0.0),
-            patch.object(restoring, "unused_revision", lambda known, now_s: known + _REVISIONS),
+            patch.object(restoring, "choose_unused_revision", lambda known, now_s: known + _REVISIONS),
             closing(self.loop),
         ):
             yield

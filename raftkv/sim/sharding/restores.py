@@ -23,7 +23,7 @@ _COPY_COMMAND_EVERY_MS = 150.0
 
 class Restores:
     def __init__(self, clusters: Clusters, on_lost: Callable[[bytes], None]) -> None:
-        """``on_lost`` is called with the shards that lose writes by a restore, as in ``Shards.serving``."""
+        """``on_lost`` is called with the shards that lose writes by a restore, as in ``GroupShardState.serving``."""
         self._clusters = clusters
         self._world = clusters.world
         self._on_lost = on_lost

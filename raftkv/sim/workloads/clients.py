@@ -26,7 +26,7 @@ from raftkv.sim.node.server import SimServer
 from raftkv.state_machine.commands.commands import Once, OnceForClient, UserCommand, encode
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult, PutResult
-from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.store.history import CompactedError
 
 # A response may come a turn after its timeout.
 MAX_LATE_MS = 1.0
@@ -339,8 +339,8 @@ class WatchClient:
             self._world.probes["watch resumed elsewhere"] += 1
         self._last, before = server, self._seen
         try:
-            found = list(history.since(before))
-        except Compacted as compacted:
+            found = list(history.changes_since(before))
+        except CompactedError as compacted:
             self._world.probes["watch compacted"] += 1
             if not before < compacted.oldest == history.compacted:
                 raise InvariantBroken(f"watch: {server.name} has wrongly compacted {before}") from None

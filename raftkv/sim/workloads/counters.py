@@ -17,8 +17,8 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import World
 from raftkv.state_machine.commands.operations import Increment, Txn
 from raftkv.state_machine.commands.results import IncrementResult
-from raftkv.state_machine.idempotency.numbers import numbered_key
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.store.ring import shard_of_key
 
 _THINK_MS = 20.0
 _PAUSE_MS = 10.0
@@ -97,7 +97,7 @@ class Counters:
     def forget(self, shards: bytes) -> None:
         """Switches to new keys in the shards that lose writes by a restore, which have a 1 in ``shards``."""
         for at, key in enumerate(self._keys):
-            if shards[shard_of(key.name)]:
+            if shards[shard_of_key(key.name)]:
                 key.is_forgotten = True
                 # Revisions must grow across a restore, too.
                 self._keys[at] = _Key(
@@ -123,7 +123,7 @@ class Counters:
             self._numbers[client] += 1
             number = self._numbers[client]
             idempotency_key = (
-                numbered_key(f"{client:032x}", number, number) if client % 2 else f"{client} {number}"
+                format_numbered_key(f"{client:032x}", number, number) if client % 2 else f"{client} {number}"
             )
         self._begin(_Request(key, idempotency_key, (key.value, key.revision)), client)
 

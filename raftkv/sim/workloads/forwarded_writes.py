@@ -20,7 +20,7 @@ from raftkv.sim.node.rest import exchange
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import World
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.row import item_of
+from raftkv.state_machine.store.row import unpack_item
 
 _MEAN_PAUSE_S = 0.03
 _TIMEOUT_S = 0.6
@@ -49,8 +49,8 @@ class ForwardedWrites:
     def check(self, name: str, machine: KvMachine) -> None:
         """Checks the keys in the state machine of the group ``name``. Raises ``InvariantBroken``."""
         for key, limit in self._limits.items():
-            row = machine.store.row(key)
-            value = 0 if row is None else int(item_of(row).value)
+            row = machine.store.get_row(key)
+            value = 0 if row is None else int(unpack_item(row).value)
             if value > limit:
                 raise InvariantBroken(f"{name} has applied the write of {key!r} {value} times, not {limit}")
 

@@ -16,8 +16,8 @@ from raftkv.consensus.types import (
     InvariantBroken,
     LogEnd,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
 )
 from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX
@@ -40,7 +40,7 @@ class DurableState:
     directory: str = ""
 
     # This batch is being written.
-    unconfirmed: list[Write] = field(default_factory=list)
+    unconfirmed: list[StorageWrite] = field(default_factory=list)
 
     # These are the names of the snapshot files.
     snapshots: set[str] = field(default_factory=set)
@@ -116,7 +116,7 @@ class DurableState:
             return self.committed
         return self.entries if not self.lost or self.holds(last) else self.lost
 
-    def confirm(self, writes: list[Write]) -> bool:
+    def confirm(self, writes: list[StorageWrite]) -> bool:
         """Records that ``writes`` are durable, and returns whether they replaced entries."""
         was_cut = False
         for write in writes:
@@ -158,7 +158,7 @@ class DurableState:
         self.covered = max(self.covered, meta.index)
         self.lacks_snapshot &= meta.index < self.discarded
 
-    def is_backed(self, write: Write) -> bool:
+    def is_backed(self, write: StorageWrite) -> bool:
         """Whether the installed snapshot after which ``write`` begins the log is durable."""
         return write.boundary is None or write.boundary.index <= self.covered
 
@@ -175,7 +175,7 @@ class DurableState:
             raise InvariantBroken(f"durability: {sorted(gone)} removed, of the newest {number} snapshots")
         self.snapshots = {name for name in names if name.endswith(".snap")}
 
-    def remove_log_before(self, index: Index, *, waiting: Sequence[Write] = ()) -> None:
+    def remove_log_before(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
         """Checks that a start needs no entry up to ``index``, and records their removal.
 
         Either of the newest two snapshots may be used, so the log after the older snapshot must stay, unless
@@ -230,7 +230,7 @@ class DiskCopy:
 
 
 def end_of(entries: Sequence[Entry]) -> LogEnd:
-    return LogEnd.at(entries[-1]) if entries else NOTHING_LOST
+    return LogEnd.from_entry(entries[-1]) if entries else NOTHING_LOST
 
 
 def index_of(snapshot: str) -> Index:

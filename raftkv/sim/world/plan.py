@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from random import Random
 
 from raftkv.consensus.types import Limits, Membership, NodeId, Timing
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.server.environment import Intervals
 from raftkv.state_machine.commands.cost import MAX_WORK
 from raftkv.state_machine.store.slices import SLICE_ROWS
@@ -223,7 +223,7 @@ class Plan:
     @property
     def membership(self) -> Membership:
         names = self.names[: self.size]
-        return Membership.of(*names, addresses={name: f"{name}:1" for name in names})
+        return Membership.from_voters(*names, addresses={name: f"{name}:1" for name in names})
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from msgspec.structs import asdict, astuple, fields
 from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
 
 
-class Span(NamedTuple):
+class KeySpan(NamedTuple):
     """The keys from ``start`` to before ``end`` (None: no end), or a key's ``lease``, that a command uses.
 
     The permissions that a command needs, and its shard, follow from its spans.
@@ -26,11 +26,11 @@ class Span(NamedTuple):
     lease: int = 0
 
     @staticmethod
-    def of_key(key: bytes, *, reads: bool = False, writes: bool = False, lease: int = 0) -> Span:
-        return Span(key, key + b"\0", reads, writes, lease)
+    def for_key(key: bytes, *, reads: bool = False, writes: bool = False, lease: int = 0) -> KeySpan:
+        return KeySpan(key, key + b"\0", reads, writes, lease)
 
 
-class NotAboutKeys(Exception):
+class KeylessCommandError(Exception):
     """Raised for a command that has no spans. Only administrators may send such a command themselves."""
 
 
@@ -78,24 +78,24 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
         Fields that are None or have their default are left out. A list of anything but records is replaced by
         its length.
         """
-        defaults = _defaults(type(self))
+        defaults = _field_defaults(type(self))
         given = {name: value for name, value in asdict(self).items() if value not in (None, defaults[name])}
-        return {"op": self.op, **{name: _described(value) for name, value in given.items()}}
+        return {"op": self.op, **{name: _describe_value(value) for name, value in given.items()}}
 
 
 class Keyless(CommandStruct, frozen=True):
     """A command that isn't about keys."""
 
-    def spans(self) -> Iterator[Span]:
-        raise NotAboutKeys
+    def spans(self) -> Iterator[KeySpan]:
+        raise KeylessCommandError
 
 
 @cache
-def _defaults(kind: type[CommandStruct]) -> dict[str, object]:
+def _field_defaults(kind: type[CommandStruct]) -> dict[str, object]:
     return {field.name: field.default for field in fields(kind)}
 
 
-def _described(value: object) -> object:
+def _describe_value(value: object) -> object:
     if isinstance(value, CommandStruct):
         return value.describe()
     if isinstance(value, list | tuple):

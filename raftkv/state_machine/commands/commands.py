@@ -12,7 +12,7 @@ than once. Therefore each batch has an id:
   one of a later run was applied.
 - ``seq``: 1, 2, 3 ... within that run.
 - ``low``: the low watermark. The node has seen all batches with a smaller seq applied, or has given them up,
-  so they are dropped if they appear later. ``Sessions`` only has to remember the batches at or above it.
+  so they are dropped if they appear later. ``AppliedBatches`` only has to remember the batches at or above it.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 from msgspec import DecodeError, Meta, Raw, Struct
 from msgspec.msgpack import Decoder, Encoder
 
-from raftkv.state_machine.commands.base import CommandStruct, Keyless, Span
+from raftkv.state_machine.commands.base import CommandStruct, Keyless, KeySpan
 from raftkv.state_machine.commands.cost import MAX_WORK
 from raftkv.state_machine.commands.etcd import EtcdCommand, EtcdImport
 from raftkv.state_machine.commands.operations import Delete, Operation, Put
-from raftkv.state_machine.commands.steps import Step
+from raftkv.state_machine.commands.steps import ShardingStep
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_TTL_MS, MIN_TTL_MS
 
 BATCH_VERSION: Final = 3
 # The range of sequence numbers from a client's first unsettled write to its last is limited to this.
-MAX_SPAN = 10_000
+MAX_SEQ_WINDOW = 10_000
 _MAX_REASON_CHARS = 200
 # This time is in the year 6429.
 _MAX_WALL_MS = 1 << 47
@@ -102,16 +102,16 @@ class Custom(Keyless, frozen=True, tag=64):
     data: bytes
 
 
-Single = Operation | Grant | KeepAlive | Revoke | Compact | Tick | Custom
+BatchableCommand = Operation | Grant | KeepAlive | Revoke | Compact | Tick | Custom
 """What a ``Batch`` may contain."""
 
 
 class Batch(CommandStruct, frozen=True, tag=10):
     """Independent commands of one request, which are executed in order, and share a work budget."""
 
-    commands: Sequence[Single]
+    commands: Sequence[BatchableCommand]
 
-    def spans(self) -> Iterator[Span]:
+    def spans(self) -> Iterator[KeySpan]:
         for command in self.commands:
             yield from command.spans()
 
@@ -121,14 +121,14 @@ class Etcd(CommandStruct, frozen=True, tag=18):
 
     command: EtcdCommand
 
-    def spans(self) -> Iterator[Span]:
+    def spans(self) -> Iterator[KeySpan]:
         return self.command.spans()
 
     def describe(self) -> dict[str, Any]:
         return self.command.describe()
 
 
-UserCommand = Single | Batch | Etcd | Purge
+UserCommand = BatchableCommand | Batch | Etcd | Purge
 """What a request can ask for."""
 
 
@@ -141,7 +141,7 @@ class Once(Keyless, frozen=True, tag=11):
 
 
 class OnceForClient(Keyless, frozen=True, tag=16):
-    """Apply ``command`` only once as the write ``seq`` of a client (``state_machine/idempotency/numbers.py``)."""
+    """Apply ``command`` only once as the write ``seq`` of a client (``state_machine/idempotency/numbered_keys.py``)."""
 
     client: str
     seq: int
@@ -150,13 +150,13 @@ class OnceForClient(Keyless, frozen=True, tag=16):
     command: UserCommand
 
     def __post_init__(self) -> None:
-        if not are_write_numbers(self.seq, self.low):
+        if not is_seq_in_window(self.seq, self.low):
             raise ValueError("the numbers of a client's write are out of range")
 
 
-def are_write_numbers(seq: int, low: int) -> bool:
+def is_seq_in_window(seq: int, low: int) -> bool:
     """Whether a client can send the write ``seq`` while ``low`` is its first unsettled one."""
-    return 0 < low <= seq < low + MAX_SPAN
+    return 0 < low <= seq < low + MAX_SEQ_WINDOW
 
 
 class AsUser(Keyless, frozen=True, tag=19):
@@ -180,7 +180,7 @@ class FromHome(Keyless, frozen=True, tag=17):
     """A step of a sharded store. ``home``: the incarnation of the home cluster that sends it."""
 
     home: str
-    step: Step
+    step: ShardingStep
 
     def describe(self) -> dict[str, Any]:
         step = self.step.describe()
@@ -190,7 +190,7 @@ class FromHome(Keyless, frozen=True, tag=17):
 Command = UserCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
 
 
-def is_plain(command: Command) -> bool:
+def is_plain_write(command: Command) -> bool:
     """Whether ``command`` is a put without a lease, or a delete. Such commands need no work budget."""
     return type(command) is Delete or (type(command) is Put and not (command.lease or command.ttl_ms))
 
@@ -198,23 +198,23 @@ def is_plain(command: Command) -> bool:
 # -- encoding ----------------------------------------------------------------------------------------------
 
 _encode = Encoder().encode
-_commands: Decoder[Command] = Decoder(Command)
-_steps: Decoder[Step] = Decoder(Step)
-_imports = Decoder(EtcdImport)
-_raw_fields = Decoder(list[Raw])
+_command_decoder: Decoder[Command] = Decoder(Command)
+_step_decoder: Decoder[ShardingStep] = Decoder(ShardingStep)
+_import_decoder = Decoder(EtcdImport)
+_raw_fields_decoder = Decoder(list[Raw])
 
 KEEP_ALIVE_TAG = KeepAlive.__struct_config__.tag
 _WRAPPER_TAGS = {wrapper.__struct_config__.tag for wrapper in (AsUser, Once, OnceForClient)}
 
 
-def encode(command: Command | Step | EtcdImport) -> bytes:
+def encode(command: Command | ShardingStep | EtcdImport) -> bytes:
     """Encodes a command for the log, or a part of a command for the node that proposes it."""
     return _encode(command)
 
 
 def decode(data: bytes | memoryview) -> Command:
     """The inverse of ``encode``. Raises ValueError."""
-    return _decode(_commands, data)
+    return _decode(_command_decoder, data)
 
 
 def peek_tag(data: bytes | memoryview) -> int:
@@ -225,20 +225,20 @@ def peek_tag(data: bytes | memoryview) -> int:
     try:
         # The array's header and the tag take one byte each. A wrapper's last field is its command.
         while data[1] in _WRAPPER_TAGS:
-            data = memoryview(_raw_fields.decode(data)[-1])
+            data = memoryview(_raw_fields_decoder.decode(data)[-1])
         return data[1]
     except (DecodeError, IndexError, RecursionError):
         return 0
 
 
-def decode_step(data: bytes) -> Step:
+def decode_step(data: bytes) -> ShardingStep:
     """The inverse of ``encode``. Raises ValueError."""
-    return _decode(_steps, data)
+    return _decode(_step_decoder, data)
 
 
 def decode_import(data: bytes) -> EtcdImport:
     """The inverse of ``encode``. Raises ValueError."""
-    return _decode(_imports, data)
+    return _decode(_import_decoder, data)
 
 
 def _decode(decoder: Decoder[T], data: bytes | memoryview) -> T:
@@ -261,7 +261,7 @@ class BatchId(NamedTuple):
     node: str
     incarnation: int
     seq: int
-    low: int
+    low_watermark: int
 
 
 class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
@@ -271,7 +271,7 @@ class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
     node: str
     incarnation: int
     seq: int
-    low: int
+    low_watermark: int
     work_limit: int
     # Each command is encoded separately, so that a malformed command can't spoil the others.
     commands: list[memoryview]
@@ -279,10 +279,10 @@ class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
 
     @property
     def id(self) -> BatchId:
-        return BatchId(self.node, self.incarnation, self.seq, self.low)
+        return BatchId(self.node, self.incarnation, self.seq, self.low_watermark)
 
 
-_batches = Decoder(LoggedBatch)
+_batch_decoder = Decoder(LoggedBatch)
 
 
 def encode_batch(
@@ -296,53 +296,62 @@ def encode_batch(
 def decode_batch(data: bytes) -> LoggedBatch:
     """The inverse of ``encode_batch``. Raises ValueError."""
     try:
-        return _decode(_batches, data)
+        return _decode(_batch_decoder, data)
     except ValueError as error:
         raise ValueError(f"not a batch of version {BATCH_VERSION}: {error}") from None
 
 
 @dataclass(slots=True)
-class _Row:
+class _NodeSession:
     incarnation: int
-    low: int = 1
+    low_watermark: int = 1
     # This set is only used for membership tests, so its order doesn't matter.
-    applied: set[int] = field(default_factory=set)
+    applied_seqs: set[int] = field(default_factory=set)
 
 
-class Sessions:
+class AppliedBatches:
     """Records which batches have been applied."""
 
     def __init__(self) -> None:
-        self._rows: dict[str, _Row] = {}
+        self._sessions: dict[str, _NodeSession] = {}
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._sessions)
 
-    def admit(self, batch: BatchId) -> bool:
+    def record_if_new(self, batch: BatchId) -> bool:
         """Whether ``batch`` must be applied now. If so, it is recorded as applied."""
-        row = self._rows.get(batch.node)
+        row = self._sessions.get(batch.node)
         if row is None or batch.incarnation > row.incarnation:
-            row = self._rows[batch.node] = _Row(batch.incarnation)
-        if batch.incarnation < row.incarnation or batch.seq < row.low or batch.seq in row.applied:
+            row = self._sessions[batch.node] = _NodeSession(batch.incarnation)
+        if (
+            batch.incarnation < row.incarnation
+            or batch.seq < row.low_watermark
+            or batch.seq in row.applied_seqs
+        ):
             return False
-        row.applied.add(batch.seq)
-        if batch.low > row.low:
-            row.low = batch.low
-            row.applied = {seq for seq in row.applied if seq >= batch.low}
+        row.applied_seqs.add(batch.seq)
+        if batch.low_watermark > row.low_watermark:
+            row.low_watermark = batch.low_watermark
+            row.applied_seqs = {seq for seq in row.applied_seqs if seq >= batch.low_watermark}
         return True
 
-    def rows(self) -> list[list[Any]]:
+    def export_rows(self) -> list[list[Any]]:
         """Returns ``[node, incarnation, low, applied]`` for each node, in order, for a snapshot.
 
-        ``applied`` has 8 bytes per sequence number.
+        ``applied_seqs`` has 8 bytes per sequence number.
         """
         return [
-            [node, row.incarnation, row.low, pack(f"<{len(row.applied)}Q", *sorted(row.applied))]
-            for node, row in sorted(self._rows.items())
+            [
+                node,
+                row.incarnation,
+                row.low_watermark,
+                pack(f"<{len(row.applied_seqs)}Q", *sorted(row.applied_seqs)),
+            ]
+            for node, row in sorted(self._sessions.items())
         ]
 
-    def add_row(self, values: list[Any]) -> None:
-        """Add a row that ``rows`` has returned, in the same order. Raises ValueError if it is invalid."""
+    def restore_row(self, values: list[Any]) -> None:
+        """Add a row that ``export_rows`` has returned, in the same order. Raises ValueError if it is invalid."""
         match values:
             case [str(node), int(incarnation), int(low), bytes(packed)] if len(packed) % 8 == 0:
                 applied = unpack(f"<{len(packed) // 8}Q", packed)
@@ -352,6 +361,6 @@ class Sessions:
             raise ValueError("a session has invalid numbers")
         if applied and (applied[0] < low or any(one >= other for one, other in pairwise(applied))):
             raise ValueError("a session's applied numbers are out of order or below its lowest")
-        if self._rows and node <= next(reversed(self._rows)):
+        if self._sessions and node <= next(reversed(self._sessions)):
             raise ValueError("sessions are out of order")
-        self._rows[node] = _Row(incarnation, low, set(applied))
+        self._sessions[node] = _NodeSession(incarnation, low, set(applied))

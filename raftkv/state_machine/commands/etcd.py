@@ -8,8 +8,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from raftkv.state_machine.commands.base import CommandStruct, Keyless, Span
-from raftkv.state_machine.commands.cost import CHANGED, OPERATION, RANGE, write_steps
+from raftkv.state_machine.commands.base import CommandStruct, Keyless, KeySpan
+from raftkv.state_machine.commands.cost import CHANGE_COST, OPERATION_COST, RANGE_COST, write_cost
 from raftkv.state_machine.commands.operations import Compare
 from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MIN_TTL_MS
 
@@ -35,14 +35,14 @@ class EtcdPut(CommandStruct, frozen=True, tag=1):
     lease: int | None = 0
     with_previous: bool = False
 
-    def spans(self) -> Iterator[Span]:
-        yield Span.of_key(self.key, reads=self.with_previous, writes=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan.for_key(self.key, reads=self.with_previous, writes=True)
         if self.lease:
-            yield Span.of_key(self.key, writes=True, lease=self.lease)
+            yield KeySpan.for_key(self.key, writes=True, lease=self.lease)
 
     @property
-    def least_cost(self) -> int:
-        return write_steps(self.value or b"")
+    def min_cost(self) -> int:
+        return write_cost(self.value or b"")
 
     @property
     def added_bytes(self) -> int:
@@ -56,21 +56,21 @@ class EtcdDelete(CommandStruct, frozen=True, tag=2):
     end: bytes | None
     with_previous: bool = False
 
-    def spans(self) -> Iterator[Span]:
-        yield Span(self.start, self.end, reads=self.with_previous, writes=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan(self.start, self.end, reads=self.with_previous, writes=True)
 
     @property
-    def least_cost(self) -> int:
-        return CHANGED if self.end == self.start + b"\0" else RANGE
+    def min_cost(self) -> int:
+        return CHANGE_COST if self.end == self.start + b"\0" else RANGE_COST
 
 
-class Order(IntEnum):
+class SortOrder(IntEnum):
     NONE = 0
     ASCEND = 1
     DESCEND = 2
 
 
-class SortBy(IntEnum):
+class SortTarget(IntEnum):
     KEY = 0
     VERSION = 1
     CREATE = 2
@@ -85,8 +85,8 @@ class EtcdRange(CommandStruct, frozen=True, tag=3):
     end: bytes | None
     limit: int = 0
     revision: int = 0
-    order: Order = Order.NONE
-    sort_by: SortBy = SortBy.KEY
+    order: SortOrder = SortOrder.NONE
+    sort_by: SortTarget = SortTarget.KEY
     keys_only: bool = False
     count_only: bool = False
     min_mod: int = 0
@@ -94,12 +94,12 @@ class EtcdRange(CommandStruct, frozen=True, tag=3):
     min_create: int = 0
     max_create: int = 0
 
-    def spans(self) -> Iterator[Span]:
-        yield Span(self.start, self.end, reads=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan(self.start, self.end, reads=True)
 
     @property
-    def least_cost(self) -> int:
-        return OPERATION if self.end == self.start + b"\0" else RANGE
+    def min_cost(self) -> int:
+        return OPERATION_COST if self.end == self.start + b"\0" else RANGE_COST
 
     @property
     def has_filters(self) -> bool:
@@ -114,28 +114,28 @@ class EtcdTxn(CommandStruct, frozen=True, tag=4):
     otherwise: Sequence[EtcdOperation]
 
     def __post_init__(self) -> None:
-        if self._depth() > MAX_DEPTH:
+        if self._nesting_depth() > MAX_DEPTH:
             raise ValueError(f"transactions are nested deeper than {MAX_DEPTH}")
 
-    def _depth(self) -> int:
+    def _nesting_depth(self) -> int:
         inner = 0
         for each in (*self.then, *self.otherwise):
             if type(each) is EtcdTxn:
-                inner = max(inner, each._depth())
+                inner = max(inner, each._nesting_depth())
         return 1 + inner
 
-    def spans(self) -> Iterator[Span]:
+    def spans(self) -> Iterator[KeySpan]:
         """Yields the spans of the comparisons and of both branches."""
         yield from (compare.span for compare in self.compares)
         for operation in (*self.then, *self.otherwise):
             yield from operation.spans()
 
     @property
-    def least_cost(self) -> int:
+    def min_cost(self) -> int:
         """The steps that the transaction takes with its cheaper branch, whatever the store holds."""
         branches = (self.then, self.otherwise) if self.compares else (self.then,)
-        least = min(sum([OPERATION + each.least_cost for each in branch]) for branch in branches)
-        return OPERATION * len(self.compares) + least
+        least = min(sum([OPERATION_COST + each.min_cost for each in branch]) for branch in branches)
+        return OPERATION_COST * len(self.compares) + least
 
 
 EtcdOperation = EtcdPut | EtcdDelete | EtcdRange | EtcdTxn

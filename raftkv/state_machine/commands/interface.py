@@ -11,10 +11,10 @@ from raftkv.state_machine.store.slices import Sliced
 
 
 @dataclass(slots=True)
-class Applied:
+class ApplyResult:
     """An applied batch, with a result for each command; ``results`` is None if it had been applied before."""
 
-    batch: BatchId
+    batch_id: BatchId
     results: Sequence[Any] | None
     # The batch's cost in steps (``cost.py``), without plain puts and deletes.
     work: int = 0
@@ -22,7 +22,7 @@ class Applied:
     command_steps: dict[int, int] = field(default_factory=dict)
 
 
-class Exporting(Iterator[bytes], Protocol):
+class SnapshotChunkStream(Iterator[bytes], Protocol):
     """The chunks of a snapshot. Empty chunks mean that there is more to do; they can be left out."""
 
     def close(self) -> None:
@@ -30,7 +30,7 @@ class Exporting(Iterator[bytes], Protocol):
         ...
 
 
-class Restoring(Protocol):
+class SnapshotRestorer(Protocol):
     """A state machine that is being read from a snapshot. Both methods raise ValueError if it is invalid."""
 
     def feed(self, chunk: bytes) -> None:
@@ -58,18 +58,18 @@ class StateMachine(Protocol):
         """Encode a batch of this machine's commands for the log."""
         ...
 
-    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
         """Apply an encoded batch at the cluster time ``time_ms``. Returns None if it isn't a batch. Between
         two slices, no export may begin. If a snapshot is restored then, the other slices must be dropped.
         """
         ...
 
-    def export(self) -> Exporting:
+    def export(self) -> SnapshotChunkStream:
         """The current state, in chunks of about 64 KiB. Batches may be applied between any two of them.
         Equal states give equal chunks. Raises RuntimeError if too many other exports are in progress.
         """
         ...
 
-    def restorer(self) -> Restoring:
+    def create_restorer(self) -> SnapshotRestorer:
         """An object that takes the chunks of an ``export``. This machine is usable until ``finish``."""
         ...

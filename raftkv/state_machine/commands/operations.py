@@ -13,8 +13,8 @@ from typing import Annotated, Any, assert_never
 
 from msgspec import Meta
 
-from raftkv.state_machine.commands.base import CommandStruct, Span
-from raftkv.state_machine.commands.cost import CHANGED, GRANT, OPERATION, RANGE, write_steps
+from raftkv.state_machine.commands.base import CommandStruct, KeySpan
+from raftkv.state_machine.commands.cost import CHANGE_COST, GRANT_COST, OPERATION_COST, RANGE_COST, write_cost
 from raftkv.state_machine.store.lease import MAX_TTL_MS
 from raftkv.state_machine.store.store import prefix_end
 
@@ -23,10 +23,10 @@ MAX_DEPTH = 8
 # An increment can't go beyond this number.
 MAX_NUMBER = (1 << 63) - 1
 # One operation returns at most this many keys.
-MAX_RANGE = 10_000
-CLAIM = b"/claim"
-WAITING = b"waiting/"
-HANDED = b"handed/"
+MAX_RANGE_KEYS = 10_000
+CLAIM_SUFFIX = b"/claim"
+WAITER_PREFIX = b"waiting/"
+RECEIPT_PREFIX = b"handed/"
 MAX_RECEIPT_BYTES = 2 << 10
 
 
@@ -43,7 +43,7 @@ class Condition(CommandStruct, frozen=True):
     kind: ConditionKind
     revisions: tuple[int, ...] = ()
 
-    def holds(self, mod_revision: int) -> bool:
+    def is_met(self, mod_revision: int) -> bool:
         match self.kind:
             case ConditionKind.EXISTS:
                 return mod_revision != 0
@@ -60,7 +60,7 @@ class Condition(CommandStruct, frozen=True):
         return {"kind": self.kind.name.lower(), "revisions": list(self.revisions)}
 
 
-class Target(IntEnum):
+class CompareTarget(IntEnum):
     """What is compared. For a key that doesn't exist all numbers are 0, and comparing the value fails."""
 
     VALUE = 1
@@ -72,7 +72,7 @@ class Target(IntEnum):
     EXISTS = 6
 
 
-class Relation(IntEnum):
+class CompareOperator(IntEnum):
     EQUAL = 1
     NOT_EQUAL = 2
     LESS = 3
@@ -86,20 +86,20 @@ class Compare(CommandStruct, frozen=True):
     """
 
     key: bytes
-    target: Target
-    relation: Relation
+    target: CompareTarget
+    relation: CompareOperator
     operand: bytes | int
     end: bytes | None = None
 
     def __post_init__(self) -> None:
-        if isinstance(self.operand, bytes) != (self.target == Target.VALUE):
+        if isinstance(self.operand, bytes) != (self.target == CompareTarget.VALUE):
             raise ValueError("a value can only be compared with bytes, and a number with a number")
 
     @property
-    def span(self) -> Span:
+    def span(self) -> KeySpan:
         if self.end is None:
-            return Span.of_key(self.key, reads=True)
-        return Span(self.key, self.end or None, reads=True)
+            return KeySpan.for_key(self.key, reads=True)
+        return KeySpan(self.key, self.end or None, reads=True)
 
     def describe(self) -> dict[str, Any]:
         return {name: value for name, value in super().describe().items() if name != "op"}
@@ -118,14 +118,14 @@ class Put(CommandStruct, frozen=True, tag=1):
     lease: int = 0
     ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] = 0
 
-    def spans(self) -> Iterator[Span]:
-        yield Span.of_key(self.key, writes=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan.for_key(self.key, writes=True)
         if self.lease:
-            yield Span.of_key(self.key, writes=True, lease=self.lease)
+            yield KeySpan.for_key(self.key, writes=True, lease=self.lease)
 
     @property
     def cost(self) -> int:
-        return OPERATION + write_steps(self.value) + (GRANT if self.ttl_ms else 0)
+        return OPERATION_COST + write_cost(self.value) + (GRANT_COST if self.ttl_ms else 0)
 
 
 class Delete(CommandStruct, frozen=True, tag=2):
@@ -134,12 +134,12 @@ class Delete(CommandStruct, frozen=True, tag=2):
     key: bytes
     condition: Condition | None = None
 
-    def spans(self) -> Iterator[Span]:
-        yield Span.of_key(self.key, writes=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan.for_key(self.key, writes=True)
 
     @property
     def cost(self) -> int:
-        return OPERATION + CHANGED
+        return OPERATION_COST + CHANGE_COST
 
 
 class Get(CommandStruct, frozen=True, tag=5):
@@ -147,12 +147,12 @@ class Get(CommandStruct, frozen=True, tag=5):
 
     key: bytes
 
-    def spans(self) -> Iterator[Span]:
-        yield Span.of_key(self.key, reads=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan.for_key(self.key, reads=True)
 
     @property
     def cost(self) -> int:
-        return OPERATION
+        return OPERATION_COST
 
 
 class GetRange(CommandStruct, frozen=True, tag=6):
@@ -160,16 +160,16 @@ class GetRange(CommandStruct, frozen=True, tag=6):
 
     start: bytes
     end: bytes | None
-    limit: Annotated[int, Meta(gt=0, le=MAX_RANGE)]
+    limit: Annotated[int, Meta(gt=0, le=MAX_RANGE_KEYS)]
     reverse: bool = False
     keys_only: bool = False
 
-    def spans(self) -> Iterator[Span]:
-        yield Span(self.start, self.end, reads=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan(self.start, self.end, reads=True)
 
     @property
     def cost(self) -> int:
-        return OPERATION + RANGE
+        return OPERATION_COST + RANGE_COST
 
 
 class DeleteRange(CommandStruct, frozen=True, tag=7):
@@ -183,12 +183,12 @@ class DeleteRange(CommandStruct, frozen=True, tag=7):
     end: bytes | None
     limit: Annotated[int, Meta(ge=0)] = 0
 
-    def spans(self) -> Iterator[Span]:
-        yield Span(self.start, self.end, writes=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan(self.start, self.end, writes=True)
 
     @property
     def cost(self) -> int:
-        return OPERATION + RANGE
+        return OPERATION_COST + RANGE_COST
 
 
 class Increment(CommandStruct, frozen=True, tag=8):
@@ -197,19 +197,19 @@ class Increment(CommandStruct, frozen=True, tag=8):
     key: bytes
     by: int
 
-    def spans(self) -> Iterator[Span]:
+    def spans(self) -> Iterator[KeySpan]:
         # An increment also reads the key, because it returns the new value.
-        yield Span.of_key(self.key, reads=True, writes=True)
+        yield KeySpan.for_key(self.key, reads=True, writes=True)
 
     @property
     def cost(self) -> int:
-        return OPERATION + CHANGED
+        return OPERATION_COST + CHANGE_COST
 
 
 class Claim(CommandStruct, frozen=True, tag=20):
     """Claim the first key from ``start`` to before ``end`` (None: to the last) that has no claim.
 
-    A claim is an empty key that is attached to ``lease``. Its name is that of the claimed key with ``CLAIM``
+    A claim is an empty key that is attached to ``lease``. Its name is that of the claimed key with ``CLAIM_SUFFIX``
     added. The claimed key is returned, and written again as it is, so its version counts its claims.
 
     With a name as ``waiter``, a lease that gets nothing waits: the empty key ``start + WAITING + waiter`` is
@@ -217,7 +217,7 @@ class Claim(CommandStruct, frozen=True, tag=20):
     and returns it without its value. That waiter may have died, so it only gets a key that was never claimed:
     a crash of many waiters must not make a key look as though it had killed one after the other.
 
-    A waiter learns of its key from a receipt: the key ``start + HANDED`` and the id of its lease, to which it
+    A waiter learns of its key from a receipt: the key ``start + RECEIPT_PREFIX`` and the id of its lease, to which it
     is attached. It holds the key's length in digits, a colon, the key and its value. If the last two have
     more than ``MAX_RECEIPT_BYTES``, it is empty.
     """
@@ -240,27 +240,27 @@ class Claim(CommandStruct, frozen=True, tag=20):
         return bool(self.waiter or not self.lease)
 
     @property
-    def waiters(self) -> bytes:
+    def waiter_prefix(self) -> bytes:
         """The prefix of the waiters' keys, which are never claimed."""
-        return self.start + WAITING
+        return self.start + WAITER_PREFIX
 
     @property
-    def receipts(self) -> bytes:
+    def receipt_prefix(self) -> bytes:
         """The prefix of the receipts' keys, which are never claimed."""
-        return self.start + HANDED
+        return self.start + RECEIPT_PREFIX
 
-    def spans(self) -> Iterator[Span]:
-        yield Span(self.start, self.end, reads=True, writes=True)
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan(self.start, self.end, reads=True, writes=True)
         if self.lease:
-            yield Span(self.start, self.end, writes=True, lease=self.lease)
+            yield KeySpan(self.start, self.end, writes=True, lease=self.lease)
         if self.uses_waiters:
-            yield Span(self.waiters, prefix_end(self.waiters), reads=True, writes=True)
+            yield KeySpan(self.waiter_prefix, prefix_end(self.waiter_prefix), reads=True, writes=True)
         if not self.lease:
-            yield Span(self.receipts, prefix_end(self.receipts), writes=True)
+            yield KeySpan(self.receipt_prefix, prefix_end(self.receipt_prefix), writes=True)
 
     @property
     def cost(self) -> int:
-        return OPERATION + RANGE + 2 * CHANGED + (RANGE + CHANGED) * self.uses_waiters
+        return OPERATION_COST + RANGE_COST + 2 * CHANGE_COST + (RANGE_COST + CHANGE_COST) * self.uses_waiters
 
 
 class Txn(CommandStruct, frozen=True, tag=9):
@@ -271,14 +271,14 @@ class Txn(CommandStruct, frozen=True, tag=9):
     otherwise: Sequence[Operation]
 
     def __post_init__(self) -> None:
-        if self._depth() > MAX_DEPTH:
+        if self._nesting_depth() > MAX_DEPTH:
             raise ValueError(f"transactions are nested deeper than {MAX_DEPTH}")
 
-    def _depth(self) -> int:
-        inner = [each._depth() for each in (*self.then, *self.otherwise) if type(each) is Txn]
+    def _nesting_depth(self) -> int:
+        inner = [each._nesting_depth() for each in (*self.then, *self.otherwise) if type(each) is Txn]
         return 1 + max(inner, default=0)
 
-    def spans(self) -> Iterator[Span]:
+    def spans(self) -> Iterator[KeySpan]:
         """Yields the spans of the comparisons and of both branches."""
         yield from (compare.span for compare in self.compares)
         for operation in (*self.then, *self.otherwise):
@@ -286,16 +286,16 @@ class Txn(CommandStruct, frozen=True, tag=9):
 
     @property
     def cost(self) -> int:
-        """The cost without the operations of the branches. ``least_cost`` includes them."""
-        return OPERATION * (1 + len(self.compares))
+        """The cost without the operations of the branches. ``min_cost`` includes them."""
+        return OPERATION_COST * (1 + len(self.compares))
 
 
 Operation = Put | Delete | Get | GetRange | DeleteRange | Increment | Claim | Txn
 
 
-def least_cost(operation: Operation) -> int:
+def min_cost(operation: Operation) -> int:
     """The steps that ``operation`` takes at least, with the cheaper branch of each transaction."""
     if not isinstance(operation, Txn):
         return operation.cost
     branches = (operation.then, operation.otherwise) if operation.compares else (operation.then,)
-    return operation.cost + min(sum(map(least_cost, branch)) for branch in branches)
+    return operation.cost + min(sum(map(min_cost, branch)) for branch in branches)

@@ -1,4 +1,4 @@
-"""The results of commands, and their encoding for those that are stored for retries (``stored_result``).
+"""The results of commands, and their encoding for those that are stored for retries (``get_stored_result``).
 
 The tags and the order of fields are in snapshots: never change them.
 
@@ -20,14 +20,14 @@ from raftkv.state_machine.commands.commands import Command
 from raftkv.state_machine.store.row import Item
 
 # A result that is stored for an idempotency key has at most this size.
-MAX_KEPT_BYTES = 1 << 10
+MAX_STORED_RESULT_BYTES = 1 << 10
 
 
-class _Result(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+class _ResultStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """The base of all results. A result is encoded as a MessagePack array: its tag, then its fields."""
 
 
-class PutResult(_Result, frozen=True, tag=1):
+class PutResult(_ResultStruct, frozen=True, tag=1):
     # The store's revision after this put, which is the key's new mod_revision.
     revision: int
     # How many times the key was put since its creation. It is 1 for a new key.
@@ -39,14 +39,14 @@ class PutResult(_Result, frozen=True, tag=1):
         return self.version == 1
 
 
-class DeleteResult(_Result, frozen=True, tag=2):
+class DeleteResult(_ResultStruct, frozen=True, tag=2):
     deleted: int  # number of keys
     revision: int
     # Whether the range has more keys than the given limit.
     more: bool = False
 
 
-class ConditionNotMet(_Result, frozen=True, tag=3):
+class ConditionNotMet(_ResultStruct, frozen=True, tag=3):
     """The condition didn't hold. Nothing was changed."""
 
     # The key's mod_revision, or 0 if the key doesn't exist.
@@ -54,7 +54,7 @@ class ConditionNotMet(_Result, frozen=True, tag=3):
     revision: int
 
 
-class Malformed(_Result, frozen=True, tag=4):
+class MalformedResult(_ResultStruct, frozen=True, tag=4):
     """This state machine can't read the command. Nothing was changed.
 
     That never happens between nodes of the same version.
@@ -63,7 +63,7 @@ class Malformed(_Result, frozen=True, tag=4):
     reason: str
 
 
-class Reason(StrEnum):
+class RejectionCode(StrEnum):
     NO_SUCH_LEASE = "no_such_lease"
     LEASE_EXISTS = "lease_exists"
     TOO_MANY_LEASES = "too_many_leases"
@@ -87,40 +87,40 @@ class Reason(StrEnum):
     IMPORTING = "importing"
 
 
-class Objection(NamedTuple):
-    """Why a command must be ``Rejected`` without being executed."""
+class RejectionReason(NamedTuple):
+    """Why a command must be ``RejectedResult`` without being executed."""
 
-    reason: Reason
+    reason: RejectionCode
     detail: str
 
 
-class Rejected(_Result, frozen=True, tag=5):
+class RejectedResult(_ResultStruct, frozen=True, tag=5):
     """The command isn't possible in the current state. Nothing was changed."""
 
-    reason: Reason
+    reason: RejectionCode
     detail: str
     revision: int
 
 
-class GetResult(_Result, frozen=True, tag=6):
+class GetResult(_ResultStruct, frozen=True, tag=6):
     item: Item | None
     revision: int
 
 
-class RangeResult(_Result, frozen=True, tag=7):
+class RangeResult(_ResultStruct, frozen=True, tag=7):
     items: tuple[tuple[bytes, Item], ...]
     more: bool
     revision: int
 
 
-class IncrementResult(_Result, frozen=True, tag=8):
+class IncrementResult(_ResultStruct, frozen=True, tag=8):
     # The value after the increment.
     value: int
     revision: int
     version: int
 
 
-class TxnResult(_Result, frozen=True, tag=9):
+class TxnResult(_ResultStruct, frozen=True, tag=9):
     # Whether the comparisons held, which decides the branch.
     succeeded: bool
     # One result per operation of the branch, or None if the results were too large to store for a retry.
@@ -128,13 +128,13 @@ class TxnResult(_Result, frozen=True, tag=9):
     revision: int
 
 
-class BatchResult(_Result, frozen=True, tag=10):
+class BatchResult(_ResultStruct, frozen=True, tag=10):
     # One result per command, or None if the results were too large to store for a retry.
     results: tuple[Result, ...] | None
     revision: int
 
 
-class LeaseResult(_Result, frozen=True, tag=11):
+class LeaseResult(_ResultStruct, frozen=True, tag=11):
     """The result of ``Grant`` and ``KeepAlive``."""
 
     lease: int
@@ -142,25 +142,25 @@ class LeaseResult(_Result, frozen=True, tag=11):
     expires_ms: int  # cluster time
 
 
-class RevokeResult(_Result, frozen=True, tag=12):
+class RevokeResult(_ResultStruct, frozen=True, tag=12):
     # The number of keys that were deleted with the lease.
     deleted: int
     revision: int
 
 
-class CompactResult(_Result, frozen=True, tag=13):
+class CompactResult(_ResultStruct, frozen=True, tag=13):
     # The oldest revision that can be read.
     compacted: int
     revision: int
 
 
-class Done(_Result, frozen=True, tag=14):
+class EmptyResult(_ResultStruct, frozen=True, tag=14):
     """The result of ``Level`` and ``Tick``. Also stored for retries instead of a result that is too large."""
 
     revision: int
 
 
-class Postponed(_Result, frozen=True, tag=15):
+class PostponedResult(_ResultStruct, frozen=True, tag=15):
     """Earlier commands of the batch cost too much.
 
     The node that created the batch proposes this one again.
@@ -169,29 +169,29 @@ class Postponed(_Result, frozen=True, tag=15):
     command: Command
 
 
-Pairs = Collection[tuple[bytes, Item]]
+KeyItemPairs = Collection[tuple[bytes, Item]]
 """Keys with their items."""
 
 
-class EtcdResult(_Result, frozen=True, tag=16):
+class EtcdResult(_ResultStruct, frozen=True, tag=16):
     """The result of one of etcd's operations on keys."""
 
     revision: int
     # The items that were read, replaced or deleted. They are a tuple, unless they are large.
-    items: Pairs = ()
+    items: KeyItemPairs = ()
     # The number of keys in the range.
     count: int = 0
     # Whether the limit has cut keys off.
     more: bool = False
 
 
-class CustomResult(_Result, frozen=True, tag=17):
+class CustomResult(_ResultStruct, frozen=True, tag=17):
     """What a custom state machine has returned: bytes, str, int, bool or None."""
 
     value: Any
 
 
-class ClaimResult(_Result, frozen=True, tag=18):
+class ClaimResult(_ResultStruct, frozen=True, tag=18):
     # The claimed key with its item, or None if no key was free.
     claimed: tuple[bytes, Item] | None
     revision: int
@@ -202,28 +202,28 @@ OperationResult = (
 )
 """The result of an ``Operation`` that has succeeded."""
 
-Failure = ConditionNotMet | Malformed | Rejected
+FailureResult = ConditionNotMet | MalformedResult | RejectedResult
 """The result of a command that has changed nothing."""
 
 Result = (
     OperationResult
-    | Failure
+    | FailureResult
     | BatchResult
     | LeaseResult
     | RevokeResult
     | CompactResult
-    | Done
-    | Postponed
+    | EmptyResult
+    | PostponedResult
     | EtcdResult
     | CustomResult
 )
 # The union is created once, because creating it takes longer than testing against it.
-_WithReads = OperationResult | BatchResult
+_ResultWithReads = OperationResult | BatchResult
 
 
-def read_bytes(result: object) -> int:
+def count_read_bytes(result: object) -> int:
     """The size of the keys and values that an operation or a batch has read; 0 for anything else."""
-    if not isinstance(result, _WithReads):
+    if not isinstance(result, _ResultWithReads):
         return 0
     match result:
         case PutResult() | DeleteResult() | IncrementResult():
@@ -235,14 +235,16 @@ def read_bytes(result: object) -> int:
         case RangeResult():
             return sum(len(key) + len(item.value) for key, item in result.items)
         case TxnResult() | BatchResult():
-            return sum([read_bytes(each) for each in result.results or () if type(each) is not PutResult])
+            return sum(
+                [count_read_bytes(each) for each in result.results or () if type(each) is not PutResult]
+            )
         case _:
             assert_never(result)
 
 
 _encode = Encoder().encode
-_results: Decoder[Result] = Decoder(Result)
-_tuples = Decoder(tuple[Result, ...])
+_result_decoder: Decoder[Result] = Decoder(Result)
+_result_tuple_decoder = Decoder(tuple[Result, ...])
 
 
 def pack_result(result: Result | tuple[Result, ...]) -> bytes:
@@ -254,26 +256,26 @@ def pack_for_retry(result: Result, revision: int) -> bytes:
 
     A large result is reduced to the fact that it was applied.
     """
-    if type(result) is PutResult or not _is_surely_large(result):
+    if type(result) is PutResult or not _is_clearly_oversized(result):
         packed = pack_result(result)
-        if len(packed) <= MAX_KEPT_BYTES:
+        if len(packed) <= MAX_STORED_RESULT_BYTES:
             return packed
     match result:
         case TxnResult() | BatchResult():
             return pack_result(replace(result, results=None))
-        case Malformed():
-            return pack_result(Malformed(result.reason[: MAX_KEPT_BYTES // 8]))
+        case MalformedResult():
+            return pack_result(MalformedResult(result.reason[: MAX_STORED_RESULT_BYTES // 8]))
         case _:
-            return pack_result(Done(revision))
+            return pack_result(EmptyResult(revision))
 
 
-def _is_surely_large(result: Result) -> bool:
+def _is_clearly_oversized(result: Result) -> bool:
     """Whether ``result`` is certainly too large to store, judged without encoding it.
 
     Encoding thousands of rows, only to find that they are too many, takes longer than reading them.
     """
     parts: list[object] = [result]
-    left_bytes = MAX_KEPT_BYTES
+    left_bytes = MAX_STORED_RESULT_BYTES
     while parts and left_bytes >= 0:
         part = parts.pop()
         if isinstance(part, EtcdResult) and not isinstance(part.items, tuple):
@@ -291,7 +293,7 @@ def _is_surely_large(result: Result) -> bool:
 def unpack_result(data: bytes) -> Result:
     """The inverse of ``pack_result``. Raises ValueError."""
     try:
-        return _results.decode(data)
+        return _result_decoder.decode(data)
     except DecodeError as error:
         raise ValueError(f"not a result: {error}") from None
 
@@ -299,6 +301,6 @@ def unpack_result(data: bytes) -> Result:
 def unpack_results(data: bytes) -> tuple[Result, ...]:
     """The inverse of ``pack_result`` for a tuple. Raises ValueError."""
     try:
-        return _tuples.decode(data)
+        return _result_tuple_decoder.decode(data)
     except DecodeError as error:
         raise ValueError(f"not results: {error}") from None

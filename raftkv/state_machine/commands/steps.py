@@ -11,13 +11,13 @@ from typing import Annotated
 from msgspec import Meta
 
 from raftkv.state_machine.commands.base import CommandStruct
-from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_OWN_ID, MAX_TTL_MS
+from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_NATIVE_ID, MAX_TTL_MS
 from raftkv.state_machine.store.ring import SHARDS
 
 # One ``Sweep`` removes at most this many keys or leases.
-MAX_SWEPT = 1_000
+MAX_SWEEP_ITEMS = 1_000
 
-_LeaseId = Annotated[int, Meta(ge=0, le=MAX_OWN_ID)]
+_LeaseId = Annotated[int, Meta(ge=0, le=MAX_NATIVE_ID)]
 _TtlMs = Annotated[int, Meta(gt=0, le=MAX_TTL_MS)]
 _TimeMs = Annotated[int, Meta(ge=0, le=1 << 48)]  # 9,000 years
 # Larger revisions couldn't be stored, and then no node could start again.
@@ -32,10 +32,10 @@ MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, bool | tuple[bool, str]]
 MovedResult = tuple[str, _TimeMs, bytes, bytes]
 """An idempotency key, its age, and the fingerprint and result of its ``StoredResult``."""
 MovedClient = tuple[str, int, int, bytes]
-"""A client's stored results, as returned by ``pack_client`` in ``state_machine/idempotency/numbers.py``."""
+"""A client's stored results, as returned by ``pack_client`` in ``state_machine/idempotency/numbered_keys.py``."""
 
 
-# -- what a group is in its store: see ``state_machine/engine/sharding/affiliation.py`` --------------------------------
+# -- what a group is in its store: see ``state_machine/engine/sharding/group_membership.py`` --------------------------------
 
 
 class Begin(CommandStruct, frozen=True, tag=1):
@@ -58,7 +58,7 @@ class Join(CommandStruct, frozen=True, tag=2):
 class Confirm(CommandStruct, frozen=True, tag=11):
     """Make this group a member of its store.
 
-    For each shard, ``epochs`` has its epoch, and ``stages`` its ``Stage`` as a byte.
+    For each shard, ``epochs`` has its epoch, and ``stages`` its ``ShardStage`` as a byte.
     """
 
     changed_at: int
@@ -108,7 +108,7 @@ class Prepare(OfMove, frozen=True, tag=3):
 
 
 class Import(OfMove, frozen=True, tag=4):
-    """In the target: store the piece ``number`` (``moves.piece_number``), read at the source's ``revision``.
+    """In the target: store the piece ``number`` (``moves.chunk_number``), read at the source's ``revision``.
 
     In the first piece after all rows, ``rows`` is None. Leases without keys come only from then on.
     """
@@ -157,8 +157,8 @@ class Drop(OfMove, frozen=True, tag=9):
 class Sweep(OfMove, frozen=True, tag=10):
     """Delete leftover rows of the shard. Empty ``keys`` mean that no rows are left: delete its leases."""
 
-    keys: Annotated[Sequence[bytes], Meta(max_length=MAX_SWEPT)] = ()
+    keys: Annotated[Sequence[bytes], Meta(max_length=MAX_SWEEP_ITEMS)] = ()
 
 
 MoveStep = Prepare | Import | Freeze | Activate | Refuse | Thaw | Drop | Sweep
-Step = GroupStep | MoveStep
+ShardingStep = GroupStep | MoveStep

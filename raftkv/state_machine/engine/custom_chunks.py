@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import msgpack
 
-_MARK = "guest"
-_PACKED_MARK = msgpack.packb(_MARK)
-_PIECE_BYTES = 64 << 10
+_CHUNK_TAG = "guest"
+_PACKED_CHUNK_TAG = msgpack.packb(_CHUNK_TAG)
+_CHUNK_BYTES = 64 << 10
 
 
 class StateMachineMismatch(ValueError):
@@ -21,13 +21,13 @@ class StateMachineMismatch(ValueError):
 
 def is_custom_chunk(chunk: bytes) -> bool:
     """Return whether ``chunk`` has custom state. Only valid up to the store's first chunk."""
-    return chunk.startswith(_PACKED_MARK, 1)
+    return chunk.startswith(_PACKED_CHUNK_TAG, 1)
 
 
 def encode_custom_chunks(data: bytes, time_ms: int) -> Iterator[bytes]:
-    for start in range(0, max(1, len(data)), _PIECE_BYTES):
-        piece = data[start : start + _PIECE_BYTES]
-        yield bytes(msgpack.packb((_MARK, time_ms, len(data) - start - len(piece), piece)))
+    for start in range(0, max(1, len(data)), _CHUNK_BYTES):
+        piece = data[start : start + _CHUNK_BYTES]
+        yield bytes(msgpack.packb((_CHUNK_TAG, time_ms, len(data) - start - len(piece), piece)))
 
 
 class CustomChunkDecoder:
@@ -37,15 +37,15 @@ class CustomChunkDecoder:
         self.time_ms = 0
         self.size_bytes = 0
         # None before the first chunk.
-        self._left_bytes: int | None = None
+        self._remaining_bytes: int | None = None
 
     @property
     def is_complete(self) -> bool:
-        return self._left_bytes == 0
+        return self._remaining_bytes == 0
 
     def decode(self, chunk: bytes) -> bytes:
         """Return the next piece of the state. Raises ValueError."""
-        if self._left_bytes is None and not is_custom_chunk(chunk):
+        if self._remaining_bytes is None and not is_custom_chunk(chunk):
             raise StateMachineMismatch(
                 "the snapshot has no custom state machine, but this node has one. If the other members have "
                 "one too, replace the member that ran without it. Otherwise, start the node without it"
@@ -57,11 +57,11 @@ class CustomChunkDecoder:
         match values:
             # Up to 0.3.0, a ``snapshot`` that returned str was written as text.
             case [mark, int(time_ms), int(left), bytes(piece) | str(piece)] if (
-                mark == _MARK and left >= 0 <= time_ms
+                mark == _CHUNK_TAG and left >= 0 <= time_ms
             ):
-                expected = left if self._left_bytes is None else self._left_bytes - len(piece)
+                expected = left if self._remaining_bytes is None else self._remaining_bytes - len(piece)
                 if left == expected and (piece or not left):
-                    self._left_bytes = left
+                    self._remaining_bytes = left
                     self.time_ms = time_ms
                     data = piece.encode() if isinstance(piece, str) else piece
                     self.size_bytes += len(data)

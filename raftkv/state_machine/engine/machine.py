@@ -14,6 +14,7 @@ from raftkv.errors import StartError, UpgradeUnfinished
 from raftkv.state_machine.commands.commands import (
     AsUser,
     Batch,
+    BatchableCommand,
     BatchId,
     Command,
     Compact,
@@ -27,84 +28,83 @@ from raftkv.state_machine.commands.commands import (
     OnceForClient,
     Purge,
     Revoke,
-    Single,
     Tick,
     Trim,
     decode,
     decode_batch,
     encode_batch,
-    is_plain,
+    is_plain_write,
 )
 from raftkv.state_machine.commands.cost import (
     MAX_WORK,
-    OPERATION,
-    PLAIN,
+    OPERATION_COST,
+    PLAIN_COST,
     BudgetExceeded,
-    Work,
-    entry_steps,
-    revocation_steps,
-    steps_of,
-    too_costly,
+    WorkBudget,
+    format_budget_error,
+    max_entry_steps,
+    read_cost,
+    revocation_cost,
 )
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.operations import Delete, Get, Operation, Put, Txn
 from raftkv.state_machine.commands.results import (
     BatchResult,
     CompactResult,
     ConditionNotMet,
     DeleteResult,
-    Done,
+    EmptyResult,
     GetResult,
     LeaseResult,
-    Malformed,
-    Postponed,
+    MalformedResult,
+    PostponedResult,
     PutResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     Result,
     RevokeResult,
 )
 from raftkv.state_machine.engine.etcd import execution, importing
-from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED, Import
-from raftkv.state_machine.engine.idempotency import as_write, execute_once, write_new_once
-from raftkv.state_machine.engine.revision_times import RevisionTimes
+from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED, ImportState
+from raftkv.state_machine.engine.idempotency import as_plain_write, execute_new_numbered_writes, execute_once
+from raftkv.state_machine.engine.revision_times import RevisionTimeIndex
 from raftkv.state_machine.engine.sharding import moves
-from raftkv.state_machine.engine.shards import Shards
-from raftkv.state_machine.engine.snapshot import Export, Restore
-from raftkv.state_machine.engine.state import State
-from raftkv.state_machine.engine.txn import OpenTxn, TxnFailed, no_such_lease
-from raftkv.state_machine.idempotency.numbers import NumberedKey
+from raftkv.state_machine.engine.shards import GroupShardState
+from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
+from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed, no_such_lease_result
+from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.ordered import Bucket
-from raftkv.state_machine.store.row import item_of
-from raftkv.state_machine.store.slices import Sliced, at_once, batched
-from raftkv.state_machine.store.store import Write
+from raftkv.state_machine.store.row import unpack_item
+from raftkv.state_machine.store.slices import Sliced, batched, run_to_completion
+from raftkv.state_machine.store.store import PlainWrite
 
 # Each batch frees this many buckets of a replaced store, which takes about half a millisecond.
-_FREED_BUCKETS = 8
+_BUCKETS_FREED_PER_BATCH = 8
 
 # A union that is written in an ``isinstance`` call would be built for every command.
 _PutOrDelete = Put | Delete
-_Atomic = Operation | Grant
+_AtomicCommand = Operation | Grant
 
-_Commands = Sequence[Command | Malformed]
+_Commands = Sequence[Command | MalformedResult]
 
 
-class Recorder(Protocol):
+class HistoryListener(Protocol):
     """Keeps the history outside the state machine, which never depends on the recorder.
 
     No method may raise.
     """
 
-    def note_snapshot(self) -> None:
+    def on_snapshot_installed(self) -> None:
         """A snapshot has replaced the state, so changes may have been skipped."""
         ...
 
-    def note_purge(self, key: bytes, prefix: bytes) -> None: ...
+    def on_purge(self, key: bytes, prefix: bytes) -> None: ...
 
 
-class KvMachine(State):
+class KvMachine(MachineState):
     """The key-value store with its sessions.
 
     The cost of each command is limited (``cost``), and so is that of a whole batch. A long command is applied
@@ -121,15 +121,15 @@ class KvMachine(State):
         self.wall_clock: Callable[[], int] = lambda: 0
         # The stamp of the current batch.
         self.wall_ms = 0
-        self.revision_times = RevisionTimes()
-        self.recorder: Recorder | None = None
+        self.revision_times = RevisionTimeIndex()
+        self.history_listener: HistoryListener | None = None
         # The buckets of the store that a snapshot has replaced. They are freed a few at a time.
         self._buckets_to_free: list[Bucket] = []
         # A running import, or else the shards, decide which commands may be executed.
-        self._guard: Shards | Import | None = None
+        self._command_guard: GroupShardState | ImportState | None = None
         # The work limit of the current batch, and the work that was done for it so far.
-        self._limit = 0
-        self._worked = 0
+        self._batch_work_limit = 0
+        self._batch_steps = 0
         # The steps of each command of the current entry, by position.
         self._command_steps: dict[int, int] = {}
 
@@ -139,7 +139,7 @@ class KvMachine(State):
         The level never falls, so a command that passes is still supported when it is applied.
         """
         # Except during an upgrade, the cluster supports all that this release can encode.
-        if self.level >= FEATURE_LEVEL:
+        if self.feature_level >= FEATURE_LEVEL:
             return
         try:
             decoded = decode(command)
@@ -147,10 +147,10 @@ class KvMachine(State):
             # Every release rejects a malformed command when it applies it.
             return
         for part in decoded.walk():
-            if part.feature_level > self.level:
+            if part.feature_level > self.feature_level:
                 raise UpgradeUnfinished(
                     f"{part.op} was not applied: it needs feature level {part.feature_level}, and "
-                    f"this node has only seen the cluster reach level {self.level}. Upgrade all members, "
+                    f"this node has only seen the cluster reach level {self.feature_level}. Upgrade all members, "
                     "start those that are down, and try again",
                     retry_after_ms=1000,
                 )
@@ -158,49 +158,49 @@ class KvMachine(State):
     def encode_batch(self, batch: BatchId, commands: Sequence[bytes]) -> bytes:
         return encode_batch(batch, commands, self.work_limit, self.wall_clock())
 
-    def apply(self, time_ms: int, data: bytes) -> Applied | None:
+    def apply(self, time_ms: int, data: bytes) -> ApplyResult | None:
         """Applies a batch without pauses. This is for tools, which have nothing else to do meanwhile.
 
         Raises ``StartError`` (78) if the batch turns on the features of a newer release.
         """
-        return at_once(self.apply_in_slices(time_ms, data))
+        return run_to_completion(self.apply_in_slices(time_ms, data))
 
-    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
         try:
             logged = decode_batch(data)
         except ValueError:
             return None
         batch = logged.id
-        self._limit = logged.work_limit
+        self._batch_work_limit = logged.work_limit
         self.wall_ms = logged.wall_ms
         if self._buckets_to_free:
-            del self._buckets_to_free[-_FREED_BUCKETS:]
+            del self._buckets_to_free[-_BUCKETS_FREED_PER_BATCH:]
         # Reset these here, because a snapshot may have interrupted the last batch.
-        self._worked = 0
+        self._batch_steps = 0
         self._command_steps = {}
         self.user = NO_USER
-        is_new = self._admit(batch)
-        self.revision_times.note(self.store.revision, logged.wall_ms)
+        is_new = self._record_batch_if_new(batch)
+        self.revision_times.record(self.store.revision, logged.wall_ms)
         self.timeline.advance(logged.wall_ms, time_ms)
-        yield from self._pass_time(time_ms)
+        yield from self._advance_time(time_ms)
         if not is_new:
-            return Applied(batch, None, self._worked)
-        results = yield from self._execute_all([_decoded(command) for command in logged.commands])
-        return Applied(batch, results, self._worked, self._command_steps)
+            return ApplyResult(batch, None, self._batch_steps)
+        results = yield from self._execute_all([_decode_or_malformed(command) for command in logged.commands])
+        return ApplyResult(batch, results, self._batch_steps, self._command_steps)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
-    def export(self) -> Export:
-        return Export(self)
+    def export(self) -> StateExporter:
+        return StateExporter(self)
 
-    def restorer(self) -> Restore[KvMachine]:
+    def create_restorer(self) -> StateRestorer[KvMachine]:
         # Free the previous store now. Otherwise there could be three stores in memory.
         self._buckets_to_free = []
-        return Restore(self._become)
+        return StateRestorer(self._replace_state)
 
-    def _become(self, other: State) -> KvMachine:
-        self._buckets_to_free = self.store.become(other.store).pieces()
-        self.leases, self.sessions, self.level = other.leases, other.sessions, other.level
+    def _replace_state(self, other: MachineState) -> KvMachine:
+        self._buckets_to_free = self.store.replace_contents(other.store).list_buckets()
+        self.leases, self.sessions, self.feature_level = other.leases, other.sessions, other.feature_level
         self.idempotency_keys, self.numbered_keys, self.time_ms = (
             other.idempotency_keys,
             other.numbered_keys,
@@ -209,19 +209,19 @@ class KvMachine(State):
         other.etcd.logins = self.etcd.logins
         self.etcd, self.timeline = other.etcd, other.timeline
         self.revision_times.clear()
-        moves.load(self)
-        importing.load(self)
-        self._update_guard()
-        if self.recorder is not None:
-            self.recorder.note_snapshot()
+        moves.load_shard_state(self)
+        importing.apply_import_state(self)
+        self._update_command_guard()
+        if self.history_listener is not None:
+            self.history_listener.on_snapshot_installed()
         return self
 
     # -- before an entry's commands --------------------------------------------------------------------------
 
-    def _admit(self, batch: BatchId) -> bool:
-        return self.sessions.admit(batch)
+    def _record_batch_if_new(self, batch: BatchId) -> bool:
+        return self.sessions.record_if_new(batch)
 
-    def _pass_time(self, time_ms: int) -> Sliced[None]:
+    def _advance_time(self, time_ms: int) -> Sliced[None]:
         """Advance the cluster time, and remove expired leases, each with all of its keys at one revision.
 
         If too many leases have expired for one entry, the next entries remove the rest. Until then they can
@@ -229,38 +229,41 @@ class KvMachine(State):
         entry are postponed.
         """
         self.time_ms = self.store.history.time_ms = time_ms
-        self.store.history.free_some()
-        while self.leases.due_ms <= time_ms and self._worked < entry_steps(self._limit) // 2:
-            lease = self.leases.first_ended(time_ms)
+        self.store.history.free_compacted()
+        while (
+            self.leases.next_expiry_ms <= time_ms
+            and self._batch_steps < max_entry_steps(self._batch_work_limit) // 2
+        ):
+            lease = self.leases.find_first_expired(time_ms)
             if lease is None:
                 return
-            self._worked += OPERATION
-            yield from self._end_lease(lease)
+            self._batch_steps += OPERATION_COST
+            yield from self._delete_lease_and_keys(lease)
 
-    def _end_lease(self, lease: int) -> Sliced[int]:
+    def _delete_lease_and_keys(self, lease: int) -> Sliced[int]:
         """Remove a lease, and delete its keys at one revision.
 
         Returns their number. No budget limits this.
         """
         store = self.store
         keys: dict[bytes, None] = {}
-        for some in batched(store.leased_keys.of(lease), store.slice_rows):
+        for some in batched(store.leased_keys.iter_keys(lease), store.slice_rows):
             if keys:
                 yield
             keys.update(dict.fromkeys(some))
-            self._worked += revocation_steps(some)
+            self._batch_steps += revocation_cost(some)
         if keys:
-            yield from store.take_in_slices(keys)
+            yield from store.commit_in_slices(keys)
             store.emptied_leases.clear()
         self.leases.remove(lease)
         return len(keys)
 
-    def _update_guard(self) -> None:
-        self._guard = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
+    def _update_command_guard(self) -> None:
+        self._command_guard = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
     # -- the main loop -------------------------------------------------------------------------------------
 
-    def _execute_all(self, commands: _Commands, work: Work | None = None) -> Sliced[list[Result]]:
+    def _execute_all(self, commands: _Commands, work: WorkBudget | None = None) -> Sliced[list[Result]]:
         """Execute ``commands`` in order. ``work`` is the budget of the ``Batch`` that contains them, if any.
 
         Each pass of the loop executes one command, or the whole *run* that begins with it: adjacent puts and
@@ -272,7 +275,7 @@ class KvMachine(State):
         outer_user = self.user
         while (at := len(results)) < len(commands):
             command = commands[at]
-            if isinstance(command, Malformed):
+            if isinstance(command, MalformedResult):
                 results.append(command)
                 continue
 
@@ -282,24 +285,29 @@ class KvMachine(State):
                 inner = command.command
                 self.user = command.user
 
-            if self._guard is not None and (objection := self._guard.objection(inner)) is not None:
-                results.append(self._rejected(*objection))
-            elif (write := as_write(inner)) is not None:
-                results += self._write_all(self._plain_run(write, commands, at, outer_user))
-            elif type(inner) is OnceForClient and (run := self._write_numbered_run(inner, commands, at)):
+            if (
+                self._command_guard is not None
+                and (objection := self._command_guard.rejection_reason(inner)) is not None
+            ):
+                results.append(self._reject(*objection))
+            elif (write := as_plain_write(inner)) is not None:
+                results += self._write_all(self._collect_plain_writes(write, commands, at, outer_user))
+            elif type(inner) is OnceForClient and (run := self._execute_numbered_writes(inner, commands, at)):
                 results += run
-            elif inner is not command and is_plain(inner):
+            elif inner is not command and is_plain_write(inner):
                 # With its wrapper, this conditional write would need a budget, and might be postponed.
                 results.append((yield from self._execute(inner, work)))
             else:
-                worked_before = self._worked
+                worked_before = self._batch_steps
                 results.append((yield from self._execute(command, work)))
-                if work is None and self._worked > worked_before:
-                    self._command_steps[at] = self._worked - worked_before
+                if work is None and self._batch_steps > worked_before:
+                    self._command_steps[at] = self._batch_steps - worked_before
         self.user = outer_user
         return results
 
-    def _plain_run(self, first: Write, commands: _Commands, start: int, outer_user: str) -> list[Write]:
+    def _collect_plain_writes(
+        self, first: PlainWrite, commands: _Commands, start: int, outer_user: str
+    ) -> list[PlainWrite]:
         """Returns the run that begins with ``first``, the write of the command at ``start``."""
         run = [first]
         for at in range(start + 1, len(commands)):
@@ -308,21 +316,28 @@ class KvMachine(State):
             if type(command) is AsUser:
                 user = command.user
                 command = command.command
-            write = as_write(command)
+            write = as_plain_write(command)
             if write is None or user != self.user:
                 break
-            if self._guard is not None and self._guard.objection(cast(Command, command)) is not None:
+            if (
+                self._command_guard is not None
+                and self._command_guard.rejection_reason(cast(Command, command)) is not None
+            ):
                 break
             run.append(write)
         return run
 
-    def _write_numbered_run(self, first: OnceForClient, commands: _Commands, start: int) -> list[Result]:
+    def _execute_numbered_writes(self, first: OnceForClient, commands: _Commands, start: int) -> list[Result]:
         """Apply the run that begins with ``first``, at ``start``. Returns [] if ``first`` can't begin one."""
-        if as_write(first.command) is None or self._must_postpone:
+        if as_plain_write(first.command) is None or self._must_postpone:
             return []
-        return write_new_once(self, first.client, self._numbered_run(first, commands, start), self._write_all)
+        return execute_new_numbered_writes(
+            self, first.client, self._iter_numbered_writes(first, commands, start), self._write_all
+        )
 
-    def _numbered_run(self, first: OnceForClient, commands: _Commands, start: int) -> Iterator[OnceForClient]:
+    def _iter_numbered_writes(
+        self, first: OnceForClient, commands: _Commands, start: int
+    ) -> Iterator[OnceForClient]:
         """Yields the run that begins with ``first``, at ``start``. The caller stops reading at a retry."""
         yield first
         for at in range(start + 1, len(commands)):
@@ -332,15 +347,15 @@ class KvMachine(State):
             if type(command) is AsUser:
                 user = command.user
                 command = command.command
-            if type(command) is not OnceForClient or as_write(command.command) is None:
+            if type(command) is not OnceForClient or as_plain_write(command.command) is None:
                 return
             if command.client != first.client or user != self.user:
                 return
-            if self._guard is not None and self._guard.objection(command) is not None:
+            if self._command_guard is not None and self._command_guard.rejection_reason(command) is not None:
                 return
             yield command
 
-    def _write_all(self, writes: list[Write]) -> list[Result]:
+    def _write_all(self, writes: list[PlainWrite]) -> list[Result]:
         results: list[Result] = []
         revision = self.store.revision
         for (_, value, _), version in zip(writes, self.store.put_all(writes), strict=True):
@@ -351,26 +366,26 @@ class KvMachine(State):
                 revision += 1
                 results.append(PutResult(revision, version))
         if self.store.emptied_leases:
-            at_once(self._remove_unused_leases())
+            run_to_completion(self._remove_unused_leases())
         return results
 
     # -- one command -----------------------------------------------------------------------------------------
 
-    def _execute(self, command: Command, work: Work | None = None) -> Sliced[Result]:
-        if isinstance(command, _PutOrDelete) and is_plain(command):
+    def _execute(self, command: Command, work: WorkBudget | None = None) -> Sliced[Result]:
+        if isinstance(command, _PutOrDelete) and is_plain_write(command):
             result = self._write_one(command)
         elif work is None:
             result = yield from self._execute_budgeted(command)
         else:
             result = yield from self._execute_in_batch(command, work)
-            yield from work.pause()
+            yield from work.maybe_yield()
         if self.store.emptied_leases:
             yield from self._remove_unused_leases()
         return result
 
     @property
     def _must_postpone(self) -> bool:
-        return self._worked > entry_steps(self._limit)
+        return self._batch_steps > max_entry_steps(self._batch_work_limit)
 
     def _execute_budgeted(self, command: Command) -> Sliced[Result]:
         """Execute a command with its own budget, or postpone it if earlier commands have cost too much.
@@ -379,29 +394,29 @@ class KvMachine(State):
         key can be, so nodes put keepalives first in their batches.
         """
         if self._must_postpone and type(command) is not KeepAlive:
-            return Postponed(command)
-        work = Work(self._limit, self.store.slice_rows)
+            return PostponedResult(command)
+        work = WorkBudget(self._batch_work_limit, self.store.slice_rows)
         result = yield from self._dispatch(command, work)
-        self._worked += self._limit - work.left
-        self._update_guard()
+        self._batch_steps += self._batch_work_limit - work.remaining_steps
+        self._update_command_guard()
         return result
 
-    def _execute_in_batch(self, command: Command, work: Work) -> Sliced[Result]:
+    def _execute_in_batch(self, command: Command, work: WorkBudget) -> Sliced[Result]:
         """Execute a command of a ``Batch``, which may have thousands of gets."""
         if type(command) is Get:
-            row = self.store.row(command.key)
+            row = self.store.get_row(command.key)
             if row is None:
                 return GetResult(None, self.store.revision)
-            if not steps_of(len(row)) and len(row) + len(command.key) <= work.left_bytes:
-                work.left_bytes -= len(row) + len(command.key)
-                return GetResult(item_of(row), self.store.revision)
+            if not read_cost(len(row)) and len(row) + len(command.key) <= work.remaining_bytes:
+                work.remaining_bytes -= len(row) + len(command.key)
+                return GetResult(unpack_item(row), self.store.revision)
         return (yield from self._dispatch(command, work))
 
     def _write_one(self, command: Put | Delete) -> Result:
         """Execute a plain put or delete that has a condition or an idempotency key."""
         store = self.store
         key = command.key
-        if command.condition is not None and not command.condition.holds(store.mod_revision(key)):
+        if command.condition is not None and not command.condition.is_met(store.mod_revision(key)):
             return ConditionNotMet(store.mod_revision(key), store.revision)
         if isinstance(command, Delete):
             deleted = store.delete(key)
@@ -416,16 +431,16 @@ class KvMachine(State):
         for number, some in enumerate(batched(emptied, self.store.slice_rows)):
             if number:
                 yield
-            self.leases.remove_own([lease for lease in some if lease not in used])
+            self.leases.remove_implicit([lease for lease in some if lease not in used])
         emptied.clear()
 
     # -- the kinds of commands -------------------------------------------------------------------------------
 
-    def _dispatch(self, command: Command, work: Work) -> Sliced[Result]:
+    def _dispatch(self, command: Command, work: WorkBudget) -> Sliced[Result]:
         """Execute a command by its type, within the budget ``work``."""
         if isinstance(command, Etcd):
             return (yield from self._execute_etcd(command, work))
-        if isinstance(command, _Atomic):
+        if isinstance(command, _AtomicCommand):
             return (yield from self._execute_txn(command, work))
         match command:
             case OnceForClient():
@@ -448,18 +463,18 @@ class KvMachine(State):
             case KeepAlive():
                 renewed = self.leases.keep_alive(command.lease, self.time_ms)
                 if renewed is None:
-                    return no_such_lease(command.lease, self.store.revision)
+                    return no_such_lease_result(command.lease, self.store.revision)
                 return LeaseResult(command.lease, renewed.ttl_ms, renewed.expires_ms)
             case Revoke():
-                return (yield from self._revoke(command.lease))
+                return (yield from self._revoke_lease(command.lease))
             case Tick():
-                return Done(self.store.revision)
+                return EmptyResult(self.store.revision)
             case Compact() | Trim():
                 return self._compact(command)
             case Purge():
                 return self._purge(command.key, command.prefix)
             case Level():
-                return self._raise_level(command.level)
+                return self._raise_feature_level(command.level)
             case FromHome():
                 return moves.execute(self, command.home, command.step)
             case Custom():
@@ -469,24 +484,24 @@ class KvMachine(State):
 
     def _execute_custom(self, command: bytes) -> Result:
         self.has_skipped_custom_command = True
-        return Malformed("this node has no custom state machine")
+        return MalformedResult("this node has no custom state machine")
 
-    def _execute_batch(self, commands: Sequence[Single], work: Work) -> Sliced[Result]:
+    def _execute_batch(self, commands: Sequence[BatchableCommand], work: WorkBudget) -> Sliced[Result]:
         """Execute the commands of a ``Batch``. Plain commands are executed whatever the others cost."""
         try:
-            work.spend(PLAIN * len(commands))
+            work.spend(PLAIN_COST * len(commands))
         except BudgetExceeded:
-            return self._too_costly()
+            return self._reject_over_budget()
         results = yield from self._execute_all(commands, work)
         return BatchResult(tuple(results), self.store.revision)
 
-    def _revoke(self, lease: int) -> Sliced[Result]:
+    def _revoke_lease(self, lease: int) -> Sliced[Result]:
         if self.leases.get(lease) is None:
-            return no_such_lease(lease, self.store.revision)
-        deleted = yield from self._end_lease(lease)
+            return no_such_lease_result(lease, self.store.revision)
+        deleted = yield from self._delete_lease_and_keys(lease)
         return RevokeResult(deleted, self.store.revision)
 
-    def _raise_level(self, level: int) -> Result:
+    def _raise_feature_level(self, level: int) -> Result:
         # Later entries may have commands that this release would skip, so that its state would diverge.
         if level > FEATURE_LEVEL:
             raise StartError(
@@ -495,23 +510,23 @@ class KvMachine(State):
                 "a backup from before the upgrade",
                 EXIT_CONFIG,
             )
-        self.level = max(self.level, level)
-        return Done(self.store.revision)
+        self.feature_level = max(self.feature_level, level)
+        return EmptyResult(self.store.revision)
 
-    def _execute_etcd(self, command: Etcd, work: Work) -> Sliced[Result]:
+    def _execute_etcd(self, command: Etcd, work: WorkBudget) -> Sliced[Result]:
         try:
             return (yield from execution.execute(self, command.command, work))
         except TxnFailed as failure:
             return failure.result
         except BudgetExceeded:
-            return self._too_costly()
+            return self._reject_over_budget()
 
-    def _execute_txn(self, command: _Atomic, work: Work) -> Sliced[Result]:
+    def _execute_txn(self, command: _AtomicCommand, work: WorkBudget) -> Sliced[Result]:
         """Execute a command that has all of its effects, or none."""
-        txn = OpenTxn(self.store, self.leases, self.time_ms, work, self.user)
+        txn = TxnExecutor(self.store, self.leases, self.time_ms, work, self.user)
         try:
             if isinstance(command, Grant):
-                return txn.grant(command.ttl_ms, command.lease, command.key)
+                return txn.grant_lease(command.ttl_ms, command.lease, command.key)
             result = yield from txn.execute(command)
             if self.etcd.last_import.is_running or self._needs_no_revision(command):
                 txn.commit_without_revision()
@@ -522,7 +537,7 @@ class KvMachine(State):
             return failure.result
         except BudgetExceeded:
             txn.roll_back()
-            return self._too_costly()
+            return self._reject_over_budget()
         return result
 
     def _needs_no_revision(self, command: Operation) -> bool:
@@ -534,14 +549,14 @@ class KvMachine(State):
         changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
 
-    def _too_costly(self) -> Rejected:
-        return self._rejected(Reason.TOO_COSTLY, too_costly(self._limit))
+    def _reject_over_budget(self) -> RejectedResult:
+        return self._reject(RejectionCode.TOO_COSTLY, format_budget_error(self._batch_work_limit))
 
     def _compact(self, command: Compact | Trim) -> Result:
         history = self.store.history
         now = self.store.revision
         if command.revision > now:
-            return self._rejected(Reason.FUTURE_REVISION, f"the store is at revision {now} only")
+            return self._reject(RejectionCode.FUTURE_REVISION, f"the store is at revision {now} only")
         history.compact(command.revision)
         if isinstance(command, Compact):
             self.timeline.compacted = max(self.timeline.compacted, command.revision)
@@ -550,16 +565,16 @@ class KvMachine(State):
     def _purge(self, key: bytes, prefix: bytes) -> Result:
         self.store.history.compact(self.store.revision)
         self.timeline.purged = self.store.revision = self.store.revision + 1
-        if self.recorder is not None:
-            self.recorder.note_purge(key, prefix)
-        return Done(self.store.revision)
+        if self.history_listener is not None:
+            self.history_listener.on_purge(key, prefix)
+        return EmptyResult(self.store.revision)
 
-    def _rejected(self, reason: Reason, detail: str) -> Rejected:
-        return Rejected(reason, detail, self.store.revision)
+    def _reject(self, reason: RejectionCode, detail: str) -> RejectedResult:
+        return RejectedResult(reason, detail, self.store.revision)
 
 
-def _decoded(command: memoryview) -> Command | Malformed:
+def _decode_or_malformed(command: memoryview) -> Command | MalformedResult:
     try:
         return decode(command)
     except ValueError as error:
-        return Malformed(f"not a command: {error}")
+        return MalformedResult(f"not a command: {error}")

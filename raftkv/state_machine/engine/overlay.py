@@ -9,37 +9,37 @@ from raftkv.state_machine.commands.cost import SCAN_ROWS
 from raftkv.state_machine.store.slices import Sliced, batched
 from raftkv.state_machine.store.store import Row, Store
 
-Rows = dict[bytes, bytes]
-Page = list[tuple[bytes, bytes]]
+RowsByKey = dict[bytes, bytes]
+ScanPage = list[tuple[bytes, bytes]]
 
 
-class Overlay:
+class TxnOverlay:
     """Uncommitted changes on top of the store. The store must not change while the overlay is used."""
 
-    __slots__ = ("_store", "rows", "written")
+    __slots__ = ("_store", "rows", "written_rows")
 
     def __init__(self, store: Store) -> None:
         self._store = store
         # The changed rows, in the order of their first change. None hides a row of the store.
         self.rows: dict[bytes, Row] = {}
         # The same rows, without those that are None.
-        self.written: Rows = {}
+        self.written_rows: RowsByKey = {}
 
     def __len__(self) -> int:
         return len(self.rows)
 
-    def row(self, key: bytes) -> Row:
-        return self.rows[key] if key in self.rows else self._store.row(key)
+    def get_row(self, key: bytes) -> Row:
+        return self.rows[key] if key in self.rows else self._store.get_row(key)
 
     def put(self, key: bytes, row: bytes) -> None:
-        self.rows[key] = self.written[key] = row
+        self.rows[key] = self.written_rows[key] = row
 
     def remove(self, keys: Collection[bytes]) -> None:
         """Hide ``keys``, which must exist. Keys that the store doesn't have leave no trace."""
         self.rows.update(dict.fromkeys(keys))
-        for key in self.written.keys() & keys:
-            del self.written[key]
-            if self._store.row(key) is None:
+        for key in self.written_rows.keys() & keys:
+            del self.written_rows[key]
+            if self._store.get_row(key) is None:
                 del self.rows[key]
 
     def count(self, start: bytes, end: bytes | None) -> Sliced[int]:
@@ -50,10 +50,10 @@ class Overlay:
             if number:
                 yield
             within = [pair for pair in some if start <= pair[0] and (end is None or pair[0] < end)]
-            count += sum([-1 if row is None else store.row(key) is None for key, row in within])
+            count += sum([-1 if row is None else store.get_row(key) is None for key, row in within])
         return count
 
-    def pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[Page]:
+    def iter_pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[ScanPage]:
         """Returns the rows of a range in order, in pages.
 
         Each page visits ``SCAN_ROWS`` rows, so it is empty if all of them are hidden.
@@ -64,8 +64,8 @@ class Overlay:
             return batched(stored, SCAN_ROWS)
         created = [
             (key, row)
-            for key, row in self.written.items()
-            if start <= key and (end is None or key < end) and self._store.row(key) is None
+            for key, row in self.written_rows.items()
+            if start <= key and (end is None or key < end) and self._store.get_row(key) is None
         ]
 
         # Merging runs Python code for each row.

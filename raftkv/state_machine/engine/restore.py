@@ -3,7 +3,7 @@
 The new cluster lacks the writes that the old one made after the backup, but clients may have seen them. So
 nothing that clients remember may have another meaning in the new cluster:
 
-- Revisions continue later (see ``unused_revision``), and all earlier ones count as compacted.
+- Revisions continue later (see ``choose_unused_revision``), and all earlier ones count as compacted.
 - Lease ids skip as many numbers as revisions do, so that no client renews or revokes another client's lease.
 - The history begins anew, with an empty timeline.
 - There are no alarms of etcd's API, and no import is running.
@@ -22,14 +22,20 @@ import msgpack
 from raftkv.base.revision_time import revision_from_time
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
-from raftkv.state_machine.engine.snapshot import PIECE_VALUES, PLAIN_VERSION, VERSION, read_head, unpack
+from raftkv.state_machine.engine.snapshot import (
+    CHUNK_VALUES,
+    VERSION,
+    VERSION_WITHOUT_ETCD,
+    decode_state_header,
+    unpack_chunk,
+)
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
 from raftkv.state_machine.store.row import MAX_REVISION
 
 _BUMP_WITHOUT_CLOCK = 1_000_000_000
 
 
-def unused_revision(known: int, now_s: float) -> int:
+def choose_unused_revision(known: int, now_s: float) -> int:
     """Returns a revision that a cluster at revision ``known`` can't have reached by the Unix time ``now_s``.
 
     Nor can a cluster that was restored from it earlier, so adding a fixed distance wouldn't do. The revision
@@ -40,7 +46,7 @@ def unused_revision(known: int, now_s: float) -> int:
     return by_clock if by_clock > known else known + _BUMP_WITHOUT_CLOCK
 
 
-def initial_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes]:
+def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes]:
     """Convert the chunks of a state machine into the first chunks of a new cluster, whose revision is raised
     to ``min_revision``. Raises ValueError if that is too large or the first chunk is invalid. The other
     chunks aren't checked here (``snapshot.SnapshotChecker`` does that).
@@ -48,13 +54,13 @@ def initial_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes
     rest = filter(None, chunks)
     while is_custom_chunk(chunk := next(rest, b"")):
         yield chunk
-    old = read_head(chunk)
+    old = decode_state_header(chunk)
     revision = max(old.revision, min_revision)
     skipped = revision - old.revision
     if revision > MAX_REVISION:
         raise ValueError(f"revision {old.revision} can't be raised by {skipped}")
     new = old._replace(
-        version=PLAIN_VERSION,
+        version=VERSION_WITHOUT_ETCD,
         level=FEATURE_LEVEL,
         revision=revision,
         compacted=revision,
@@ -67,13 +73,13 @@ def initial_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes
     yield bytes(msgpack.packb(new))
     for _ in islice(rest, (old.version == VERSION) + old.sessions):
         pass
-    yield from _rows(rest, old.leases + old.idempotency_keys + old.clients)
-    for _ in _rows(rest, old.changes, beginning=1):
+    yield from _take_row_chunks(rest, old.leases + old.idempotency_keys + old.clients)
+    for _ in _take_row_chunks(rest, old.changes, beginning=1):
         pass
     yield from rest
 
 
-def _rows(chunks: Iterator[bytes], count: int, *, beginning: int = 0) -> Iterator[bytes]:
+def _take_row_chunks(chunks: Iterator[bytes], count: int, *, beginning: int = 0) -> Iterator[bytes]:
     """Yields the next chunks, until they contain ``count`` rows of four values.
 
     Each chunk has ``beginning`` other values before its rows.
@@ -81,4 +87,4 @@ def _rows(chunks: Iterator[bytes], count: int, *, beginning: int = 0) -> Iterato
     while count > 0:
         chunk = next(chunks)
         yield chunk
-        count -= (len(unpack(chunk, 2 * PIECE_VALUES)) - beginning) // 4
+        count -= (len(unpack_chunk(chunk, 2 * CHUNK_VALUES)) - beginning) // 4

@@ -5,13 +5,13 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 
-_STEP_MS = 1_000
+_SAMPLE_INTERVAL_MS = 1_000
 
 # Beyond this number, the older half is forgotten. So at least six hours are kept, in less than 1 MB.
-_MAX_STEPS = 12 * 3600
+_MAX_SAMPLES = 12 * 3600
 
 
-class RevisionTimes:
+class RevisionTimeIndex:
     """Knows the revisions since the node has loaded its last snapshot."""
 
     def __init__(self) -> None:
@@ -20,12 +20,12 @@ class RevisionTimes:
     def clear(self) -> None:
         self._revisions, self._times_ms = array("Q"), array("d")
 
-    def note(self, revision: int, wall_ms: int) -> None:
+    def record(self, revision: int, wall_ms: int) -> None:
         """Records that a batch with the stamp ``wall_ms`` follows ``revision``."""
-        if self._times_ms and abs(wall_ms - self._times_ms[-1]) < _STEP_MS:
+        if self._times_ms and abs(wall_ms - self._times_ms[-1]) < _SAMPLE_INTERVAL_MS:
             return
-        if len(self._revisions) == _MAX_STEPS:
-            del self._revisions[: _MAX_STEPS // 2], self._times_ms[: _MAX_STEPS // 2]
+        if len(self._revisions) == _MAX_SAMPLES:
+            del self._revisions[: _MAX_SAMPLES // 2], self._times_ms[: _MAX_SAMPLES // 2]
         self._revisions.append(revision)
         self._times_ms.append(wall_ms)
 

@@ -12,29 +12,30 @@ from itertools import islice
 from typing import assert_never
 
 from raftkv.base.text import size_text
-from raftkv.state_machine.commands.compare import range_holds, row_holds
+from raftkv.state_machine.commands.compare import compare_range, compare_row
 from raftkv.state_machine.commands.cost import (
-    CHANGED,
-    GRANT,
+    CHANGE_COST,
+    GRANT_COST,
     MAX_READ_BYTES,
-    RANGE,
-    REMOVED,
+    RANGE_COST,
+    ROW_DELETE_COST,
+    ROW_FETCH_COST,
+    ROW_VISIT_COST,
     SCAN_ROWS,
-    TAKEN,
-    VISITED,
-    Work,
-    deletion_steps,
-    most_leased,
-    overlay_steps,
-    steps_of,
-    write_steps,
+    WorkBudget,
+    deletion_cost,
+    max_keys_per_lease,
+    overlay_cost,
+    read_cost,
+    write_cost,
 )
 from raftkv.state_machine.commands.operations import (
-    CLAIM,
+    CLAIM_SUFFIX,
     MAX_NUMBER,
     MAX_RECEIPT_BYTES,
     Claim,
     Compare,
+    CompareTarget,
     Condition,
     Delete,
     DeleteRange,
@@ -43,7 +44,6 @@ from raftkv.state_machine.commands.operations import (
     Increment,
     Operation,
     Put,
-    Target,
     Txn,
 )
 from raftkv.state_machine.commands.results import (
@@ -53,25 +53,25 @@ from raftkv.state_machine.commands.results import (
     GetResult,
     IncrementResult,
     LeaseResult,
-    Malformed,
+    MalformedResult,
     OperationResult,
     PutResult,
     RangeResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     TxnResult,
 )
-from raftkv.state_machine.engine.overlay import Overlay, Page, Rows
-from raftkv.state_machine.store.fair_share import NO_USER, share_used_up
-from raftkv.state_machine.store.lease import MAX_LEASES, MIN_TTL_MS, Leases
+from raftkv.state_machine.engine.overlay import RowsByKey, ScanPage, TxnOverlay
+from raftkv.state_machine.store.fair_share import NO_USER, format_share_exhausted
+from raftkv.state_machine.store.lease import MAX_LEASES, MIN_TTL_MS, LeaseTable
 from raftkv.state_machine.store.locks import shard_of_row
 from raftkv.state_machine.store.row import (
     Item,
-    item_of,
-    lease_of,
-    mod_revision_of,
     pack_row,
     unpack_header,
+    unpack_item,
+    unpack_lease_id,
+    unpack_mod_revision,
     without_value,
 )
 from raftkv.state_machine.store.slices import Sliced, batched
@@ -84,57 +84,61 @@ _NO_ITEM = Item(b"", 0, 0, 0, None)
 class TxnFailed(Exception):
     """An operation isn't possible; ``result`` says why."""
 
-    def __init__(self, result: Malformed | Rejected | ConditionNotMet) -> None:
+    def __init__(self, result: MalformedResult | RejectedResult | ConditionNotMet) -> None:
         super().__init__(str(result))
         self.result = result
 
 
-def malformed(reason: str) -> TxnFailed:
-    return TxnFailed(Malformed(reason))
+def malformed_error(reason: str) -> TxnFailed:
+    return TxnFailed(MalformedResult(reason))
 
 
-def no_such_lease(lease: int, revision: int) -> Rejected:
-    return Rejected(
-        Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have expired or been revoked", revision
+def no_such_lease_result(lease: int, revision: int) -> RejectedResult:
+    return RejectedResult(
+        RejectionCode.NO_SUCH_LEASE,
+        f"there is no lease {lease}; it may have expired or been revoked",
+        revision,
     )
 
 
-class OpenTxn:
+class TxnExecutor:
     """A transaction in progress. Commit it at most once.
 
     Its methods raise ``TxnFailed`` and ``BudgetExceeded``; then call ``roll_back``.
     """
 
-    def __init__(self, store: Store, leases: Leases, time_ms: int, work: Work, user: str = NO_USER) -> None:
+    def __init__(
+        self, store: Store, leases: LeaseTable, time_ms: int, work: WorkBudget, user: str = NO_USER
+    ) -> None:
         """Begins a transaction. The leases that it grants belong to ``user``."""
         self._user = user
         self._store = store
-        self._work = work
+        self._budget = work
         self._leases = leases
         self._time_ms = time_ms
-        self._changes = Overlay(store)
-        self._granted: list[int] = []
+        self._overlay = TxnOverlay(store)
+        self._granted_leases: list[int] = []
         # ``roll_back`` restores this id.
         self._next_lease = leases.next_id
         # The existing leases that this transaction attaches keys to.
-        self._joined: set[int] = set()
+        self._attached_leases: set[int] = set()
 
     @property
     def revision(self) -> int:
         """The revision of the store if this is committed now."""
-        return self._store.revision + bool(self._changes.rows)
+        return self._store.revision + bool(self._overlay.rows)
 
     def commit(self) -> Sliced[None]:
-        if self._joined:
-            yield from self._check_leases()
-        if self._granted:
-            used = {lease_of(row) for row in self._changes.written.values()}
-            for lease in self._granted:
+        if self._attached_leases:
+            yield from self._check_lease_key_limits()
+        if self._granted_leases:
+            used = {unpack_lease_id(row) for row in self._overlay.written_rows.values()}
+            for lease in self._granted_leases:
                 # The key that the lease was created for may have been overwritten or deleted since.
                 if lease not in used:
                     self._leases.remove(lease)
-        if self._changes.rows:
-            yield from self._store.take_in_slices(self._changes.rows)
+        if self._overlay.rows:
+            yield from self._store.commit_in_slices(self._overlay.rows)
 
     def commit_without_revision(self) -> None:
         """Commits a change of accounts without a new revision.
@@ -142,34 +146,36 @@ class OpenTxn:
         Its rows appear as created at the current one.
         """
         store = self._store
-        store.adopt(
-            (key, row and pack_row(item_of(row).value, store.revision, store.revision, 1, None))
-            for key, row in self._changes.rows.items()
+        store.import_rows(
+            (key, row and pack_row(unpack_item(row).value, store.revision, store.revision, 1, None))
+            for key, row in self._overlay.rows.items()
         )
-        store.unseen_changes += bool(self._changes)
+        store.unversioned_change_count += bool(self._overlay)
 
     def roll_back(self) -> None:
-        for lease in self._granted:
+        for lease in self._granted_leases:
             self._leases.remove(lease)
         self._leases.next_id = self._next_lease
 
-    def _check_leases(self) -> Sliced[None]:
+    def _check_lease_key_limits(self) -> Sliced[None]:
         """Fails if a lease would get so many keys that ending it would take too long."""
-        most = most_leased(self._work.limit)
-        added = dict.fromkeys(self._joined, 0)
-        for key, row in self._changes.rows.items():
-            for each, more in ((self._store.row(key), -1), (row, 1)):
-                if each is not None and (lease := lease_of(each)) in added:
+        most = max_keys_per_lease(self._budget.limit)
+        added = dict.fromkeys(self._attached_leases, 0)
+        for key, row in self._overlay.rows.items():
+            for each, more in ((self._store.get_row(key), -1), (row, 1)):
+                if each is not None and (lease := unpack_lease_id(each)) in added:
                     added[lease] += more
-            yield from self._work.pause(VISITED)
-        if any(more > 0 and self._store.lease_size(lease) + more > most for lease, more in added.items()):
+            yield from self._budget.maybe_yield(ROW_VISIT_COST)
+        if any(
+            more > 0 and self._store.count_leased_keys(lease) + more > most for lease, more in added.items()
+        ):
             detail = f"not written: a lease can have {most} keys. Use another lease"
-            raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
+            raise TxnFailed(self._reject(RejectionCode.TOO_COSTLY, detail))
 
     # -- operations ----------------------------------------------------------------------------------------
 
     def execute(self, operation: Operation) -> Sliced[OperationResult]:
-        self._work.spend(operation.cost)
+        self._budget.spend(operation.cost)
         match operation:
             case Put():
                 return self._put(operation)
@@ -177,23 +183,27 @@ class OpenTxn:
                 return self._delete_key(operation)
             case Get():
                 row = self._read(operation.key)
-                self._take_room(0 if row is None else len(operation.key) + len(row))
-                return GetResult(None if row is None else item_of(row), self.revision)
+                self._charge_read_bytes(0 if row is None else len(operation.key) + len(row))
+                return GetResult(None if row is None else unpack_item(row), self.revision)
             case GetRange():
-                return (yield from self._range(operation))
+                return (yield from self._get_range(operation))
             case DeleteRange():
                 rows, more = yield from self._delete_range(operation.start, operation.end, operation.limit)
                 return DeleteResult(len(rows), self.revision, more)
             case Increment():
                 return self._increment(operation.key, operation.by)
             case Claim():
-                return (yield from self._claim(operation) if operation.lease else self._hand_over(operation))
+                return (
+                    yield from self._claim(operation)
+                    if operation.lease
+                    else self._assign_to_waiter(operation)
+                )
             case Txn():
-                succeeded = yield from self._all_hold(operation.compares)
+                succeeded = yield from self._evaluate_compares(operation.compares)
                 results = []
                 for each in operation.then if succeeded else operation.otherwise:
                     results.append((yield from self.execute(each)))
-                    yield from self._work.pause()
+                    yield from self._budget.maybe_yield()
                 return TxnResult(succeeded, tuple(results), self.revision)
             case _:
                 assert_never(operation)
@@ -204,94 +214,100 @@ class OpenTxn:
         self._check_condition(key, put.condition)
         if put.ttl_ms:
             if put.ttl_ms < MIN_TTL_MS:
-                raise malformed(f"a time to live must be at least {MIN_TTL_MS} ms")
+                raise malformed_error(f"a time to live must be at least {MIN_TTL_MS} ms")
             lease = self._add_lease(put.ttl_ms, own=True, key=key)
         elif lease:
-            self._join_lease(lease)
+            self._attach_to_lease(lease)
         return self._write(key, put.value, put.content_type, lease)
 
     def _write(
         self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
     ) -> PutResult:
-        old = self._changes.row(key)
+        old = self._overlay.get_row(key)
         revision = self._store.revision + 1
         create_revision, version = _next_version(old, revision)
         row = pack_row(value, create_revision, revision, version, content_type, lease, sub_revision)
-        self._changes.put(key, row)
+        self._overlay.put(key, row)
         return PutResult(revision, version, lease)
 
     def _delete_key(self, delete: Delete) -> DeleteResult:
         self._check_condition(delete.key, delete.condition)
-        exists = self._changes.row(delete.key) is not None
+        exists = self._overlay.get_row(delete.key) is not None
         if exists:
-            self._changes.remove([delete.key])
+            self._overlay.remove([delete.key])
         return DeleteResult(int(exists), self.revision)
 
-    def _join_lease(self, lease: int) -> None:
+    def _attach_to_lease(self, lease: int) -> None:
         self._require_lease(lease)
-        self._joined.add(lease)
+        self._attached_leases.add(lease)
 
     def _require_lease(self, lease: int) -> None:
         if self._leases.get(lease) is None:
-            raise TxnFailed(no_such_lease(lease, self._store.revision))
+            raise TxnFailed(no_such_lease_result(lease, self._store.revision))
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         """Adds ``by`` to the key's value. Its content type and lease don't change."""
         row = self._read(key)
         revision = self._store.revision + 1
-        item = _NO_ITEM if row is None else item_of(row)
+        item = _NO_ITEM if row is None else unpack_item(row)
         digits = item.value if row is not None else b"0"
         if len(digits) > MAX_DIGITS or not digits.removeprefix(b"-").isdigit():
-            raise TxnFailed(self._rejected(Reason.NOT_A_NUMBER, "the stored value isn't an integer"))
+            raise TxnFailed(self._reject(RejectionCode.NOT_A_NUMBER, "the stored value isn't an integer"))
         value = int(digits) + by
         if abs(value) > MAX_NUMBER:
-            raise TxnFailed(self._rejected(Reason.NUMBER_TOO_LARGE, "the sum is beyond 64 bits"))
+            raise TxnFailed(self._reject(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits"))
         create_revision, version = _next_version(row, revision)
         row = pack_row(b"%d" % value, create_revision, revision, version, item.content_type, item.lease)
-        self._changes.put(key, row)
+        self._overlay.put(key, row)
         return IncrementResult(value, revision, version)
 
     def _claim(self, claim: Claim) -> Sliced[ClaimResult]:
-        self._join_lease(claim.lease)
-        found = yield from self._unclaimed(claim)
-        waiter = claim.waiters + claim.waiter
+        self._attach_to_lease(claim.lease)
+        found = yield from self._find_unclaimed_key(claim)
+        waiter = claim.waiter_prefix + claim.waiter
         if found is None:
             if claim.waiter:
                 self._write(waiter, b"", None, claim.lease)
             return ClaimResult(None, self.revision)
         key, item = found
-        if claim.waiter and self._changes.row(waiter) is not None:
-            self._changes.remove([waiter])
+        if claim.waiter and self._overlay.get_row(waiter) is not None:
+            self._overlay.remove([waiter])
         return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
-    def _hand_over(self, claim: Claim) -> Sliced[ClaimResult]:
-        waiters = yield from self._first_rows(self._pages(claim.waiters, prefix_end(claim.waiters)), 1)
-        waiter, lease = next(((key, lease_of(row)) for key, row in waiters.items()), (b"", 0))
-        if not lease or (found := (yield from self._unclaimed(claim))) is None or found[1].version > 1:
+    def _assign_to_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
+        waiters = yield from self._read_first_rows(
+            self._iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), 1
+        )
+        waiter, lease = next(((key, unpack_lease_id(row)) for key, row in waiters.items()), (b"", 0))
+        if (
+            not lease
+            or (found := (yield from self._find_unclaimed_key(claim))) is None
+            or found[1].version > 1
+        ):
             return ClaimResult(None, self.revision)
         key, item = found
-        self._join_lease(lease)
-        self._changes.remove([waiter])
+        self._attach_to_lease(lease)
+        self._overlay.remove([waiter])
         item = self._write_claim(key, item, lease)
         fits = len(key) + len(item.value) <= MAX_RECEIPT_BYTES
         receipt = b"%d:%b%b" % (len(key), key, item.value) if fits else b""
-        self._work.spend(CHANGED + write_steps(receipt))
-        self._write(b"%b%d" % (claim.receipts, lease), receipt, None, lease)
+        self._budget.spend(CHANGE_COST + write_cost(receipt))
+        self._write(b"%b%d" % (claim.receipt_prefix, lease), receipt, None, lease)
         return ClaimResult((key, without_value(item)), self.revision)
 
-    def _unclaimed(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
+    def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
         """Returns the first key that can be claimed. The key of its claim must be in the range, too."""
-        for page in self._pages(claim.start, claim.end):
+        for page in self._iter_pages(claim.start, claim.end):
             for key, row in page:
-                self._work.spend(VISITED + TAKEN)
+                self._budget.spend(ROW_VISIT_COST + ROW_FETCH_COST)
                 if (
-                    not key.endswith(CLAIM)
-                    and self._changes.row(key + CLAIM) is None
-                    and not key.startswith((claim.waiters, claim.receipts))
-                    and (claim.end is None or key + CLAIM < claim.end)
+                    not key.endswith(CLAIM_SUFFIX)
+                    and self._overlay.get_row(key + CLAIM_SUFFIX) is None
+                    and not key.startswith((claim.waiter_prefix, claim.receipt_prefix))
+                    and (claim.end is None or key + CLAIM_SUFFIX < claim.end)
                 ):
-                    return key, item_of(row)
-            yield from self._work.pause(SCAN_ROWS)
+                    return key, unpack_item(row)
+            yield from self._budget.maybe_yield(SCAN_ROWS)
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
@@ -300,132 +316,143 @@ class OpenTxn:
         NB: version 1 means that a key was never claimed. So a claimed key gets at least version 2, even if
         this transaction has created it.
         """
-        self._take_room(len(key) + len(item.value))
-        self._work.spend(write_steps(item.value))
-        self._write(key + CLAIM, b"", None, lease)
+        self._charge_read_bytes(len(key) + len(item.value))
+        self._budget.spend(write_cost(item.value))
+        self._write(key + CLAIM_SUFFIX, b"", None, lease)
         revision = self._store.revision + 1
-        created, version = _next_version(self._changes.row(key), revision)
+        created, version = _next_version(self._overlay.get_row(key), revision)
         row = pack_row(item.value, created, revision, max(2, version), item.content_type, item.lease)
-        self._changes.put(key, row)
-        return item_of(row)
+        self._overlay.put(key, row)
+        return unpack_item(row)
 
-    def _range(self, operation: GetRange) -> Sliced[RangeResult]:
+    def _get_range(self, operation: GetRange) -> Sliced[RangeResult]:
         """Reads a range. The result ends early if its bytes don't fit, but keeps at least the first item."""
-        work = self._work
-        pages = self._pages(operation.start, operation.end, reverse=operation.reverse)
-        wanted = min(operation.limit, work.left // (VISITED + TAKEN))
-        rows = yield from self._first_rows(pages, wanted + 1)
+        work = self._budget
+        pages = self._iter_pages(operation.start, operation.end, reverse=operation.reverse)
+        wanted = min(operation.limit, work.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST))
+        rows = yield from self._read_first_rows(pages, wanted + 1)
         items: list[tuple[bytes, Item]] = []
         size_bytes = 0
         for key, row in islice(rows.items(), wanted):
-            item = item_of(row)
-            if items and size_bytes + len(key) + len(item.value) > work.left_bytes:
+            item = unpack_item(row)
+            if items and size_bytes + len(key) + len(item.value) > work.remaining_bytes:
                 break
             size_bytes += len(key) + len(item.value)
             items.append((key, without_value(item) if operation.keys_only else item))
         more = len(rows) > len(items)
         if more and len(items) == wanted < operation.limit:
-            raise work.exhausted()
-        work.spend((VISITED + TAKEN) * len(items))
-        self._take_room(size_bytes)
+            raise work.exhaust()
+        work.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(items))
+        self._charge_read_bytes(size_bytes)
         return RangeResult(tuple(items), more, self.revision)
 
-    def _delete_range(self, start: bytes, end: bytes | None, limit: int = 0) -> Sliced[tuple[Rows, bool]]:
+    def _delete_range(
+        self, start: bytes, end: bytes | None, limit: int = 0
+    ) -> Sliced[tuple[RowsByKey, bool]]:
         """Delete a range, or only its first ``limit`` keys: fewer, if long keys and leases cost too much.
 
         Returns the deleted rows, and whether the range has more keys.
         """
-        work = self._work
-        pages = self._pages(start, end)
-        affordable = work.left // (VISITED + TAKEN + REMOVED)
+        work = self._budget
+        pages = self._iter_pages(start, end)
+        affordable = work.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST)
         wanted = min(limit or affordable, affordable)
-        rows = yield from self._first_rows(pages, wanted + 1)
+        rows = yield from self._read_first_rows(pages, wanted + 1)
         if more := len(rows) > wanted:
             rows.popitem()
             if not limit or wanted < limit:
-                raise work.exhausted()
-        while limit and len(rows) > 1 and deletion_steps(rows) > work.left:
+                raise work.exhaust()
+        while limit and len(rows) > 1 and deletion_cost(rows) > work.remaining_steps:
             rows = dict(islice(rows.items(), len(rows) // 2))
             more = True
         steps = 0
         for some in map(dict, batched(rows.items(), self._store.slice_rows)):
-            steps += deletion_steps(some)
-            if steps > work.left:
+            steps += deletion_cost(some)
+            if steps > work.remaining_steps:
                 # Use up the budget. Otherwise a batch could repeat this work for free.
-                raise work.exhausted()
-            self._changes.remove(some)
-            yield from work.pause(VISITED * len(some))
+                raise work.exhaust()
+            self._overlay.remove(some)
+            yield from work.maybe_yield(ROW_VISIT_COST * len(some))
         work.spend(steps)
         return rows, more
 
-    def _pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[Page]:
-        """Returns a range as this transaction sees it. The caller pays for ``RANGE`` and for the rows."""
-        self._work.spend(overlay_steps(len(self._changes)))
-        return self._changes.pages(start, end, reverse=reverse)
+    def _iter_pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[ScanPage]:
+        """Returns a range as this transaction sees it. The caller pays for ``RANGE_COST`` and for the rows."""
+        self._budget.spend(overlay_cost(len(self._overlay)))
+        return self._overlay.iter_pages(start, end, reverse=reverse)
 
-    def _first_rows(self, pages: Iterable[Page], most: int) -> Sliced[Rows]:
-        rows: Rows = {}
+    def _read_first_rows(self, pages: Iterable[ScanPage], most: int) -> Sliced[RowsByKey]:
+        rows: RowsByKey = {}
         for page in pages:
             rows.update(page[: most - len(rows)])
             if len(rows) == most:
                 break
-            yield from self._work.pause(SCAN_ROWS)
+            yield from self._budget.maybe_yield(SCAN_ROWS)
         return rows
 
-    def grant(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:
+    def grant_lease(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:
         """Create a lease: see ``Grant``."""
-        self._work.spend(GRANT)
+        self._budget.spend(GRANT_COST)
         return LeaseResult(self._add_lease(ttl_ms, lease=lease, key=key), ttl_ms, self._time_ms + ttl_ms)
 
     def _add_lease(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
         user = self._user
         shares = self._leases.shares
-        if not shares.admits(user, MAX_LEASES):
-            why = share_used_up(user, "leases") if shares[user] else f"there are {MAX_LEASES} leases already"
-            raise TxnFailed(self._rejected(Reason.TOO_MANY_LEASES, why))
+        if not shares.has_capacity(user, MAX_LEASES):
+            why = (
+                format_share_exhausted(user, "leases")
+                if shares[user]
+                else f"there are {MAX_LEASES} leases already"
+            )
+            raise TxnFailed(self._reject(RejectionCode.TOO_MANY_LEASES, why))
         if lease and self._leases.get(lease) is not None:
-            raise TxnFailed(self._rejected(Reason.LEASE_EXISTS, f"there is a lease {lease} already"))
+            raise TxnFailed(self._reject(RejectionCode.LEASE_EXISTS, f"there is a lease {lease} already"))
         shard = None if key is None else shard_of_row(key)
-        granted = self._leases.grant(ttl_ms, self._time_ms, own=own, lease=lease, shard=shard, user=user)
-        self._granted.append(granted)
+        granted = self._leases.grant(
+            ttl_ms, self._time_ms, is_implicit=own, lease=lease, shard=shard, user=user
+        )
+        self._granted_leases.append(granted)
         return granted
 
     def _read(self, key: bytes) -> Row:
         """Returns the key's row, and charges the budget for reading its value."""
-        row = self._changes.row(key)
+        row = self._overlay.get_row(key)
         if row is not None:
-            self._work.spend(steps_of(len(row)))
+            self._budget.spend(read_cost(len(row)))
         return row
 
-    def _take_room(self, size_bytes: int) -> None:
-        self._work.left_bytes -= size_bytes
-        if self._work.left_bytes < 0:
+    def _charge_read_bytes(self, size_bytes: int) -> None:
+        self._budget.remaining_bytes -= size_bytes
+        if self._budget.remaining_bytes < 0:
             detail = f"more than {size_text(MAX_READ_BYTES)} would be read at once"
-            raise TxnFailed(self._rejected(Reason.ANSWER_TOO_LARGE, detail))
+            raise TxnFailed(self._reject(RejectionCode.ANSWER_TOO_LARGE, detail))
 
-    def _rejected(self, reason: Reason, detail: str) -> Rejected:
-        return Rejected(reason, detail, self._store.revision)
+    def _reject(self, reason: RejectionCode, detail: str) -> RejectedResult:
+        return RejectedResult(reason, detail, self._store.revision)
 
     def _check_condition(self, key: bytes, condition: Condition | None) -> None:
         if condition is not None:
-            row = self._changes.row(key)
-            if not condition.holds(0 if row is None else mod_revision_of(row)):
+            row = self._overlay.get_row(key)
+            if not condition.is_met(0 if row is None else unpack_mod_revision(row)):
                 # The transaction fails, so report the stored revision.
                 raise TxnFailed(ConditionNotMet(self._store.mod_revision(key), self._store.revision))
 
-    def _all_hold(self, compares: Iterable[Compare]) -> Sliced[bool]:
+    def _evaluate_compares(self, compares: Iterable[Compare]) -> Sliced[bool]:
         for compare in compares:
             key = compare.key
             if compare.end is None:
-                holds = row_holds(
-                    self._read(key) if compare.target == Target.VALUE else self._changes.row(key), compare
+                holds = compare_row(
+                    self._read(key) if compare.target == CompareTarget.VALUE else self._overlay.get_row(key),
+                    compare,
                 )
             else:
-                self._work.spend(RANGE)
-                holds = yield from range_holds(self._pages(key, compare.end or None), compare, self._work)
+                self._budget.spend(RANGE_COST)
+                holds = yield from compare_range(
+                    self._iter_pages(key, compare.end or None), compare, self._budget
+                )
             if not holds:
                 return False
-            yield from self._work.pause()
+            yield from self._budget.maybe_yield()
         return True
 
 

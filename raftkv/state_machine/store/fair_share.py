@@ -13,7 +13,7 @@ from contextlib import contextmanager
 NO_USER = ""
 
 
-class FairShares:
+class FairShareQuota:
     """How much each user has of one table, in the table's unit."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class FairShares:
             self._by_user.pop(user, None)
 
     @contextmanager
-    def holding(self, user: str) -> Iterator[None]:
+    def reserve(self, user: str) -> Iterator[None]:
         """Counts one more unit for ``user`` while the ``with`` block runs."""
         self.add(user, 1)
         try:
@@ -47,7 +47,7 @@ class FairShares:
         finally:
             self.add(user, -1)
 
-    def admits(self, user: str, capacity: int) -> bool:
+    def has_capacity(self, user: str, capacity: int) -> bool:
         """Whether ``user`` may have more of a table that has room for ``capacity``."""
         held = self._by_user.get(user, 0)
         if held < capacity - self.total:
@@ -57,7 +57,7 @@ class FairShares:
         return held < capacity - self.total + excess
 
 
-def share_used_up(user: str, what: str) -> str:
+def format_share_exhausted(user: str, what: str) -> str:
     """Returns the error text for a user whose share is used up.
 
     ``what`` names the table, such as "leases".

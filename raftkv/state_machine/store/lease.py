@@ -16,7 +16,7 @@ from itertools import islice
 from struct import Struct
 from typing import Any, NamedTuple
 
-from raftkv.state_machine.store.fair_share import NO_USER, FairShares
+from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 from raftkv.state_machine.store.ordered import OrderedRows
 from raftkv.state_machine.store.ring import SHARDS
 
@@ -28,16 +28,16 @@ MAX_LEASES = 200_000
 NO_SHARD = -1
 # A held lease "expires" at HELD_MS plus the time that it has left. A held lease without a shard has
 # HELD_WITHOUT_SHARD_MS instead, and its whole TTL left.
-HELD_MS = 1 << 62
-HELD_WITHOUT_SHARD_MS = 1 << 63
+PAUSED_MS = 1 << 62
+PAUSED_WITHOUT_SHARD_MS = 1 << 63
 # Real times are nearer to 0 than this. NB: a time that comes from another group may be negative here.
-MAX_TIME_MS = HELD_MS // 2
+MAX_TIME_MS = PAUSED_MS // 2
 # Only etcd's API uses this whole range of ids.
 MIN_ID = -(1 << 63)
 MAX_ID = (1 << 63) - 1
 # Outside of etcd's API, ids are at most this large, so they are exact even for JSON readers that only have
 # floats.
-MAX_OWN_ID = (1 << 53) - 1
+MAX_NATIVE_ID = (1 << 53) - 1
 # Ids that clients choose are at most this large. Automatic ids continue after a chosen id, and must not run
 # out.
 MAX_CHOSEN_ID = 1 << 52
@@ -45,26 +45,26 @@ MAX_CHOSEN_ID = 1 << 52
 # The layout of a ``Lease``, without the shift of its shard. The name of its user follows.
 _ROW = Struct("<Qq?")
 # A time and an id. They are big-endian, so that the bytes sort like the numbers.
-_END = Struct(">QQ")
+_EXPIRY_KEY = Struct(">QQ")
 
 
 class Lease(NamedTuple):
     ttl_ms: int
-    # ``expires_ms`` is a cluster time, unless the lease is held: see ``HELD_MS``.
+    # ``expires_ms`` is a cluster time, unless the lease is held: see ``PAUSED_MS``.
     expires_ms: int
     # Whether the lease was created for one key with a TTL. It is then removed with that key.
-    own: bool
+    is_implicit: bool
     # The user that was granted the lease. This only says in whose share it counts, and permits nothing.
     user: str = NO_USER
 
     @property
     def origin(self) -> bool | tuple[bool, str]:
-        """Returns ``own`` and ``user`` as the one value that snapshots and moves store."""
-        return self.own if self.user == NO_USER else (self.own, self.user)
+        """Returns ``is_implicit`` and ``user`` as the one value that snapshots and moves store."""
+        return self.is_implicit if self.user == NO_USER else (self.is_implicit, self.user)
 
     @staticmethod
-    def of(ttl_ms: int, expires_ms: int, origin: Any) -> Lease:
-        """Returns a lease with ``own`` and ``user`` from ``origin``. Raises ValueError if that is invalid."""
+    def from_origin(ttl_ms: int, expires_ms: int, origin: Any) -> Lease:
+        """Returns a lease with ``is_implicit`` and ``user`` from ``origin``. Raises ValueError if that is invalid."""
         match origin:
             case bool(own):
                 return Lease(ttl_ms, expires_ms, own)
@@ -74,27 +74,27 @@ class Lease(NamedTuple):
                 raise ValueError("not a lease")
 
 
-class Leases:
+class LeaseTable:
     def __init__(self) -> None:
         self.next_id = 1
         # The number of leases of each user.
-        self.shares = FairShares()
+        self.shares = FairShareQuota()
         # From this id on, an id modulo 256 is the lease's shard.
-        self.first_sharded: int | None = None
+        self.first_sharded_id: int | None = None
         # No lease expires before this cluster time.
-        self.due_ms = float("inf")
+        self.next_expiry_ms = float("inf")
         # The rows of all leases, by id.
         self._leases = OrderedRows()
         # The ids of all leases, grouped by id modulo 256.
         self._by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
         # Each shard that was ever held has a shift, which is added to the ends in its leases' rows.
         self._shifts_ms: dict[int, int] = {}
-        # Each lease has one key, made of the end in its row and its id. The key is in ``_ends`` if the
-        # lease's shard had no shift when the row was written, and otherwise in the shard's ``_shifted_ends``.
-        self._ends = OrderedRows()
-        self._shifted_ends: dict[int, OrderedRows] = {}
-        # For each shard, a time before which none of its ``_shifted_ends`` expires.
-        self._due_ms: dict[int, int] = {}
+        # Each lease has one key, made of the end in its row and its id. The key is in ``_expiry_index`` if the
+        # lease's shard had no shift when the row was written, and otherwise in the shard's ``_shifted_expiry_indexes``.
+        self._expiry_index = OrderedRows()
+        self._shifted_expiry_indexes: dict[int, OrderedRows] = {}
+        # For each shard, a time before which none of its ``_shifted_expiry_indexes`` expires.
+        self._shard_expiry_ms: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -102,8 +102,8 @@ class Leases:
     def get(self, lease: int) -> Lease | None:
         if not MIN_ID <= lease <= MAX_ID:
             return None
-        key = _key(lease)
-        row = self._leases.bucket(key).get(key)
+        key = _encode_lease_id(lease)
+        row = self._leases.find_bucket(key).get(key)
         return None if row is None else self._unpack(lease, row, self._shifts_ms)
 
     def grant(
@@ -111,7 +111,7 @@ class Leases:
         ttl_ms: int,
         time_ms: int,
         *,
-        own: bool = False,
+        is_implicit: bool = False,
         lease: int = 0,
         shard: int | None = None,
         user: str = NO_USER,
@@ -122,10 +122,10 @@ class Leases:
         """
         # Taken ids are skipped, because a client of etcd's API may have chosen the next id.
         while not lease or self.get(lease):
-            is_sharded = self.first_sharded is not None
+            is_sharded = self.first_sharded_id is not None
             lease = -(-self.next_id // SHARDS) * SHARDS + (shard or 0) if is_sharded else self.next_id
             self.next_id = lease + 1
-        self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, own, user))
+        self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, is_implicit, user))
         return lease
 
     def keep_alive(self, lease: int, time_ms: int) -> Lease | None:
@@ -133,8 +133,8 @@ class Leases:
         known = self.get(lease)
         if known is None:
             return None
-        renewed = Lease(known.ttl_ms, time_ms + known.ttl_ms, known.own, known.user)
-        if known.expires_ms != HELD_WITHOUT_SHARD_MS:
+        renewed = Lease(known.ttl_ms, time_ms + known.ttl_ms, known.is_implicit, known.user)
+        if known.expires_ms != PAUSED_WITHOUT_SHARD_MS:
             self._put(lease, renewed)
         return renewed
 
@@ -144,184 +144,192 @@ class Leases:
         A held lease makes its shard held.
         """
         self._by_shard[lease % SHARDS].add(lease)
-        if lease <= MAX_CHOSEN_ID or self.first_sharded is not None:
+        if lease <= MAX_CHOSEN_ID or self.first_sharded_id is not None:
             self.next_id = max(self.next_id, lease + 1)
         self._put(lease, row)
 
     def remove(self, lease: int) -> None:
         self._by_shard[lease % SHARDS].discard(lease)
-        if (row := self._leases.remove(_key(lease))) is not None:
-            self.shares.add(_user_in(row), -1)
-            self._remove_end(lease, _end_of(lease, row))
+        if (row := self._leases.remove(_encode_lease_id(lease))) is not None:
+            self.shares.add(_decode_user(row), -1)
+            self._remove_expiry(lease, _expiry_key_from_row(lease, row))
 
-    def remove_own(self, leases: Iterable[int]) -> None:
+    def remove_implicit(self, leases: Iterable[int]) -> None:
         """Remove those of ``leases`` that were created for one key. Faster than ``remove`` for many."""
         keys = []
         ends = {}
         for lease in leases:
-            row = self._leases.bucket(key := _key(lease)).get(key)
-            # The last byte of ``_ROW`` is ``own``.
+            row = self._leases.find_bucket(key := _encode_lease_id(lease)).get(key)
+            # The last byte of ``_ROW`` is ``is_implicit``.
             if row is not None and row[_ROW.size - 1]:
                 self._by_shard[lease % SHARDS].discard(lease)
-                self.shares.add(_user_in(row), -1)
+                self.shares.add(_decode_user(row), -1)
                 keys.append(key)
-                ends[lease] = _end_of(lease, row)
+                ends[lease] = _expiry_key_from_row(lease, row)
         self._leases.remove_all(keys)
-        for (lease, end), found in zip(ends.items(), self._ends.remove_all([*ends.values()]), strict=True):
+        for (lease, end), found in zip(
+            ends.items(), self._expiry_index.remove_all([*ends.values()]), strict=True
+        ):
             if found is None:
-                self._shifted_ends[self.shard_of(lease)].remove(end)
+                self._shifted_expiry_indexes[self.shard_of_lease(lease)].remove(end)
 
-    def first_ended(self, time_ms: int) -> int | None:
+    def find_first_expired(self, time_ms: int) -> int | None:
         """Returns the lease that expired first by ``time_ms``, or None if none has.
 
         The lease isn't removed.
         """
-        while (first := _first_of(self._ends)) is not None and first[0] <= time_ms:
-            if (shard := self.shard_of(first[1])) not in self._shifts_ms:
+        while (first := _peek_earliest_expiry(self._expiry_index)) is not None and first[0] <= time_ms:
+            if (shard := self.shard_of_lease(first[1])) not in self._shifts_ms:
                 break
-            self._ends.remove(_end(*first))
-            self._add_shifted_end(shard, *first)
+            self._expiry_index.remove(_encode_expiry_key(*first))
+            self._add_shifted_expiry(shard, *first)
         candidates = [first or (float("inf"), 0)]
-        for shard, due_ms in list(self._due_ms.items()):
+        for shard, due_ms in list(self._shard_expiry_ms.items()):
             if due_ms > time_ms:
                 candidates.append((due_ms, 0))
-            elif (first := _first_of(self._shifted_ends[shard])) is None:
-                del self._due_ms[shard]
+            elif (first := _peek_earliest_expiry(self._shifted_expiry_indexes[shard])) is None:
+                del self._shard_expiry_ms[shard]
             else:
-                self._due_ms[shard] = first[0] + self._shifts_ms[shard]
-                candidates.append((self._due_ms[shard], first[1]))
-        self.due_ms, lease = min(candidates)
-        return lease if self.due_ms <= time_ms else None
+                self._shard_expiry_ms[shard] = first[0] + self._shifts_ms[shard]
+                candidates.append((self._shard_expiry_ms[shard], first[1]))
+        self.next_expiry_ms, lease = min(candidates)
+        return lease if self.next_expiry_ms <= time_ms else None
 
-    def page(self, after: int, limit: int) -> list[tuple[int, Lease]]:
+    def list_page(self, after: int, limit: int) -> list[tuple[int, Lease]]:
         """The first ``limit`` leases with an id above ``after``, in the order of their ids."""
         if after >= MAX_ID:
             return []
-        return list(islice(self._read(self._leases, max(MIN_ID, after + 1)), limit))
+        return list(islice(self._iter_leases(self._leases, max(MIN_ID, after + 1)), limit))
 
     def rows(self) -> Iterator[tuple[int, Lease]]:
         """All leases in the order of their ids, as they are now, however long the iteration takes."""
-        return self._read(self._leases.copy(), MIN_ID)
+        return self._iter_leases(self._leases.copy(), MIN_ID)
 
-    def without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
+    def list_without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
         """Returns the ids of the leases of ``shard`` that have no keys in ``key_counts``, in order."""
         unused = self._by_shard[shard].difference(key_counts)
-        return sorted(lease for lease in unused if self.shard_of(lease) == shard)
+        return sorted(lease for lease in unused if self.shard_of_lease(lease) == shard)
 
-    def of_shard(self, shard: int) -> list[int]:
+    def list_by_shard(self, shard: int) -> list[int]:
         """The leases for ``shard``, in order."""
-        return self.without_keys(shard, {})
+        return self.list_without_keys(shard, {})
 
-    def shard_of(self, lease: int) -> int:
-        return NO_SHARD if self.first_sharded is None or lease < self.first_sharded else lease % SHARDS
+    def shard_of_lease(self, lease: int) -> int:
+        return NO_SHARD if self.first_sharded_id is None or lease < self.first_sharded_id else lease % SHARDS
 
     # -- holding leases ------------------------------------------------------------------------------------
 
-    def is_held(self, shard: int) -> bool:
+    def is_paused(self, shard: int) -> bool:
         return self._shifts_ms.get(shard, 0) > MAX_TIME_MS
 
-    def hold(self, shard: int, time_ms: int) -> None:
+    def pause(self, shard: int, time_ms: int) -> None:
         """Stop the time for the leases of ``shard`` at ``time_ms``, unless they are already held."""
-        if not self.is_held(shard):
-            self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + HELD_MS - time_ms
-            self._due_ms.pop(shard, None)
+        if not self.is_paused(shard):
+            self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + PAUSED_MS - time_ms
+            self._shard_expiry_ms.pop(shard, None)
 
-    def hold_all(self) -> None:
+    def pause_all(self) -> None:
         """Renew all leases, and hold them for a long time. This visits all of them."""
         for lease, row in self.rows():
-            is_sharded = self.shard_of(lease) != NO_SHARD
+            is_sharded = self.shard_of_lease(lease) != NO_SHARD
             self._put(
-                lease, row._replace(expires_ms=HELD_MS + row.ttl_ms if is_sharded else HELD_WITHOUT_SHARD_MS)
+                lease,
+                row._replace(expires_ms=PAUSED_MS + row.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS),
             )
 
     def resume(self, shard: int, time_ms: int) -> None:
         """If the leases of ``shard`` are held, the time that they have left counts from ``time_ms``."""
-        if self.is_held(shard):
-            self._shifts_ms[shard] += time_ms - HELD_MS
-            if shard in self._shifted_ends and (first := _first_of(self._shifted_ends[shard])) is not None:
-                self._note_end(shard, first[0])
+        if self.is_paused(shard):
+            self._shifts_ms[shard] += time_ms - PAUSED_MS
+            if (
+                shard in self._shifted_expiry_indexes
+                and (first := _peek_earliest_expiry(self._shifted_expiry_indexes[shard])) is not None
+            ):
+                self._update_next_expiry(shard, first[0])
 
     # -- the rows and their order --------------------------------------------------------------------------
 
-    def _read(self, leases: OrderedRows, first: int) -> Iterator[tuple[int, Lease]]:
+    def _iter_leases(self, leases: OrderedRows, first: int) -> Iterator[tuple[int, Lease]]:
         shifts_ms = self._shifts_ms.copy()
-        rows = ((int.from_bytes(key) + MIN_ID, row) for key, row in leases.ascending(_key(first)))
+        rows = (
+            (int.from_bytes(key) + MIN_ID, row) for key, row in leases.iter_ascending(_encode_lease_id(first))
+        )
         return ((lease, self._unpack(lease, row, shifts_ms)) for lease, row in rows)
 
     def _unpack(self, lease: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
         ttl_ms, expires_ms, own = _ROW.unpack_from(row)
         if shifts_ms:
-            expires_ms += shifts_ms.get(shard := self.shard_of(lease), 0)
+            expires_ms += shifts_ms.get(shard := self.shard_of_lease(lease), 0)
             if shard == NO_SHARD and expires_ms > MAX_TIME_MS:
-                expires_ms = HELD_WITHOUT_SHARD_MS
-        return Lease(ttl_ms, expires_ms, own, _user_in(row))
+                expires_ms = PAUSED_WITHOUT_SHARD_MS
+        return Lease(ttl_ms, expires_ms, own, _decode_user(row))
 
     def _put(self, lease: int, row: Lease) -> None:
         ttl_ms, end_ms, own, user = row
         # NB: a snapshot's leases are read before it is known whether there are shards. The end of a held
         # lease tells whether it has a shard.
-        shard = self.shard_of(lease)
+        shard = self.shard_of_lease(lease)
         is_shifted = True
         if end_ms > MAX_TIME_MS:
-            is_sharded = end_ms != HELD_WITHOUT_SHARD_MS
-            shard, end_ms = (lease % SHARDS, end_ms) if is_sharded else (NO_SHARD, HELD_MS + ttl_ms)
-            self.hold(shard, 0)
+            is_sharded = end_ms != PAUSED_WITHOUT_SHARD_MS
+            shard, end_ms = (lease % SHARDS, end_ms) if is_sharded else (NO_SHARD, PAUSED_MS + ttl_ms)
+            self.pause(shard, 0)
         else:
-            is_shifted = shard in self._shifts_ms and not self.is_held(shard)
+            is_shifted = shard in self._shifts_ms and not self.is_paused(shard)
         if is_shifted:
             end_ms -= self._shifts_ms[shard]
-        key = _key(lease)
+        key = _encode_lease_id(lease)
         packed = _ROW.pack(ttl_ms, end_ms, own) + user.encode()
-        bucket = self._leases.bucket(key)
+        bucket = self._leases.find_bucket(key)
         self.shares.add(user, 1)
         if key in bucket:
-            self.shares.add(_user_in(bucket[key]), -1)
-            self._remove_end(lease, _end_of(lease, bucket[key]))
+            self.shares.add(_decode_user(bucket[key]), -1)
+            self._remove_expiry(lease, _expiry_key_from_row(lease, bucket[key]))
             bucket[key] = packed
         else:
             self._leases.add(key, packed)
         if is_shifted:
-            self._add_shifted_end(shard, end_ms, lease)
+            self._add_shifted_expiry(shard, end_ms, lease)
         else:
-            self._ends.add(_end(end_ms, lease), b"")
-            self.due_ms = min(self.due_ms, end_ms)
+            self._expiry_index.add(_encode_expiry_key(end_ms, lease), b"")
+            self.next_expiry_ms = min(self.next_expiry_ms, end_ms)
 
-    def _add_shifted_end(self, shard: int, end_ms: int, lease: int) -> None:
-        if shard not in self._shifted_ends:
-            self._shifted_ends[shard] = OrderedRows()
-        self._shifted_ends[shard].add(_end(end_ms, lease), b"")
-        if not self.is_held(shard):
-            self._note_end(shard, end_ms)
+    def _add_shifted_expiry(self, shard: int, end_ms: int, lease: int) -> None:
+        if shard not in self._shifted_expiry_indexes:
+            self._shifted_expiry_indexes[shard] = OrderedRows()
+        self._shifted_expiry_indexes[shard].add(_encode_expiry_key(end_ms, lease), b"")
+        if not self.is_paused(shard):
+            self._update_next_expiry(shard, end_ms)
 
-    def _note_end(self, shard: int, end_ms: int) -> None:
+    def _update_next_expiry(self, shard: int, end_ms: int) -> None:
         expires_ms = end_ms + self._shifts_ms[shard]
-        self._due_ms[shard] = min(expires_ms, self._due_ms.get(shard, expires_ms))
-        self.due_ms = min(self.due_ms, expires_ms)
+        self._shard_expiry_ms[shard] = min(expires_ms, self._shard_expiry_ms.get(shard, expires_ms))
+        self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
 
-    def _remove_end(self, lease: int, end: bytes) -> None:
-        if self._ends.remove(end) is None:
-            self._shifted_ends[self.shard_of(lease)].remove(end)
+    def _remove_expiry(self, lease: int, end: bytes) -> None:
+        if self._expiry_index.remove(end) is None:
+            self._shifted_expiry_indexes[self.shard_of_lease(lease)].remove(end)
 
 
-def _key(lease: int) -> bytes:
+def _encode_lease_id(lease: int) -> bytes:
     return (lease - MIN_ID).to_bytes(8)
 
 
-def _end(end_ms: int, lease: int) -> bytes:
-    return _END.pack(end_ms - MIN_ID, lease - MIN_ID)
+def _encode_expiry_key(end_ms: int, lease: int) -> bytes:
+    return _EXPIRY_KEY.pack(end_ms - MIN_ID, lease - MIN_ID)
 
 
-def _end_of(lease: int, row: bytes) -> bytes:
-    return _END.pack(_ROW.unpack_from(row)[1] - MIN_ID, lease - MIN_ID)
+def _expiry_key_from_row(lease: int, row: bytes) -> bytes:
+    return _EXPIRY_KEY.pack(_ROW.unpack_from(row)[1] - MIN_ID, lease - MIN_ID)
 
 
-def _user_in(row: bytes) -> str:
+def _decode_user(row: bytes) -> str:
     return row[_ROW.size :].decode()
 
 
-def _first_of(ends: OrderedRows) -> tuple[int, int] | None:
+def _peek_earliest_expiry(ends: OrderedRows) -> tuple[int, int] | None:
     """Returns the end and the id of the first lease in ``ends``, or None if there is none."""
-    if (key := ends.first()) is None:
+    if (key := ends.first_key()) is None:
         return None
-    end_ms, number = _END.unpack(key)
+    end_ms, number = _EXPIRY_KEY.unpack(key)
     return end_ms + MIN_ID, number + MIN_ID

@@ -9,21 +9,21 @@ from collections.abc import Iterator
 from operator import itemgetter
 from struct import Struct
 
-from raftkv.state_machine.store.ordered import DraftRows, OrderedRows
+from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 
 # This packs a lease id and a flag. False is the prefix of the lease's keys, and True sorts after them all.
 _pack = Struct(">q?").pack
 _KEY = itemgetter(1)
 
 
-class LeasedKeys:
+class LeasedKeyIndex:
     def __init__(self) -> None:
         # The number of keys of each lease that has any.
         self.counts: dict[int, int] = {}
         # The keys, ordered by lease and then by key.
         self._keys = OrderedRows()
 
-    def of(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+    def iter_keys(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
         """Returns the lease's keys from ``start`` to before ``end`` (None: no end).
 
         The index must not change during the iteration.
@@ -32,7 +32,7 @@ class LeasedKeys:
             return iter(())
         prefix = _pack(lease, False)
         after = _pack(lease, True) if end is None else prefix + end
-        return map(_KEY, self._keys.ascending(prefix + start, after))
+        return map(_KEY, self._keys.iter_ascending(prefix + start, after))
 
     def add(self, lease: int, key: bytes) -> None:
         self._keys.add(_pack(lease, False) + key, key)
@@ -46,12 +46,12 @@ class LeasedKeys:
             del self.counts[lease]
         return left
 
-    def draft(self) -> LeasedKeys:
-        """Returns a copy for changes that readers must not see yet: see ``DraftRows``."""
-        draft = LeasedKeys()
-        draft.counts, draft._keys = self.counts.copy(), DraftRows(self._keys)
+    def create_draft(self) -> LeasedKeyIndex:
+        """Returns a copy for changes that readers must not see yet: see ``CopyOnWriteRows``."""
+        draft = LeasedKeyIndex()
+        draft.counts, draft._keys = self.counts.copy(), CopyOnWriteRows(self._keys)
         return draft
 
-    def publish(self, draft: LeasedKeys) -> None:
+    def publish_draft(self, draft: LeasedKeyIndex) -> None:
         self.counts = draft.counts
-        self._keys.publish(draft._keys)
+        self._keys.publish_draft(draft._keys)

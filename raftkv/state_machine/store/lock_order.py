@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from itertools import takewhile
 from struct import Struct
 
-from raftkv.state_machine.store.ordered import DraftRows, OrderedRows
+from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 from raftkv.state_machine.store.row import unpack_header
 
 # A revision is packed big-endian, so that the bytes sort like the numbers.
 _pack = Struct(">Q").pack
 
 
-class LockOrder:
+class LockOrderIndex:
     """An index of lock entries. A ``prefix`` is the start of a lock's keys, up to the NUL after its name."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class LockOrder:
         # The size of the entries of each prefix.
         self._size_bytes: dict[bytes, int] = {}
 
-    def note(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+    def on_row_replaced(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """Records that the row of a reserved key was replaced.
 
         A row is None if there is none, or if it has no lease and so isn't a lock entry.
@@ -40,14 +40,14 @@ class LockOrder:
         if size_bytes:
             self._size_bytes[prefix] = size_bytes
 
-    def draft(self) -> LockOrder:
-        """Returns a copy for changes that readers must not see yet: see ``DraftRows``."""
-        draft = LockOrder()
-        draft._keys, draft._size_bytes = DraftRows(self._keys), self._size_bytes.copy()
+    def create_draft(self) -> LockOrderIndex:
+        """Returns a copy for changes that readers must not see yet: see ``CopyOnWriteRows``."""
+        draft = LockOrderIndex()
+        draft._keys, draft._size_bytes = CopyOnWriteRows(self._keys), self._size_bytes.copy()
         return draft
 
-    def publish(self, draft: LockOrder) -> None:
-        self._keys.publish(draft._keys)
+    def publish_draft(self, draft: LockOrderIndex) -> None:
+        self._keys.publish_draft(draft._keys)
         self._size_bytes = draft._size_bytes
 
     def count(self, prefix: bytes) -> int:
@@ -57,14 +57,14 @@ class LockOrder:
         """Returns the size of the keys and rows of a lock's entries."""
         return self._size_bytes.get(prefix, 0)
 
-    def since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
+    def keys_since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
         """The keys that were created at ``revision`` or later, in order. Nothing may change meanwhile."""
-        return _within(prefix, self._keys.ascending(prefix + _pack(revision)))
+        return _iter_keys_with_prefix(prefix, self._keys.iter_ascending(prefix + _pack(revision)))
 
-    def before(self, prefix: bytes, revision: int) -> Iterator[bytes]:
+    def keys_before(self, prefix: bytes, revision: int) -> Iterator[bytes]:
         """The keys that were created before ``revision``, the last one first."""
-        return _within(prefix, self._keys.descending(prefix + _pack(revision)))
+        return _iter_keys_with_prefix(prefix, self._keys.iter_descending(prefix + _pack(revision)))
 
 
-def _within(prefix: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:
+def _iter_keys_with_prefix(prefix: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:
     return takewhile(lambda key: key.startswith(prefix), (key for _, key in pairs))

@@ -20,8 +20,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from raftkv.state_machine.store.ring import shard_of
-from raftkv.state_machine.store.row import FIRST_KEY, MAX_REVISION, client_key
+from raftkv.state_machine.store.ring import shard_of_key
+from raftkv.state_machine.store.row import FIRST_KEY, MAX_REVISION, to_client_key
 from raftkv.state_machine.store.store import Store, prefix_end
 
 LOCK = b"\x00lock/"
@@ -47,11 +47,11 @@ class LockId:
         return self.kind + self.name + b"\x00"
 
     @property
-    def end(self) -> bytes:
+    def range_end(self) -> bytes:
         """The first key after all of its entries."""
         return self.kind + self.name + b"\x01"
 
-    def key(self, suffix: bytes, limit: int = EXCLUSIVE) -> bytes:
+    def entry_key(self, suffix: bytes, limit: int = EXCLUSIVE) -> bytes:
         return self.prefix + suffix + (b"/%d" % limit if limit else b"")
 
 
@@ -68,10 +68,10 @@ class LockEntry:
 
     @property
     def limit(self) -> int:
-        return limit_of(self.key)
+        return parse_holder_limit(self.key)
 
 
-def limit_of(key: bytes) -> int:
+def parse_holder_limit(key: bytes) -> int:
     """The limit in the key of an entry of a lock or election."""
     return int(key.rpartition(b"\0")[2].partition(b"/")[2] or EXCLUSIVE)
 
@@ -80,7 +80,7 @@ def is_semaphore(limit: int) -> bool:
     return 0 < limit <= MAX_LIMIT
 
 
-def blocking(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
+def find_blockers(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
     """Returns some of the ``earlier`` entries that block an entry with this ``limit`` while all of them
     exist.
 
@@ -88,7 +88,7 @@ def blocking(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
     """
     found: list[LockEntry] = []
     for entry in earlier:
-        if not _are_of_one_kind(entry.limit, limit):
+        if not _is_same_lock_mode(entry.limit, limit):
             return [entry]
         found.append(entry)
         if len(found) >= limit:
@@ -105,18 +105,18 @@ def count_holders(entries: Iterable[LockEntry]) -> int:
     previous = EXCLUSIVE
     for entry in entries:
         limit = entry.limit
-        if count and (count >= limit or not _are_of_one_kind(limit, previous)):
+        if count and (count >= limit or not _is_same_lock_mode(limit, previous)):
             break
         count = count + 1
         previous = limit
     return count
 
 
-def _are_of_one_kind(limit: int, other: int) -> bool:
+def _is_same_lock_mode(limit: int, other: int) -> bool:
     return limit == other or (is_semaphore(limit) and is_semaphore(other))
 
 
-class LockEntries:
+class LockQueue:
     """The entries of a lock as they are now, in the order of their creation. There may be thousands, and
     only iterating visits them all.
     """
@@ -130,7 +130,7 @@ class LockEntries:
 
     def __iter__(self) -> Iterator[LockEntry]:
         """Iterates over the entries in order. The store must not change meanwhile."""
-        return filter(None, map(self.at, self._store.lock_order.since(self._prefix, 0)))
+        return filter(None, map(self.get, self._store.lock_order.keys_since(self._prefix, 0)))
 
     @property
     def size_bytes(self) -> int:
@@ -141,27 +141,29 @@ class LockEntries:
     def first(self) -> LockEntry | None:
         return next(iter(self), None)
 
-    def at(self, key: bytes | None) -> LockEntry | None:
+    def get(self, key: bytes | None) -> LockEntry | None:
         if key is None or (item := self._store.get(key)) is None:
             return None
         return LockEntry(key, item.lease, item.create_revision, item.mod_revision, item.value)
 
-    def before(self, entry: LockEntry) -> Iterator[LockEntry]:
+    def entries_before(self, entry: LockEntry) -> Iterator[LockEntry]:
         """The earlier entries, the last one first."""
         # No two entries have the same token: only a transaction can create several keys at one revision, and
         # it can't access reserved keys.
-        return filter(None, map(self.at, self._store.lock_order.before(self._prefix, entry.token)))
+        return filter(None, map(self.get, self._store.lock_order.keys_before(self._prefix, entry.token)))
 
     def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
         """Returns the first entry that has this ``lease`` or this ``token``."""
-        keys = list(self._store.leased_keys.of(lease, self._prefix, prefix_end(self._prefix)))
+        keys = list(self._store.leased_keys.iter_keys(lease, self._prefix, prefix_end(self._prefix)))
         if 0 < token <= MAX_REVISION:
-            keys += islice(self._store.lock_order.since(self._prefix, token), 1)
-        found = [each for each in map(self.at, keys) if each and (each.lease == lease or each.token == token)]
+            keys += islice(self._store.lock_order.keys_since(self._prefix, token), 1)
+        found = [
+            each for each in map(self.get, keys) if each and (each.lease == lease or each.token == token)
+        ]
         return min(found, key=lambda each: each.token, default=None)
 
 
-def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
+def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
     """Returns the range of keys that decides the permissions and the shard of a range.
 
     That is the range itself, except for reserved keys: the keys of a lock stand for the key that has the
@@ -186,6 +188,6 @@ def shard_of_row(key: bytes) -> int | None:
     Returns None for a row that isn't clients' data, and so never moves.
     """
     if key[:1] != b"\0":
-        return shard_of(key)
-    governing = governing_keys(key, key + b"\0")
-    return None if governing is None else shard_of(client_key(governing[0]))
+        return shard_of_key(key)
+    governing = effective_key_range(key, key + b"\0")
+    return None if governing is None else shard_of_key(to_client_key(governing[0]))

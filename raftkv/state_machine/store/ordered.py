@@ -27,21 +27,21 @@ Bucket = dict[bytes, bytes]
 class OrderedRows:
     """An ordered map of keys to rows, stored as three lists with one element per bucket.
 
-    ``_firsts[i] <= key < _firsts[i + 1]`` holds for every key in ``_buckets[i]``. ``_is_sorted[i]`` says that
+    ``_first_keys[i] <= key < _first_keys[i + 1]`` holds for every key in ``_buckets[i]``. ``_is_sorted[i]`` says that
     the bucket's keys are known to be in order.
     """
 
     def __init__(self, max_bucket_keys: int = MAX_BUCKET_KEYS) -> None:
         self._max_keys = max_bucket_keys
-        self._half = max_bucket_keys // 2
+        self._half_bucket_keys = max_bucket_keys // 2
         # A bucket with so few keys is merged with its neighbour if possible.
-        self._few_keys = self._half // 4
+        self._merge_threshold = self._half_bucket_keys // 4
         # Buckets that grow at the same pace would all split at once, hundreds in a batch of puts. So a fairly
-        # full bucket is split early if none was split while ``_pace`` keys were added.
-        self._early_keys = max_bucket_keys * 5 // 8
-        self._pace = max_bucket_keys - self._early_keys
+        # full bucket is split early if none was split while ``_split_interval`` keys were added.
+        self._early_split_threshold = max_bucket_keys * 5 // 8
+        self._split_interval = max_bucket_keys - self._early_split_threshold
         self._split_at_len = 0
-        self._firsts: list[bytes] = [b""]
+        self._first_keys: list[bytes] = [b""]
         self._buckets: list[Bucket] = [{}]
         self._is_sorted = [True]
         self._len = 0
@@ -49,19 +49,19 @@ class OrderedRows:
     def __len__(self) -> int:
         return self._len
 
-    def bucket(self, key: bytes) -> Bucket:
+    def find_bucket(self, key: bytes) -> Bucket:
         """The bucket for ``key``. Callers may replace rows in it, but not add or remove keys."""
-        return self._buckets[bisect_right(self._firsts, key) - 1]
+        return self._buckets[bisect_right(self._first_keys, key) - 1]
 
     def add(self, key: bytes, row: bytes) -> None:
         """Add ``key``, which must be new."""
-        at = bisect_right(self._firsts, key) - 1
+        at = bisect_right(self._first_keys, key) - 1
         size = len(self._buckets[at])
-        if size >= self._early_keys and (
-            size >= self._max_keys or abs(self._len - self._split_at_len) >= self._pace
+        if size >= self._early_split_threshold and (
+            size >= self._max_keys or abs(self._len - self._split_at_len) >= self._split_interval
         ):
-            self._split(at)
-            at += key >= self._firsts[at + 1]
+            self._split_bucket(at)
+            at += key >= self._first_keys[at + 1]
         self._buckets[at][key] = row
         self._is_sorted[at] = False
         self._len += 1
@@ -70,59 +70,59 @@ class OrderedRows:
         """Add ``keys``, which must be in order and above all others, bucket by bucket."""
         at = 0
         while at < len(keys):
-            if len(self._buckets[-1]) >= self._half:
-                self._firsts.append(keys[at])
+            if len(self._buckets[-1]) >= self._half_bucket_keys:
+                self._first_keys.append(keys[at])
                 self._buckets.append({})
                 self._is_sorted.append(True)
-            end = at + self._half - len(self._buckets[-1])
+            end = at + self._half_bucket_keys - len(self._buckets[-1])
             self._buckets[-1].update(zip(keys[at:end], rows[at:end], strict=True))
             at = end
         self._len += len(keys)
 
     def remove(self, key: bytes) -> bytes | None:
         """Remove ``key``. Returns its row; None if it had none."""
-        at = bisect_right(self._firsts, key) - 1
+        at = bisect_right(self._first_keys, key) - 1
         bucket = self._buckets[at]
         if (row := bucket.pop(key, None)) is not None:
             self._len -= 1
-            if len(bucket) <= self._few_keys and len(self._buckets) > 1:
+            if len(bucket) <= self._merge_threshold and len(self._buckets) > 1:
                 self._maybe_merge(at - 1 if at else at)
         return row
 
     def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """``remove`` for each key. Faster for many keys: each bucket is merged at most once."""
-        firsts = self._firsts
+        firsts = self._first_keys
         buckets = self._buckets
         ats = [bisect_right(firsts, key) - 1 for key in keys]
         rows = [buckets[at].pop(key, None) for at, key in zip(ats, keys, strict=True)]
         self._len -= len(rows) - rows.count(None)
-        for at in sorted({at for at in ats if len(buckets[at]) <= self._few_keys}, reverse=True):
+        for at in sorted({at for at in ats if len(buckets[at]) <= self._merge_threshold}, reverse=True):
             if len(buckets) > 1:
                 self._maybe_merge(at - 1 if at else at)
         return rows
 
-    def first(self) -> bytes | None:
+    def first_key(self) -> bytes | None:
         """The smallest key; None if there is none."""
-        return next(iter(self._in_order(0)), None)
+        return next(iter(self._sorted_bucket(0)), None)
 
-    def ascending(self, start: bytes, end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
+    def iter_ascending(self, start: bytes, end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
         """The keys from ``start`` to before ``end`` (None: no end), with their rows. No key may be added or
         removed meanwhile.
         """
-        return chain.from_iterable(self._parts(start, end, reverse=False))
+        return chain.from_iterable(self._iter_bucket_ranges(start, end, reverse=False))
 
-    def descending(self, end: bytes | None, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """The same as ``ascending``, in reverse order."""
-        return chain.from_iterable(self._parts(start, end, reverse=True))
+    def iter_descending(self, end: bytes | None, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """The same as ``iter_ascending``, in reverse order."""
+        return chain.from_iterable(self._iter_bucket_ranges(start, end, reverse=True))
 
-    def _parts(
+    def _iter_bucket_ranges(
         self, start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[Iterable[tuple[bytes, bytes]]]:
         """Yields each bucket's part of a range, in such a way that no Python code runs for each row."""
-        first = bisect_right(self._firsts, start) - 1
-        last = len(self._firsts) - 1 if end is None else bisect_right(self._firsts, end) - 1
+        first = bisect_right(self._first_keys, start) - 1
+        last = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
         for at in range(last, first - 1, -1) if reverse else range(first, last + 1):
-            bucket = self._in_order(at)
+            bucket = self._sorted_bucket(at)
             low = self._count_before(start, at) if at == first else 0
             high = self._count_before(end, at) if at == last and end is not None else len(bucket)
             if reverse:
@@ -134,8 +134,8 @@ class OrderedRows:
         """The number of keys from ``start`` to before ``end`` (None: no end)."""
         if end is not None and end <= start:
             return 0
-        first = bisect_right(self._firsts, start) - 1
-        last = len(self._firsts) - 1 if end is None else bisect_right(self._firsts, end) - 1
+        first = bisect_right(self._first_keys, start) - 1
+        last = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
         found = sum(map(len, self._buckets[first:last])) - self._count_before(start, first)
         return found + (len(self._buckets[last]) if end is None else self._count_before(end, last))
 
@@ -147,20 +147,20 @@ class OrderedRows:
         """Returns an independent copy, which takes about 2 ms for 100,000 keys."""
         other = OrderedRows(self._max_keys)
         other._len = self._len
-        other._firsts, other._is_sorted = self._firsts.copy(), self._is_sorted.copy()
+        other._first_keys, other._is_sorted = self._first_keys.copy(), self._is_sorted.copy()
         other._buckets = list(map(dict.copy, self._buckets))
         return other
 
-    def publish(self, draft: OrderedRows) -> None:
+    def publish_draft(self, draft: OrderedRows) -> None:
         """Take over the content of ``draft``, which must not be used afterwards."""
-        self._firsts, self._buckets, self._is_sorted = draft._firsts, draft._buckets, draft._is_sorted
+        self._first_keys, self._buckets, self._is_sorted = draft._first_keys, draft._buckets, draft._is_sorted
         self._len = draft._len
 
-    def pieces(self) -> list[Bucket]:
+    def list_buckets(self) -> list[Bucket]:
         """All buckets, to free them one by one: a million rows at once take a tenth of a second."""
         return self._buckets.copy()
 
-    def _in_order(self, at: int) -> Bucket:
+    def _sorted_bucket(self, at: int) -> Bucket:
         bucket = self._buckets[at]
         if not self._is_sorted[at]:
             # A tuple of the sorted keys would work, too. But the garbage collector would visit each key until
@@ -169,7 +169,7 @@ class OrderedRows:
             self._is_sorted[at] = True
         return bucket
 
-    def _split(self, at: int) -> None:
+    def _split_bucket(self, at: int) -> None:
         bucket = self._buckets[at]
         keys = sorted(self._buckets[at])
         middle = len(keys) // 2
@@ -177,20 +177,20 @@ class OrderedRows:
         self._split_at_len = self._len
         self._buckets[at : at + 1] = halves
         self._is_sorted[at : at + 1] = [True, True]
-        self._firsts.insert(at + 1, keys[middle])
+        self._first_keys.insert(at + 1, keys[middle])
 
     def _maybe_merge(self, at: int) -> None:
         """Merge the bucket with the next one, unless the result would soon have to be split again."""
         bucket = self._buckets[at]
         following = self._buckets[at + 1]
-        if bucket and following and len(bucket) + len(following) > self._half:
+        if bucket and following and len(bucket) + len(following) > self._half_bucket_keys:
             return
         self._buckets[at : at + 2] = [{**bucket, **following}]
         self._is_sorted[at : at + 2] = [self._is_sorted[at] and self._is_sorted[at + 1]]
-        del self._firsts[at + 1]
+        del self._first_keys[at + 1]
 
 
-class DraftRows(OrderedRows):
+class CopyOnWriteRows(OrderedRows):
     """A copy-on-write copy of ``original``, to prepare changes that readers must not see yet. Until it is
     published, ``original`` may only be read.
     """
@@ -198,29 +198,29 @@ class DraftRows(OrderedRows):
     def __init__(self, original: OrderedRows) -> None:
         super().__init__(original._max_keys)
         self._len = original._len
-        self._firsts = original._firsts.copy()
+        self._first_keys = original._first_keys.copy()
         self._is_sorted = original._is_sorted.copy()
         self._buckets = original._buckets.copy()
         self._original = original
 
-    def bucket(self, key: bytes) -> Bucket:
-        at = bisect_right(self._firsts, key) - 1
+    def find_bucket(self, key: bytes) -> Bucket:
+        at = bisect_right(self._first_keys, key) - 1
         # If a reader has sorted a bucket, the original has a new bucket, and the old bucket belongs to this
         # draft alone.
-        if self._buckets[at] is self._original.bucket(key):
+        if self._buckets[at] is self._original.find_bucket(key):
             self._buckets[at] = self._buckets[at].copy()
         return self._buckets[at]
 
     def add(self, key: bytes, row: bytes) -> None:
-        self.bucket(key)
+        self.find_bucket(key)
         super().add(key, row)
 
     def remove(self, key: bytes) -> bytes | None:
-        self.bucket(key)
+        self.find_bucket(key)
         return super().remove(key)
 
     def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         # Copy each affected bucket, using one of its keys.
-        for key in {bisect_right(self._firsts, key): key for key in keys}.values():
-            self.bucket(key)
+        for key in {bisect_right(self._first_keys, key): key for key in keys}.values():
+            self.find_bucket(key)
         return super().remove_all(keys)

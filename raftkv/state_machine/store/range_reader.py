@@ -14,29 +14,29 @@ from dataclasses import dataclass
 from itertools import islice
 
 from raftkv.state_machine.store.ordered import OrderedRows
-from raftkv.state_machine.store.row import FIRST_KEY, Item, client_key, item_of
+from raftkv.state_machine.store.row import FIRST_KEY, Item, to_client_key, unpack_item
 from raftkv.state_machine.store.store import Store, prefix_end
 
 # One call of ``catch_up`` processes this many changes, which takes some milliseconds.
 CATCH_UP_CHANGES = 2_000
-# One call of ``page`` skips at most this many newer keys, which takes some milliseconds.
-_SKIPPED = 5_000
+# One call of ``read_page`` skips at most this many newer keys, which takes some milliseconds.
+_MAX_SKIPPED_KEYS = 5_000
 # This stands in for the row of a key that didn't exist.
 _ABSENT = b""
-_WITHOUT_VALUE = Item(b"", 0, 0, 0, None)
+_EMPTY_ITEM = Item(b"", 0, 0, 0, None)
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class ListingPage:
     """A page of a listing. ``items`` and ``folders`` are each in the requested order."""
 
     items: list[tuple[bytes, Item]]
     folders: list[bytes]
     # The start of the next page, or its end in reverse order. It is None if there are no more pages.
-    rest: bytes | None
+    next_bound: bytes | None
     # The size of the page's keys and values.
     size_bytes: int = 0
-    # Whether the page stopped before it was full. Call ``page`` again with ``rest``.
+    # Whether the page stopped before it was full. Call ``read_page`` again with ``next_bound``.
     is_paused: bool = False
 
 
@@ -49,66 +49,66 @@ class RangeReader:
         revision: int,
         start: bytes,
         end: bytes | None,
-        hides: Callable[[bytes], bool] | None = None,
+        is_hidden: Callable[[bytes], bool] | None = None,
     ) -> None:
-        """Prepares to read the range. Keys for which ``hides`` returns True are left out of the pages."""
+        """Prepares to read the range. Keys for which ``is_hidden`` returns True are left out of the pages."""
         self._store = store
-        self._hides = hides
+        self._is_hidden = is_hidden
         self._start = start
         self._end = end
-        # The changes up to this revision are processed, and ``_seen_of_next`` changes of the next revision.
-        self._seen = revision
-        self._seen_of_next = 0
+        # The changes up to this revision are processed, and ``_next_revision_offset`` changes of the next revision.
+        self._processed_revision = revision
+        self._next_revision_offset = 0
         # For each key that has changed since ``revision``, its row at that revision, or ``_ABSENT``.
-        self._former = OrderedRows()
+        self._old_rows = OrderedRows()
         # How many more keys the range has now than at ``revision``.
-        self._more = 0
+        self._key_count_delta = 0
 
-    def go_back(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def override_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Show these earlier rows instead of the store's. A row is None if the key didn't exist.
 
         Call this before any other method, and don't use ``count`` afterwards.
         """
         for key, row in rows:
-            self._former.add(key, _ABSENT if row is None else row)
+            self._old_rows.add(key, _ABSENT if row is None else row)
 
     def catch_up(self) -> bool:
-        """Process some of the latest changes. Returns whether ``count`` and ``page`` may be called now."""
-        if self._seen == self._store.revision:
+        """Process some of the latest changes. Returns whether ``count`` and ``read_page`` may be called now."""
+        if self._processed_revision == self._store.revision:
             return True
-        at = self._seen
+        at = self._processed_revision
         start = self._start
         end = self._end
-        former = self._former
-        done = self._seen_of_next
-        for looked_at, (revision, key, old, new) in enumerate(self._store.history.since(at, done)):
+        former = self._old_rows
+        done = self._next_revision_offset
+        for looked_at, (revision, key, old, new) in enumerate(self._store.history.changes_since(at, done)):
             if revision != at + 1:
                 at = revision - 1
                 done = 0
             if looked_at == CATCH_UP_CHANGES:
-                self._seen = at
-                self._seen_of_next = done
+                self._processed_revision = at
+                self._next_revision_offset = done
                 return False
             done += 1
             if key < start or (end is not None and key >= end):
                 continue
-            if key not in former.bucket(key):
+            if key not in former.find_bucket(key):
                 former.add(key, _ABSENT if old is None else old)
-            self._more += (new is not None) - (old is not None)
-        self._seen = self._store.revision
-        self._seen_of_next = 0
+            self._key_count_delta += (new is not None) - (old is not None)
+        self._processed_revision = self._store.revision
+        self._next_revision_offset = 0
         return True
 
     @property
-    def changed_keys(self) -> int:
+    def changed_key_count(self) -> int:
         """How many keys of the range are known to have changed since the reader's revision."""
-        return len(self._former)
+        return len(self._old_rows)
 
     def count(self) -> int:
         """The number of keys. Visits only a few keys at either end."""
-        return self._store.count(self._start, self._end) - self._more
+        return self._store.count(self._start, self._end) - self._key_count_delta
 
-    def page(
+    def read_page(
         self,
         limit: int,
         *,
@@ -118,13 +118,13 @@ class RangeReader:
         prefix: bytes = b"",
         max_bytes: int | None = None,
         keys_only: bool = False,
-    ) -> Listing:
-        """Up to ``limit`` items and folders, starting at ``bound``, the ``rest`` of the previous page. The
+    ) -> ListingPage:
+        """Up to ``limit`` items and folders, starting at ``bound``, the ``next_bound`` of the previous page. The
         page ends early when its keys and values reach ``max_bytes``, but has at least one element unless it
         is paused.
 
         A folder is the common beginning of keys up to the first ``delimiter`` after ``prefix``, as in
-        ``folder_of``. The content of a folder is skipped at no cost.
+        ``extract_folder``. The content of a folder is skipped at no cost.
         """
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
@@ -132,21 +132,21 @@ class RangeReader:
         rest: bytes | None = bound
         if bound is None:
             bound = self._end if reverse else self._start
-        rows = self._rows(bound, reverse=reverse)
+        rows = self._iter_rows(bound, reverse=reverse)
         while (pair := next(rows, None)) is not None:
             key, row = pair
             if row == _ABSENT:
                 rest = key if reverse else key + b"\0"
                 skipped += 1
-                if skipped == _SKIPPED:
-                    return Listing(items, folders, rest, size_bytes, is_paused=True)
+                if skipped == _MAX_SKIPPED_KEYS:
+                    return ListingPage(items, folders, rest, size_bytes, is_paused=True)
                 continue
-            folder = folder_of(key, prefix, delimiter) if delimiter else None
-            item = _WITHOUT_VALUE if keys_only or folder is not None else item_of(row)
+            folder = extract_folder(key, prefix, delimiter) if delimiter else None
+            item = _EMPTY_ITEM if keys_only or folder is not None else unpack_item(row)
             more_bytes = len(key) + len(item.value) if folder is None else len(folder)
             some = len(items) + len(folders)
             if some == limit or (max_bytes is not None and some and size_bytes + more_bytes > max_bytes):
-                return Listing(items, folders, rest, size_bytes)
+                return ListingPage(items, folders, rest, size_bytes)
             size_bytes += more_bytes
             if folder is None:
                 items.append((key, item))
@@ -156,51 +156,53 @@ class RangeReader:
             rest = folder if reverse else prefix_end(folder)
             if rest is None:
                 break
-            rows = self._rows(rest, reverse=reverse)
-        return Listing(items, folders, None, size_bytes)
+            rows = self._iter_rows(rest, reverse=reverse)
+        return ListingPage(items, folders, None, size_bytes)
 
-    def rows(
+    def read_rows(
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Returns up to ``limit`` keys with their rows, and the ``rest``: like ``page``, but without copies.
+        """Returns up to ``limit`` keys with their rows, and the ``next_bound``: like ``read_page``, but without copies.
 
         There may be a rest even if there are no rows.
         """
         if bound is None:
             bound = self._end if reverse else self._start
-        rows = list(islice(self._rows(bound, reverse=reverse), limit))
+        rows = list(islice(self._iter_rows(bound, reverse=reverse), limit))
         rest = None
         if len(rows) == limit:
             rest = rows[-1][0] if reverse else rows[-1][0] + b"\0"
-        if self._former or self._hides is not None:
+        if self._old_rows or self._is_hidden is not None:
             rows = [pair for pair in rows if pair[1] != _ABSENT]
         return rows, rest
 
-    def _rows(self, bound: bytes | None, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+    def _iter_rows(self, bound: bytes | None, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """The rows from ``bound`` on; in reverse order, those before ``bound`` (None: from the end)."""
         start, end = (self._start, bound) if reverse else (bound or b"", self._end)
         rows = self._store.rows(start, end, reverse=reverse)
-        if self._hides is not None:
-            hides = self._hides
+        if self._is_hidden is not None:
+            hides = self._is_hidden
             rows = ((key, _ABSENT if hides(key) else row) for key, row in rows)
-        if not self._former:
+        if not self._old_rows:
             return rows
-        return _replaced(
-            rows, self._former.descending(bound) if reverse else self._former.ascending(start), reverse
+        return _merge_old_rows(
+            rows,
+            self._old_rows.iter_descending(bound) if reverse else self._old_rows.iter_ascending(start),
+            reverse,
         )
 
 
-def folder_of(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
+def extract_folder(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
     """Returns a stored key up to the first ``delimiter`` after ``prefix``, or None if it has no delimiter.
 
     ``prefix`` and ``delimiter`` apply to the key as its client knows it, which begins with ``prefix``.
     """
-    name = client_key(key) if key.startswith(FIRST_KEY) else key
+    name = to_client_key(key) if key.startswith(FIRST_KEY) else key
     at = name.find(delimiter, len(prefix))
     return None if at < 0 else key[: at + len(delimiter) + len(key) - len(name)]
 
 
-def _replaced(
+def _merge_old_rows(
     rows: Iterator[tuple[bytes, bytes]], former: Iterator[tuple[bytes, bytes]], reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Merges ``rows`` and ``former`` in order. Where both have a key, the row of ``former`` wins."""

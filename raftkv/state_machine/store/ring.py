@@ -5,7 +5,7 @@ That takes only integer arithmetic, so clients in all languages compute the same
 (``docs/reference/shard-vectors.json`` has examples).
 
 Consistent hashing (Karger et al., 1997, https://doi.org/10.1145/258533.258660) promises that only the shards
-of a changed group move. Here, a table of owners keeps that promise: ``spread`` changes as few of them as
+of a changed group move. Here, a table of owners keeps that promise: ``balance_shards`` changes as few of them as
 possible, and is more even than points chosen by hashes.
 """
 
@@ -20,7 +20,7 @@ SHARDS = 256
 _OPENING_BRACE = ord("{")
 
 
-def tag_of(key: bytes) -> bytes:
+def extract_hash_tag(key: bytes) -> bytes:
     """The part between the first ``{`` and the next ``}``; the whole key if there is none, or it is empty.
     Keys with the same tag are in the same shard.
 
@@ -31,13 +31,13 @@ def tag_of(key: bytes) -> bytes:
     return tag if tag and closed else key
 
 
-def shard_of(key: bytes, shards: int = SHARDS) -> int:
+def shard_of_key(key: bytes, shards: int = SHARDS) -> int:
     """Returns the number of the key's shard, from 0, on a ring that is divided into ``shards`` arcs."""
-    tag = tag_of(key) if _OPENING_BRACE in key else key
+    tag = extract_hash_tag(key) if _OPENING_BRACE in key else key
     return zlib.crc32(tag) * shards >> 32
 
 
-def spread(owners: Sequence[str], groups: Sequence[str]) -> list[str]:
+def balance_shards(owners: Sequence[str], groups: Sequence[str]) -> list[str]:
     """Returns the new owner of each shard.
 
     The groups' shares differ by at most one shard, and no other even division moves fewer shards.

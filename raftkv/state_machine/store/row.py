@@ -18,8 +18,8 @@ bytes  field
 =====  ====================  =======================================================
 
 Rows have two key spaces (decision 10). Those before ``FIRST_KEY`` are *reserved* for accounts, locks,
-elections, services and shards. Clients' keys fill all the rest. The APIs translate with ``stored_key`` and
-``client_key``, and everything below them uses stored keys.
+elections, services and shards. Clients' keys fill all the rest. The APIs translate with ``to_stored_key`` and
+``to_client_key``, and everything below them uses stored keys.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from typing import NamedTuple
 # The stored form of the smallest key that clients can use, a single NUL byte.
 FIRST_KEY = b"\x00\xff"
 # The prefix of users, roles and tokens.
-ACCOUNTS = b"\x00auth/"
+ACCOUNTS_PREFIX = b"\x00auth/"
 # This revision is never reached. Snapshots with larger revisions are rejected.
 MAX_REVISION = (1 << 63) - 1
 
 _HEADER = Struct("<QQQI")
 _HEADER_BYTES = _HEADER.size
 _LEASE = Struct("<q")
-_LEASED = 1 << 31
-# The position of the header's last byte, and the bit ``_LEASED`` within that byte.
-_FLAGS_AT = _HEADER_BYTES - 1
-_LEASED_FLAG = _LEASED >> 24
+_HAS_LEASE = 1 << 31
+# The position of the header's last byte, and the bit ``_HAS_LEASE`` within that byte.
+_FLAGS_OFFSET = _HEADER_BYTES - 1
+_LEASED_FLAG = _HAS_LEASE >> 24
 _SUB_REVISION = Struct("<I")
 _HAS_SUB_REVISION = 1 << 30
 
@@ -53,7 +53,7 @@ _unpack_lease: Callable[[bytes, int], tuple[int]] = _LEASE.unpack_from
 unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_from
 
 
-def stored_key(key: bytes) -> bytes:
+def to_stored_key(key: bytes) -> bytes:
     """Where a client's key is stored: never at a reserved key. Only a key that begins with NUL changes.
 
     Order and prefixes are preserved, so it translates the bounds of ranges, too. b"" is the first key.
@@ -61,19 +61,19 @@ def stored_key(key: bytes) -> bytes:
     return key if key and key[0] else FIRST_KEY + key[1:]
 
 
-def client_key(key: bytes) -> bytes:
-    """The reverse of ``stored_key``. Raises ValueError for a reserved key, so that no response shows one.
+def to_client_key(key: bytes) -> bytes:
+    """The reverse of ``to_stored_key``. Raises ValueError for a reserved key, so that no response shows one.
 
-    Loops over many keys save the call with ``key if key[0] else client_key(key)``.
+    Loops over many keys save the call with ``key if key[0] else to_client_key(key)``.
     """
     if key < FIRST_KEY:
         raise ValueError("a reserved key can't be shown to a client")
     return key if key[0] else b"\0" + key[len(FIRST_KEY) :]
 
 
-def key_text(key: bytes) -> str:
+def format_stored_key(key: bytes) -> str:
     """Returns a stored key as text, for a message."""
-    return (key if key < FIRST_KEY else client_key(key)).decode("utf-8", "backslashreplace")
+    return (key if key < FIRST_KEY else to_client_key(key)).decode("utf-8", "backslashreplace")
 
 
 class Item(NamedTuple):
@@ -111,19 +111,19 @@ def pack_row(  # noqa: PLR0917 - the columns of a row, in order
         size = size | _HAS_SUB_REVISION
     if lease:
         optional = _LEASE.pack(lease) + optional
-        size = size | _LEASED
+        size = size | _HAS_LEASE
     return pack_header(create_revision, mod_revision, version, size) + optional + value
 
 
-def mod_revision_of(row: bytes) -> int:
+def unpack_mod_revision(row: bytes) -> int:
     return unpack_header(row)[1]
 
 
-def item_of(row: bytes) -> Item:
+def unpack_item(row: bytes) -> Item:
     create_revision, mod_revision, version, size = unpack_header(row)
     if not size:
         return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
-    lease, start, size = _lease_of(row, size)
+    lease, start, size = _unpack_optional_fields(row, size)
     if not size:
         return new_tuple(Item, (row[start:], create_revision, mod_revision, version, None, lease))
     value_at = start + size - 1
@@ -133,13 +133,15 @@ def item_of(row: bytes) -> Item:
 
 def value_offset(row: bytes) -> int:
     """Where the value begins. The bytes before it are the same row with an empty value."""
-    return offset_after(unpack_header(row)[3])
+    return value_offset_from_header(unpack_header(row)[3])
 
 
 @lru_cache(maxsize=256)
-def offset_after(size: int) -> int:
+def value_offset_from_header(size: int) -> int:
     """Returns ``value_offset`` for the header's last field. The cache works because few values are in use."""
-    optional_bytes = _LEASE.size * bool(size & _LEASED) + _SUB_REVISION.size * bool(size & _HAS_SUB_REVISION)
+    optional_bytes = _LEASE.size * bool(size & _HAS_LEASE) + _SUB_REVISION.size * bool(
+        size & _HAS_SUB_REVISION
+    )
     return _HEADER_BYTES + optional_bytes + max(0, size % _HAS_SUB_REVISION - 1)
 
 
@@ -149,19 +151,19 @@ def without_value(item: Item) -> Item:
 
 
 def has_lease(row: bytes) -> bool:
-    return row[_FLAGS_AT] >= _LEASED_FLAG
+    return row[_FLAGS_OFFSET] >= _LEASED_FLAG
 
 
-def lease_of(row: bytes) -> int:
+def unpack_lease_id(row: bytes) -> int:
     """Returns the lease that the key is attached to, or 0 if there is none."""
-    return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_AT] & _LEASED_FLAG else 0
+    return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_OFFSET] & _LEASED_FLAG else 0
 
 
-def _lease_of(row: bytes, size: int) -> tuple[int, int, int]:
+def _unpack_optional_fields(row: bytes, size: int) -> tuple[int, int, int]:
     """Returns the lease, the start of the content type, and the length field without its flags."""
     lease = 0
     start = _HEADER_BYTES
-    if size & _LEASED:
+    if size & _HAS_LEASE:
         lease = _LEASE.unpack_from(row, start)[0]
         start = start + _LEASE.size
     if size & _HAS_SUB_REVISION:
@@ -169,7 +171,7 @@ def _lease_of(row: bytes, size: int) -> tuple[int, int, int]:
     return lease, start, size % _HAS_SUB_REVISION
 
 
-def revisions_of(row: bytes) -> tuple[int, int]:
+def unpack_revisions(row: bytes) -> tuple[int, int]:
     """Returns the row's mod_revision, and its sub-revision, which is 0 if it has none."""
     _, mod_revision, _, size = unpack_header(row)
     if not size & _HAS_SUB_REVISION:
@@ -190,10 +192,10 @@ def check_row(row: bytes, revision: int) -> None:
     if not size or (size == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size):
         # Nearly all rows have neither a lease nor a content type.
         return
-    has_lease = size & _LEASED
+    has_lease = size & _HAS_LEASE
     if has_lease and len(row) < _HEADER_BYTES + _LEASE.size:
         raise ValueError("a row is too short for its lease")
-    lease, start, size = _lease_of(row, size)
+    lease, start, size = _unpack_optional_fields(row, size)
     if has_lease and not lease:
         raise ValueError("a row has an invalid lease")
     if len(row) < start:

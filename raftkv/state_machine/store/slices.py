@@ -18,7 +18,7 @@ Sliced = Generator[None, None, T]
 SLICE_ROWS = 500
 
 
-def at_once(work: Sliced[T]) -> T:
+def run_to_completion(work: Sliced[T]) -> T:
     """Do all slices of ``work``, and return its result."""
     try:
         while True:

@@ -8,38 +8,38 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 
-from raftkv.state_machine.store.history import Change, History
-from raftkv.state_machine.store.leased_keys import LeasedKeys
-from raftkv.state_machine.store.lock_order import LockOrder
-from raftkv.state_machine.store.ordered import DraftRows, OrderedRows
+from raftkv.state_machine.store.history import Change, ChangeHistory
+from raftkv.state_machine.store.leased_keys import LeasedKeyIndex
+from raftkv.state_machine.store.lock_order import LockOrderIndex
+from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 from raftkv.state_machine.store.row import (
     FIRST_KEY,
     Item,
     has_lease,
-    item_of,
-    lease_of,
-    mod_revision_of,
     pack_header,
     pack_row,
     unpack_header,
+    unpack_item,
+    unpack_lease_id,
+    unpack_mod_revision,
 )
 from raftkv.state_machine.store.slices import SLICE_ROWS, Sliced, batched
 from raftkv.state_machine.store.store_snapshot import StoreSnapshot
 
-__all__ = ["Item", "Page", "Store", "prefix_end"]
+__all__ = ["Item", "ItemPage", "Store", "prefix_end"]
 
 # Snapshots can be open at the same time for the node's own snapshot file and for backups.
 MAX_OPEN_SNAPSHOTS = 4
 
 Row = bytes | None
-Write = tuple[bytes, bytes | None, str | None]
+PlainWrite = tuple[bytes, bytes | None, str | None]
 """(key, value, content type). A value of None deletes the key."""
 NewRows = Mapping[bytes, Row]
 """New rows by key. A row of None deletes the key."""
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class ItemPage:
     """Some keys in order. ``more`` says whether the range has more of them."""
 
     items: list[tuple[bytes, Item]]
@@ -49,7 +49,7 @@ class Page:
 class Store:
     """The keys with their rows, the revision, and the history.
 
-    NB: every change of a row must take a new revision, except in ``adopt``. It must also show the old row to
+    NB: every change of a row must take a new revision, except in ``import_rows``. It must also show the old row to
     open snapshots (``_open_snapshots``) before they are read any further.
     """
 
@@ -58,21 +58,21 @@ class Store:
         # The first revision of a cluster that was restored or recovered; 0 for others. Smaller ones belong to
         # the previous cluster, which may have continued after the backup.
         self.restored_revision = 0
-        self.history = History(0)
+        self.history = ChangeHistory(0)
         # How often an import has added changes to a revision that watchers may have passed.
-        self.late_changes = 0
+        self.late_change_count = 0
         # How often accounts may have changed without a new revision.
-        self.unseen_changes = 0
+        self.unversioned_change_count = 0
         # The size of all keys and rows.
         self.size_bytes = 0
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []
         # The simulator sets a smaller number of rows per slice.
         self.slice_rows = SLICE_ROWS
-        self.leased_keys = LeasedKeys()
+        self.leased_keys = LeasedKeyIndex()
         # The leases that have just lost their last key.
         self.emptied_leases: list[int] = []
-        self.lock_order = LockOrder()
+        self.lock_order = LockOrderIndex()
         # This callback gets the changes of whole revisions.
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None
 
@@ -82,31 +82,31 @@ class Store:
     # -- reading -------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> Item | None:
-        row = self._rows.bucket(key).get(key)
-        return None if row is None else item_of(row)
+        row = self._rows.find_bucket(key).get(key)
+        return None if row is None else unpack_item(row)
 
-    def row(self, key: bytes) -> Row:
-        return self._rows.bucket(key).get(key)
+    def get_row(self, key: bytes) -> Row:
+        return self._rows.find_bucket(key).get(key)
 
     def mod_revision(self, key: bytes) -> int:
         """The key's mod_revision; 0 if it doesn't exist."""
-        row = self._rows.bucket(key).get(key)
-        return 0 if row is None else mod_revision_of(row)
+        row = self._rows.find_bucket(key).get(key)
+        return 0 if row is None else unpack_mod_revision(row)
 
     def get_at(self, key: bytes, revision: int) -> Item | None:
-        """The item at ``revision``, which must not be in the future. Raises ``history.Compacted``."""
-        row = self.history.row_at(key, self.row(key), revision)
-        return None if row is None else item_of(row)
+        """The item at ``revision``, which must not be in the future. Raises ``history.CompactedError``."""
+        row = self.history.row_at(key, self.get_row(key), revision)
+        return None if row is None else unpack_item(row)
 
     def changes_since(self, revision: int) -> Iterator[Change]:
-        """The changes in order. The store must not change meanwhile. Raises ``history.Compacted``."""
-        return self.history.since(revision)
+        """The changes in order. The store must not change meanwhile. Raises ``history.CompactedError``."""
+        return self.history.changes_since(revision)
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """The number of keys from ``start`` to before ``end`` (None: no end)."""
         return self._rows.count(start, end)
 
-    def page(
+    def read_page(
         self,
         start: bytes,
         end: bytes | None,
@@ -114,7 +114,7 @@ class Store:
         *,
         reverse: bool = False,
         max_bytes: int | None = None,
-    ) -> Page:
+    ) -> ItemPage:
         """Up to ``limit`` items with ``start <= key < end`` (None: no end), optionally in reverse order.
 
         The page ends early when its keys and values reach ``max_bytes``, but has at least one item.
@@ -124,25 +124,25 @@ class Store:
         for key, row in self.rows(start, end, reverse=reverse):
             # Check the limit before the row's value is copied.
             if len(items) == limit:
-                return Page(items, more=True)
-            item = item_of(row)
+                return ItemPage(items, more=True)
+            item = unpack_item(row)
             size_bytes += len(key) + len(item.value)
             if max_bytes is not None and items and size_bytes > max_bytes:
-                return Page(items, more=True)
+                return ItemPage(items, more=True)
             items.append((key, item))
-        return Page(items, more=False)
+        return ItemPage(items, more=False)
 
     def rows(
         self, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """The rows of a range in order. The store must not change meanwhile."""
-        return self._rows.descending(end, start) if reverse else self._rows.ascending(start, end)
+        return self._rows.iter_descending(end, start) if reverse else self._rows.iter_ascending(start, end)
 
-    def leased(self, lease: int) -> list[bytes]:
+    def list_leased_keys(self, lease: int) -> list[bytes]:
         """The keys attached to ``lease``, in order."""
-        return list(self.leased_keys.of(lease))
+        return list(self.leased_keys.iter_keys(lease))
 
-    def lease_size(self, lease: int) -> int:
+    def count_leased_keys(self, lease: int) -> int:
         """The number of keys attached to ``lease``."""
         return self.leased_keys.counts.get(lease, 0)
 
@@ -152,7 +152,7 @@ class Store:
         """Set ``key`` at a new revision. Returns its new version: the number of puts since its creation."""
         return self.put_all([(key, value, content_type)])[0]
 
-    def put_all(self, puts: Iterable[Write]) -> list[int]:
+    def put_all(self, puts: Iterable[PlainWrite]) -> list[int]:
         """Does several writes in order. Returns each put's new version, and for a deletion 1 if the key
         existed.
         """
@@ -173,7 +173,7 @@ class Store:
                     changes.append((revision, key, old, None))
                     removes = True
                 continue
-            bucket = rows.bucket(key)
+            bucket = rows.find_bucket(key)
             old = bucket.get(key)
             revision += 1
             if old is None:
@@ -196,9 +196,9 @@ class Store:
             versions.append(version)
         self.revision = revision
         self.size_bytes += added_bytes
-        _show(changes, self._open_snapshots)
+        _preserve_old_rows(changes, self._open_snapshots)
         if self.leased_keys.counts:
-            self._note_leases(changes)
+            self._update_lease_indexes(changes)
         (self.history.extend if removes else self.history.extend_puts)(changes)
         self.on_changes(changes)
         return versions
@@ -207,52 +207,52 @@ class Store:
         """Delete ``key``. Takes a new revision only if it existed."""
         return bool(self.put_all([(key, None, None)])[0])
 
-    def take(self, changes: NewRows) -> None:
+    def commit(self, changes: NewRows) -> None:
         """Apply all of ``changes`` at one new revision, which is already set in their rows."""
         self.revision += 1
-        made = self._change(changes)
-        _show(made, self._open_snapshots)
+        made = self._apply_changes(changes)
+        _preserve_old_rows(made, self._open_snapshots)
         self.on_changes(made)
 
-    def take_in_slices(self, changes: NewRows) -> Sliced[None]:
-        """Like ``take``, for any number of changes. Meanwhile, the store may only be read.
+    def commit_in_slices(self, changes: NewRows) -> Sliced[None]:
+        """Like ``commit``, for any number of changes. Meanwhile, the store may only be read.
 
         A large number of changes is made in a draft, which readers see all at once after the last slice.
         """
         if len(changes) <= self.slice_rows:
-            self.take(changes)
+            self.commit(changes)
             return
-        draft = self._draft()
+        draft = self._create_draft()
         made: list[Change] = []
         for some in batched(changes.items(), self.slice_rows):
-            made += draft._change(dict(some))
+            made += draft._apply_changes(dict(some))
             yield
         shown: list[StoreSnapshot] = []
         while snapshots := [each for each in self._open_snapshots if each not in shown]:
             for replaced in batched(made, self.slice_rows):
-                _show(replaced, snapshots)
+                _preserve_old_rows(replaced, snapshots)
                 yield
             shown += snapshots
-        self._publish(draft)
+        self._publish_draft(draft)
         self.on_changes(made)
 
-    def _draft(self) -> Store:
+    def _create_draft(self) -> Store:
         """A copy-on-write copy for the changes of the next revision."""
         draft = Store()
         draft.revision, draft.size_bytes = self.revision + 1, self.size_bytes
-        draft._rows, draft.history = DraftRows(self._rows), self.history.draft()
-        draft.leased_keys, draft.lock_order = self.leased_keys.draft(), self.lock_order.draft()
+        draft._rows, draft.history = CopyOnWriteRows(self._rows), self.history.create_draft()
+        draft.leased_keys, draft.lock_order = self.leased_keys.create_draft(), self.lock_order.create_draft()
         return draft
 
-    def _publish(self, draft: Store) -> None:
+    def _publish_draft(self, draft: Store) -> None:
         self.revision, self.size_bytes = draft.revision, draft.size_bytes
-        self._rows.publish(draft._rows)
-        self.history.publish(draft.history)
-        self.leased_keys.publish(draft.leased_keys)
-        self.lock_order.publish(draft.lock_order)
+        self._rows.publish_draft(draft._rows)
+        self.history.publish_draft(draft.history)
+        self.leased_keys.publish_draft(draft.leased_keys)
+        self.lock_order.publish_draft(draft.lock_order)
         self.emptied_leases += draft.emptied_leases
 
-    def _change(self, changes: NewRows) -> list[Change]:
+    def _apply_changes(self, changes: NewRows) -> list[Change]:
         """Add ``changes`` to the current revision."""
         revision = self.revision
         rows = self._rows
@@ -265,7 +265,7 @@ class Store:
                 if (old := next(removed)) is None:
                     continue
                 added_bytes -= len(key) + len(old)
-            elif (old := (bucket := rows.bucket(key)).get(key)) is None:
+            elif (old := (bucket := rows.find_bucket(key)).get(key)) is None:
                 rows.add(key, new)
                 added_bytes += len(key) + len(new)
             else:
@@ -273,24 +273,24 @@ class Store:
                 added_bytes += len(new) - len(old)
             made.append((revision, key, old, new))
         self.size_bytes += added_bytes
-        self._note_leases(made)
+        self._update_lease_indexes(made)
         (self.history.extend if deleted else self.history.extend_puts)(made)
         return made
 
-    def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
+    def import_rows(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
         """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't
         part of the history. Returns the rows that they replace.
         """
         former: list[Row] = []
         made: list[Change] = []
         for key, new in rows:
-            bucket = self._rows.bucket(key)
+            bucket = self._rows.find_bucket(key)
             old = bucket.get(key)
             former.append(old)
             if new is old:
                 continue
             for snapshot in self._open_snapshots:
-                snapshot.leave_out(key, old)
+                snapshot.exclude_imported_row(key, old)
             if new is None:
                 self._rows.remove(key)
             elif old is None:
@@ -299,17 +299,17 @@ class Store:
                 bucket[key] = new
             self.size_bytes += (len(key) + len(new) if new else 0) - (len(key) + len(old) if old else 0)
             made.append((self.revision, key, old, new))
-        self._note_leases(made)
+        self._update_lease_indexes(made)
         return former
 
-    def _note_leases(self, changes: Iterable[Change]) -> None:
+    def _update_lease_indexes(self, changes: Iterable[Change]) -> None:
         for _, key, old, new in changes:
-            before = 0 if old is None else lease_of(old)
-            lease = 0 if new is None else lease_of(new)
+            before = 0 if old is None else unpack_lease_id(old)
+            lease = 0 if new is None else unpack_lease_id(new)
             if not (before or lease):
                 continue
             if key < FIRST_KEY:
-                self.lock_order.note(key, old if before else None, new if lease else None)
+                self.lock_order.on_row_replaced(key, old if before else None, new if lease else None)
             if before and before != lease and not self.leased_keys.remove(before, key):
                 self.emptied_leases.append(before)
             if lease and before != lease:
@@ -327,12 +327,12 @@ class Store:
         self._open_snapshots.append(snapshot)
         return snapshot
 
-    def release(self, snapshot: StoreSnapshot) -> None:
+    def release_snapshot(self, snapshot: StoreSnapshot) -> None:
         """End the use of ``snapshot``. Can be called repeatedly."""
         if snapshot in self._open_snapshots:
             self._open_snapshots.remove(snapshot)
 
-    def become(self, other: Store) -> OrderedRows:
+    def replace_contents(self, other: Store) -> OrderedRows:
         """Take over the content of ``other``. Returns the previous rows, which open snapshots still use."""
         former = self._rows
         self.revision, self.history, self.size_bytes = other.revision, other.history, other.size_bytes
@@ -341,7 +341,7 @@ class Store:
         self._open_snapshots = []
         # Discard the emptied leases of a command that was only applied in part.
         self.emptied_leases = []
-        self.unseen_changes += 1
+        self.unversioned_change_count += 1
         return former
 
     def extend(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
@@ -349,15 +349,15 @@ class Store:
         self._rows.extend(keys, rows)
         self.size_bytes += sum(map(len, keys)) + sum(map(len, rows))
         leased = compress(zip(keys, rows, strict=True), map(has_lease, rows))
-        self._note_leases((self.revision, key, None, row) for key, row in leased)
+        self._update_lease_indexes((self.revision, key, None, row) for key, row in leased)
 
 
-def _show(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
+def _preserve_old_rows(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
     """Pass the replaced rows to open snapshots."""
     for snapshot in snapshots:
         for _, key, old, _ in changes:
             if old is not None:
-                snapshot.keep(key, old)
+                snapshot.retain_row(key, old)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

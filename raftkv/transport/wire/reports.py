@@ -13,7 +13,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Raw, Struct
 from msgspec.msgpack import Decoder
 
-from raftkv.consensus.types import Name, NodeId, Number, Run, WireStruct
+from raftkv.consensus.types import Name, NodeId, NonNegativeInt, Run, WireStruct
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 
 # The size limit of a hello leaves room for the keys that later versions may add.
@@ -37,20 +37,20 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
     - ``last_index``: the last index of its log, or of the lost log during a repair.
     """
 
-    version: Number
+    version: NonNegativeInt
     cluster_id: Name
     node_id: NodeId
     receiver: NodeId
-    incarnation: Number
+    incarnation: NonNegativeInt
     client_url: Annotated[str, Meta(max_length=2048)]
     # 0 means the same as ``version``.
-    max_version: Number = 0
+    max_version: NonNegativeInt = 0
     # A host name has at most 253 characters.
     peer_address: Annotated[str, Meta(max_length=300)] = ""
     moved: bool = False
     directory: Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{0,64}\Z")] = ""
-    runs: Annotated[tuple[tuple[Number, Name], ...], Meta(max_length=1024)] = ()
-    last_index: Number = 0
+    runs: Annotated[tuple[tuple[NonNegativeInt, Name], ...], Meta(max_length=1024)] = ()
+    last_index: NonNegativeInt = 0
 
     @property
     def run(self) -> Run:

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 from urllib.parse import quote
 
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.administration.machines import ROOT_TOKEN, Answer, send, until_no
 from tests.support.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, Store, Token
 from tests.support.cluster.harness import Node
@@ -59,7 +59,7 @@ def settled_table(store: Store) -> dict[str, Any]:
 def owners(store: Store) -> dict[str, str]:
     """The group of each tag, once no shard moves."""
     shards = settled_table(store)["shards"]
-    return {tag: shards[shard_of(tag.encode())]["group"] for tag in TAGS}
+    return {tag: shards[shard_of_key(tag.encode())]["group"] for tag in TAGS}
 
 
 class Clients:

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.database.sharding.mover import Mover
 from raftkv.server.sharding.other_groups import HttpGroups
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.loop_thread import LoopThread
@@ -19,7 +19,7 @@ from tests.support.virtual_time import MemoryLoop
 
 JSON = [("Content-Type", "application/json")]
 KEY = "k"  # of the shard that moves
-SHARD = shard_of(KEY.encode())
+SHARD = shard_of_key(KEY.encode())
 
 
 @dataclass
@@ -80,7 +80,7 @@ class Groups:
             while await mover.round():
                 # A real node wakes its watches when its shards change.
                 for node in (self.home, self.other):
-                    node.service.hub.beat()
+                    node.service.hub.send_heartbeat()
 
         self._loop.run(settle())
 

@@ -17,7 +17,7 @@ from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
 from raftkv.state_machine.commands.commands import Command, Trim, encode
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.watch import Hub
+from raftkv.state_machine.store.watch import WatchHub
 from tests.support.state_machine.driven import Driven
 
 START_MS = 1_800_000_000_000
@@ -50,7 +50,7 @@ class Archived(Driven):
         self.machine = machine or self.machine
         self.store, self.wall_ms = self.machine.store, START_MS
         self.machine.wall_clock = lambda: self.wall_ms
-        self.hub = Hub(self.store, lambda call: None)
+        self.hub = WatchHub(self.store, lambda call: None)
         self.file = ArchiveFile(path, "cluster", syncs=False)
         self.archive = Archive(
             self.machine,

@@ -24,7 +24,7 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.server.snapshots.backup import MachineBackup, excerpt_of
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.storage.backup import check_backup
@@ -48,7 +48,7 @@ class Cluster(KvMachine):
         self._world = world
         self._append(EntryKind.NOOP, 0, b"")
 
-    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
         self._append(EntryKind.BATCH, time_ms, data)
         self._world.now_ms += 1
         return super().apply_in_slices(time_ms, data)
@@ -110,7 +110,7 @@ class World:
         found = {}
         with backup_at(self.bucket, moment, None) as (file, _):
             for part in parts_of(Path("backup"), file):
-                restore = KvMachine().restorer()
+                restore = KvMachine().create_restorer()
                 check_backup(part.path, part.open(), restore.feed)
                 found[part.group] = restore.finish()
         return found

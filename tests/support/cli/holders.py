@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.database import AcquireRequest
-from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, LockEntries, LockId
+from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, LockId, LockQueue
 from tests.support.api.node import RestNode
 
 JOB, CRON, WEB = LockId(LOCK, b"job"), LockId(ELECTION, b"cron"), LockId(SERVICE, b"web")
@@ -17,4 +17,4 @@ async def hold(node: RestNode, lock: LockId, value: bytes = b"") -> int:
 
 def leases_in(node: RestNode, lock: LockId) -> list[int]:
     """The leases that hold ``lock`` or wait for it, in order."""
-    return [entry.lease for entry in list(LockEntries(node.store, lock))]
+    return [entry.lease for entry in list(LockQueue(node.store, lock))]

@@ -23,7 +23,7 @@ async def passing_time(service: FakeService) -> AsyncIterator[None]:
     async def tick() -> None:
         while True:
             service.time_ms = round(asyncio.get_running_loop().time() * 1000)
-            if service.machine.due_ms <= service.time_ms:
+            if service.machine.next_expiry_ms <= service.time_ms:
                 await service.propose(encode_tick())
             await advance(_TICK_MS)
 

@@ -9,13 +9,13 @@ import sys
 from collections.abc import Iterable
 
 from raftkv.cli import main
-from raftkv.state_machine.store.store import Store, Write
+from raftkv.state_machine.store.store import PlainWrite, Store
 
 
 def corrupt(corrupted_key: bytes) -> None:
     original = Store.put_all
 
-    def put_all(self: Store, puts: Iterable[Write]) -> list[int]:
+    def put_all(self: Store, puts: Iterable[PlainWrite]) -> list[int]:
         return original(
             self,
             [

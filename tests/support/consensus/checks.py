@@ -41,7 +41,7 @@ class Checks:
 
     def __init__(self, initial: Membership) -> None:
         self.membership = initial  # the latest one that is committed
-        self.halves: tuple[tuple[NodeId, ...], ...] = initial.halves  # who had to have the last committed
+        self.halves: tuple[tuple[NodeId, ...], ...] = initial.voter_sets  # who had to have the last committed
         self.leaders: dict[Term, NodeId] = {}
         self.committed: list[Entry] = []  # what any node ever called committed, from index 1
         self.commit_terms: list[Term] = []  # and the term of that node then
@@ -125,7 +125,7 @@ class Checks:
                 self.committed.append(entry)
                 self.commit_terms.append(node.current_term)
                 # NB: what is committed may bring the next membership in this same turn.
-                self.halves = self._in_force.get(node.node_id, node.membership).halves
+                self.halves = self._in_force.get(node.node_id, node.membership).voter_sets
                 if entry.kind is EntryKind.CONFIG:
                     before, self.membership = self.membership, decode_membership(entry.data)
                     check_step(before, self.membership)

@@ -13,10 +13,10 @@ from raftkv.consensus.types import (
     EntryKind,
     HardState,
     Index,
-    Mark,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
+    WriteMark,
 )
 
 
@@ -41,7 +41,7 @@ class Disk:
     log: list[Entry] = field(default_factory=list)
     snapshot: list[Entry] = field(default_factory=list)  # the newest
     slow: bool = False
-    queue: deque[tuple[Write | None, tuple[Envelope, ...], Mark]] = field(default_factory=deque)
+    queue: deque[tuple[StorageWrite | None, tuple[Envelope, ...], WriteMark]] = field(default_factory=deque)
 
     def complete(self) -> None:
         """Make the oldest write durable."""

@@ -17,18 +17,18 @@ from raftkv.consensus.messages import InstallSnapshot
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import (
-    Change,
     Entry,
     EntryKind,
     HardState,
     Index,
     Limits,
     Membership,
+    MembershipChange,
     NodeId,
     SnapshotMeta,
+    StorageWrite,
     Term,
     Timing,
-    Write,
 )
 from tests.support.consensus.checks import Checks
 from tests.support.consensus.disk import Disk, boundary_of, entries, entry
@@ -60,7 +60,7 @@ class Cluster:
         hard_states: Mapping[str, HardState] | None = None,
         paxos: Collection[str] = (),
     ) -> None:
-        self.membership = Membership.of(*names)
+        self.membership = Membership.from_voters(*names)
         self.timing, self.limits = timing, limits
         chance = random.Random(seed).uniform
         self.uniform = uniform or (lambda name: chance)
@@ -75,7 +75,7 @@ class Cluster:
         self.observe: Observer = lambda server, ready: None
         self.on_send: Callable[[Envelope], None] = lambda envelope: None
         self.on_stream: Callable[[Stream], None] = lambda stream: None
-        self.on_write: Callable[[Server, Write], None] = lambda server, write: None
+        self.on_write: Callable[[Server, StorageWrite], None] = lambda server, write: None
         self.servers: dict[str, Server] = {}
         for name in self.membership.voters:
             log = list((logs or {}).get(name, []))
@@ -140,12 +140,12 @@ class Cluster:
                 disk.queue.append((ready.write, ready.promises, ready.mark))
             else:
                 self._release(server, ready.promises)
-            if ready.installed is not None:
+            if ready.installed_snapshot is not None:
                 # NB: a newer one may be there, whose sender led no more when it had come whole.
-                covered = server.disk.snapshot[: ready.installed.index]
-                assert boundary_of(covered) == ready.installed, "installed before it was durable"
+                covered = server.disk.snapshot[: ready.installed_snapshot.index]
+                assert boundary_of(covered) == ready.installed_snapshot, "installed before it was durable"
                 server.applied[:] = covered
-            for receiver in ready.snapshots_for:
+            for receiver in ready.snapshot_targets:
                 self._stream(server, receiver)
             for each in ready.committed:
                 assert each.index == len(server.applied) + 1, "applied out of order"
@@ -158,7 +158,7 @@ class Cluster:
             self._check(server)
             if disk.queue and not disk.slow:
                 self._complete(server)
-            elif not node.has_more:
+            elif not node.has_more_committed:
                 return
 
     def _check(self, server: Server) -> None:
@@ -185,7 +185,7 @@ class Cluster:
         self.checks.disk_changed(self._durable())
         self._release(server, promises)
         if write is not None and server.node is not None:
-            server.node.persisted(mark)
+            server.node.on_persisted(mark)
 
     def complete_write(self, name: str) -> None:
         """The oldest write of a slow disk becomes durable."""
@@ -229,7 +229,7 @@ class Cluster:
                 receiver.membership = stream.envelope.message.membership
             self.receive(stream.envelope)
         if sender.node is not None:
-            sender.node.snapshot_ended(receiver.node_id)
+            sender.node.on_snapshot_send_done(receiver.node_id)
             self.turn(sender)
 
     # -- the network ---------------------------------------------------------------------------------------
@@ -247,7 +247,7 @@ class Cluster:
     def receive(self, envelope: Envelope) -> None:
         server = self.servers[envelope.receiver]
         if server.node is not None and (envelope.sender, envelope.receiver) not in self.cuts:
-            server.node.clock(self.clock_ms(server.node_id))
+            server.node.set_time(self.clock_ms(server.node_id))
             server.node.step(envelope)
             self.turn(server)
 
@@ -321,18 +321,18 @@ class Cluster:
     def read(self, name: str, read_id: int, *, by_lease: bool = False) -> bool:
         self.checks.read_asked(read_id)
         if by_lease:
-            self.node(name).clock(self.clock_ms(name))
-        taken = self.node(name).read(read_id, by_lease=by_lease)
+            self.node(name).set_time(self.clock_ms(name))
+        taken = self.node(name).request_read_index(read_id, by_lease=by_lease)
         self.turn(self.servers[name])
         return taken
 
     def transfer(self, name: str, target: str | None) -> str:
         """Why that isn't tried, or ""."""
-        reason = self.node(name).transfer(None if target is None else NodeId(target))
+        reason = self.node(name).transfer_leadership(None if target is None else NodeId(target))
         self.turn(self.servers[name])
         return reason
 
-    def change(self, name: str, change: Change, *, force: bool = False) -> bool:
+    def change(self, name: str, change: MembershipChange, *, force: bool = False) -> bool:
         """A client of ``name`` requests that; the answer comes to its ``replies``."""
         self._changes += 1
         taken = self.node(name).change_members(self._changes, change, force=force)
@@ -340,7 +340,7 @@ class Cluster:
         return taken
 
     def peer_lost(self, name: str, peer: str) -> None:
-        self.node(name).peer_lost(NodeId(peer))
+        self.node(name).on_peer_lost(NodeId(peer))
         self.turn(self.servers[name])
 
     # -- running -------------------------------------------------------------------------------------------

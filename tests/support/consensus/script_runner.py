@@ -49,16 +49,16 @@ from collections.abc import Callable, Iterator
 from raftkv.consensus import Envelope, Ready
 from raftkv.consensus.types import (
     AddLearner,
-    Change,
     Entry,
     Index,
     Limits,
+    MembershipChange,
     Move,
     NodeId,
     Promote,
     Remove,
+    StorageWrite,
     Timing,
-    Write,
 )
 from tests.support.consensus.harness import Cluster, Link, Server, Stream, entries
 from tests.support.consensus.members import membership_text
@@ -126,8 +126,8 @@ class Player:
         if self._roles.get(server.node_id) != role:
             self._roles[server.node_id] = role
             self._lines.append(role)
-        if ready.installed is not None:
-            meta = ready.installed
+        if ready.installed_snapshot is not None:
+            meta = ready.installed_snapshot
             self._lines.append(f"{server.node_id} installs the snapshot {meta.index}@{meta.term}")
         if ready.write is not None:
             self._lines.append(f"{server.node_id} writes {write_text(ready.write)}")
@@ -142,7 +142,7 @@ class Player:
     def _streams(self, stream: Stream) -> None:
         self._lines.append(f"{envelope_text(stream.envelope)} is on its way")
 
-    def _wrote(self, server: Server, write: Write) -> None:
+    def _wrote(self, server: Server, write: StorageWrite) -> None:
         if server.disk.slow:
             self._lines.append(f"{server.node_id} wrote {write_text(write)}")
 
@@ -266,7 +266,7 @@ class Player:
     def _do_join(self, name: str) -> None:
         self.cluster.join(name)
 
-    def _change(self, name: str, change: Change, *words: str) -> None:
+    def _change(self, name: str, change: MembershipChange, *words: str) -> None:
         if not self.cluster.change(name, change, force="force" in words):
             self._lines.append("refused")
 

@@ -53,7 +53,7 @@ class Single:
         self.applied: list[Entry] = []
         self.node = ConsensusNode(
             ME,
-            Membership.of(*self.names),
+            Membership.from_voters(*self.names),
             uniform=lambda low, high: low,
             now_ms=0.0,
             hard_state=HardState(Term(max([term, *log])), NodeId(vote) if vote else None),
@@ -71,7 +71,7 @@ class Single:
         if self.instant_disk:
             sent += ready.promises
             if ready.write is not None:
-                self.node.persisted(ready.mark)
+                self.node.on_persisted(ready.mark)
                 sent += self.end_turn()
                 self.ready = ready
         elif ready.write is not None or self.unwritten:
@@ -84,7 +84,7 @@ class Single:
         """The oldest write (or promise without one) is durable."""
         ready = self.unwritten.pop(0)
         if ready.write is not None:
-            self.node.persisted(ready.mark)
+            self.node.on_persisted(ready.mark)
         return [*ready.promises, *self.end_turn()]
 
     def receive(self, sender: str, message: Message, term: int | None = None) -> list[Envelope]:

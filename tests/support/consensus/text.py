@@ -36,7 +36,7 @@ from raftkv.consensus.messages import (
     WouldPromise,
 )
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import Entry, EntryKind, Write
+from raftkv.consensus.types import Entry, EntryKind, StorageWrite
 from tests.support.consensus.members import membership_text
 
 
@@ -128,7 +128,7 @@ def _verdict(granted: bool) -> str:
     return "granted" if granted else "refused"
 
 
-def write_text(write: Write) -> str:
+def write_text(write: StorageWrite) -> str:
     parts = []
     if write.hard_state is not None:
         parts.append(f"term={write.hard_state.current_term} vote={write.hard_state.voted_for or '-'}")
@@ -161,6 +161,6 @@ def progress_text(node: ConsensusNode) -> list[str]:
     return [
         f"{peer} {each.mode.value} match={each.match_index} next={each.next_index}"
         + (f" inflight={len(each.inflight)}/{each.inflight_bytes}B" if each.inflight else "")
-        + (" waiting" if each.probing else "")
+        + (" waiting" if each.is_probe_inflight else "")
         for peer, each in node.role.progress.items()
     ]

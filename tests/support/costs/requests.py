@@ -12,16 +12,16 @@ import msgspec
 from raftkv.database.locks import MAX_INSTANCES
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.cost import (
-    CHANGED,
-    GRANT,
-    MAX_DELETED,
-    OPERATION,
-    RANGE,
+    CHANGE_COST,
+    DELETE_PAGE_KEYS,
+    GRANT_COST,
+    OPERATION_COST,
+    RANGE_COST,
+    ROW_FETCH_COST,
+    ROW_VISIT_COST,
     SHORT_WORK,
-    TAKEN,
-    VISITED,
-    WRITTEN,
-    most_deleted,
+    WRITE_KIB_COST,
+    max_deletable_keys,
 )
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
@@ -45,13 +45,13 @@ VALUE = b"v" * 20
 LIMITS = replace(
     LIMITS, max_key_bytes=4096, max_value_bytes=1 << 20, max_request_bytes=3 << 19, request_timeout_ms=60_000
 )
-_PUT = OPERATION + CHANGED
+_PUT = OPERATION_COST + CHANGE_COST
 _PUTS, _LARGE_PUTS = (
-    (SHORT_WORK - OPERATION) // _PUT,
-    (SHORT_WORK - WRITTEN * 1_550) // _PUT,
+    (SHORT_WORK - OPERATION_COST) // _PUT,
+    (SHORT_WORK - WRITE_KIB_COST * 1_550) // _PUT,
 )  # of a transaction that others hardly notice
-_RANGES = (SHORT_WORK - OPERATION) // (RANGE + 2 * OPERATION + VISITED + TAKEN)
-_DELETED = most_deleted(SHORT_WORK, with_leases=True)
+_RANGES = (SHORT_WORK - OPERATION_COST) // (RANGE_COST + 2 * OPERATION_COST + ROW_VISIT_COST + ROW_FETCH_COST)
+_DELETED = max_deletable_keys(SHORT_WORK, with_leases=True)
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 _LEASE_OF_LOCKS = 11
 
@@ -100,10 +100,10 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
         for start in range(0, LEASE_KEYS, 100):
             keys = [b"%b%06d" % (prefix, number) for number in range(start, start + 100)]
             do(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
-        assert machine.store.lease_size(lease) == LEASE_KEYS
+        assert machine.store.count_leased_keys(lease) == LEASE_KEYS
     do(encode_grant(10**9, _LEASE_OF_LOCKS))
     for start in range(0, LEASE_KEYS, 100):
-        keys = [LockId(LOCK, b"many/%d" % number).key(b"1") for number in range(start, start + 100)]
+        keys = [LockId(LOCK, b"many/%d" % number).entry_key(b"1") for number in range(start, start + 100)]
         do(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
     instance = msgspec.json.encode({"address": "a", "meta": [[]] * 140})
     for prefix, count, value in (
@@ -114,10 +114,10 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
         for start in range(0, count, 100):
             keys = [b"%b%d" % (prefix, number) for number in range(start, start + 100)]
             do(encode_batch_of([encode_put(key, value, ttl_ms=10**9) for key in keys]))
-    for start in range(0, MAX_DELETED, 100):
+    for start in range(0, DELETE_PAGE_KEYS, 100):
         do(encode_puts([(b"longer/%4000d" % number, b"") for number in range(start, start + 100)]))
     for number in range(sizes.services):
-        do(encode_put(LockId(SERVICE, b"s%d" % number).key(b"1"), b'{"address": "a", "meta": null}'))
+        do(encode_put(LockId(SERVICE, b"s%d" % number).entry_key(b"1"), b'{"address": "a", "meta": null}'))
     for number in range(sizes.large_values):
         do(encode_put(b"big/%d" % number, b"\n" * (1 << 20)))  # JSON must escape each byte
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
@@ -142,10 +142,10 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
     yield Costly("put zeros", "PUT", "/v1/kv/zeros", bytes(LIMITS.max_value_bytes), 201)
     yield Costly("get zeros", "GET", "/v1/kv/zeros?format=json")
     yield Costly("delete a hundred folders", "DELETE", "/v1/kv?prefix=k/003")
-    yield Costly("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={MAX_DELETED}")
+    yield Costly("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={DELETE_PAGE_KEYS}")
     first, *_, end = sorted(f"m/{number}" for number in range(BATCH))[: _DELETED + 1]
     yield Costly("delete keys with ttls", "DELETE", f"/v1/kv?start={first}&end={end}")
-    yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={MAX_DELETED}")
+    yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={DELETE_PAGE_KEYS}")
     yield Costly("revoke", "DELETE", "/v1/leases/7")
     yield Costly("revoke with long keys", "DELETE", "/v1/leases/10")
     yield Costly("revoke with many locks", "DELETE", f"/v1/leases/{_LEASE_OF_LOCKS}")
@@ -219,7 +219,7 @@ def _transactions(sizes: Sizes) -> Iterator[Costly]:
     # The new keys are far apart, so each of these has to sort a part of the store.
     ranges = [{"get": {"prefix": f"k/{7 * number:05}/", "limit": 1}} for number in range(_RANGES)]
     yield txn("ranges", ranges)
-    yield txn("ttls", puts(_PUTS * _PUT // (_PUT + GRANT), 2, ttl="9m"))
+    yield txn("ttls", puts(_PUTS * _PUT // (_PUT + GRANT_COST), 2, ttl="9m"))
     yield txn("gets", [{"get": {"key": sizes.key(n).decode()}} for n in range(LIMITS.max_txn_operations)])
     yield txn("large puts", puts(2, 780_000))
     yield txn("many large puts", puts(_LARGE_PUTS, 1_550_000 // _LARGE_PUTS))
@@ -250,7 +250,7 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     for name, most, size_bytes in (("puts", _PUTS, 1), ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS)):
         puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(most)]
         yield call(f"txn of {name}", "kv/txn", success=puts)
-    rows = (SHORT_WORK - 2 * RANGE - 4 * OPERATION) // (VISITED + TAKEN)
+    rows = (SHORT_WORK - 2 * RANGE_COST - 4 * OPERATION_COST) // (ROW_VISIT_COST + ROW_FETCH_COST)
     ranged = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
     yield call("txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, ranged])
     yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))

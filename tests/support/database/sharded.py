@@ -17,13 +17,13 @@ from raftkv.database.types import GroupApi
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.state_machine.commands.commands import UserCommand
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.restore import initial_chunks
-from raftkv.state_machine.engine.sharding.owners import GroupIdentity, Table
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
+from raftkv.state_machine.engine.sharding.owners import GroupIdentity, ShardOwnerTable
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.node import FakeService
 
 KEY = b"job"
-SHARD = shard_of(KEY)
+SHARD = shard_of_key(KEY)
 _MAX_ROUNDS = 2_000
 
 
@@ -46,7 +46,7 @@ class Link:
         store, address = self._store, self._address
         if store.fails() or address not in store.services or address in store.cut_off:
             raise NoQuorum("no connection")
-        if self._identity and not self._identity.means(store.services[address].database.sharding.identity):
+        if self._identity and not self._identity.matches(store.services[address].database.sharding.identity):
             raise NoQuorum(f"another cluster is at {address}")
         try:
             async with asyncio.timeout_at(deadline):
@@ -90,8 +90,8 @@ class ShardedStore:
     def restore(self, address: str, backup: Backup) -> None:
         """Start a new cluster from a backup."""
         machine, self._restores = KvMachine(), self._restores + 1
-        restoring = machine.restorer()
-        for chunk in initial_chunks(backup.chunks, self._restores * 1_000_000):
+        restoring = machine.create_restorer()
+        for chunk in convert_for_new_cluster(backup.chunks, self._restores * 1_000_000):
             restoring.feed(chunk)
         restoring.finish()
         cluster_id = f"restored cluster {self._restores}"
@@ -121,7 +121,7 @@ class ShardedStore:
         )
 
     @property
-    def table(self) -> Table:
+    def table(self) -> ShardOwnerTable:
         table = self.admins[HOME].table()
         assert table is not None
         return table

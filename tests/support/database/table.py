@@ -13,8 +13,8 @@ from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.locks import LOCK, LockEntries, LockEntry, LockId
-from raftkv.state_machine.store.watch import Hub
+from raftkv.state_machine.store.locks import LOCK, LockEntry, LockId, LockQueue
+from raftkv.state_machine.store.watch import WatchHub
 from tests.support.state_machine.encoded import encode_grant, encode_level
 from tests.support.virtual_time import settle
 
@@ -27,7 +27,7 @@ class Table:
 
     def __init__(self) -> None:
         self.machine = KvMachine()
-        self.hub = Hub(self.machine.store, asyncio.get_running_loop().call_soon)
+        self.hub = WatchHub(self.machine.store, asyncio.get_running_loop().call_soon)
         service: Any = self
         self.locks = NodeDatabase(service, self.machine, self.hub).locks
         self.elsewhere: list[bytes] = []
@@ -44,7 +44,7 @@ class Table:
         applied = self.machine.apply(time_ms, self.machine.encode_batch(batch, [command]))
         assert applied is not None
         assert applied.results is not None
-        self.hub.look()
+        self.hub.poll_changes()
         return applied.results[0]
 
     def catch_up(self) -> None:
@@ -90,7 +90,7 @@ class Table:
 
     def queued(self, lock: LockId = JOB) -> list[int]:
         """The leases in the lock, in order."""
-        return [entry.lease for entry in list(LockEntries(self.machine.store, lock))]
+        return [entry.lease for entry in list(LockQueue(self.machine.store, lock))]
 
 
 async def waiting(*tasks: asyncio.Task[LockEntry]) -> None:

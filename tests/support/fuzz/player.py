@@ -11,12 +11,12 @@ from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import (
     MAX_NUMBER,
-    Change,
     Entry,
     EntryKind,
     HardState,
     Index,
     Membership,
+    MembershipChange,
     NodeId,
     Term,
 )
@@ -52,7 +52,7 @@ class Player:
         log = Log([entry(1, 1), entry(2, 1), entry(3, 2), entry(4, 3)])
         node = ConsensusNode(
             ME,
-            Membership.of(ME, *PEERS),
+            Membership.from_voters(ME, *PEERS),
             uniform=Random(7).uniform,
             now_ms=self.now_ms,
             hard_state=HardState(Term(3), None),
@@ -68,7 +68,7 @@ class Player:
     def hear(self, message: m.Message, term: int | None = None, sender: str = "n2") -> None:
         """``message`` from a peer, of ``term`` or else our own, and the turn that follows."""
         at = self.node.current_term if term is None else Term(term)
-        self.replica.clock(self.now_ms)
+        self.replica.set_time(self.now_ms)
         self.replica.step(m.Envelope(NodeId(sender), ME, at, message))
         self.turn()
 
@@ -80,9 +80,9 @@ class Player:
             for ticket, answer in self.replica.apply(ready):
                 self.answers.setdefault(ticket, []).append(answer)
             if ready.write is not None:
-                self.replica.node.persisted(ready.mark)
+                self.replica.node.on_persisted(ready.mark)
             self._check(*ready.messages, *ready.promises)
-            if ready.write is None and not self.replica.has_more:
+            if ready.write is None and not self.replica.needs_another_turn:
                 return
 
     def _check(self, *sent: m.Envelope) -> None:
@@ -90,7 +90,7 @@ class Player:
         assert self.commit_index <= node.commit_index <= node.log.last_index
         assert self.replica.last_applied <= node.commit_index
         self.commit_index = node.commit_index
-        assert self.replica.waiting["commands"] <= LIMITS.max_waiting_requests
+        assert self.replica.pending_counts["commands"] <= LIMITS.max_waiting_requests
         assert all(len(answers) == 1 for answers in self.answers.values())
         if node.current_term < MAX_NUMBER and node.log.last_time_ms <= MAX_NUMBER:
             assert decode_envelopes(encode_envelopes(sent)) == list(sent), "what peers would refuse"
@@ -107,11 +107,11 @@ class Player:
 
     def barrier(self, timeout_ms: float = 5000) -> int:
         self.tickets += 1
-        self.replica.barrier(self.tickets, self.now_ms + timeout_ms)
+        self.replica.add_read_barrier(self.tickets, self.now_ms + timeout_ms)
         self.turn()
         return self.tickets
 
-    def change(self, change: Change, force: bool, timeout_ms: float) -> None:
+    def change(self, change: MembershipChange, force: bool, timeout_ms: float) -> None:
         self.tickets += 1
         self.replica.change_members(change, force, self.tickets, self.now_ms + timeout_ms)
         self.turn()

@@ -26,9 +26,9 @@ from raftkv.consensus.types import (
     SnapshotMeta,
     Term,
 )
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.replica.replica import Replica
-from raftkv.replica.waiting import ReplicaLimits
-from raftkv.state_machine.commands.interface import Restoring
+from raftkv.state_machine.commands.interface import SnapshotRestorer
 from raftkv.state_machine.commands.results import Result
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.state_machine.encoded import encode_put
@@ -36,7 +36,7 @@ from tests.support.state_machine.encoded import encode_put
 Snapshot = tuple[SnapshotMeta, tuple[bytes, ...]]
 
 
-def feed(restoring: Restoring, chunks: Iterable[bytes]) -> Restoring:
+def feed(restoring: SnapshotRestorer, chunks: Iterable[bytes]) -> SnapshotRestorer:
     for chunk in chunks:
         restoring.feed(chunk)
     return restoring
@@ -66,7 +66,7 @@ class Server:
         self.machine = KvMachine()
         meta, chunks = self.snapshot
         if chunks:
-            feed(self.machine.restorer(), chunks).finish()
+            feed(self.machine.create_restorer(), chunks).finish()
         node = ConsensusNode(
             self.name,
             self.membership,
@@ -100,17 +100,19 @@ class Server:
                     self.entries[first:] = ready.write.entries
             for envelope in (*ready.messages, *ready.promises):
                 self.cluster.send(envelope)
-            self.cluster.snapshots_due += [(self.name, peer) for peer in ready.snapshots_for]
+            self.cluster.snapshots_due += [(self.name, peer) for peer in ready.snapshot_targets]
             for ticket, answer in self.replica.apply(ready):
                 self.answers.setdefault(ticket, []).append(answer)
             if ready.write is not None:
-                self.replica.node.persisted(ready.mark)
-            elif not self.replica.has_more or (self.stops_after_a_slice and self.replica.is_within_entry):
+                self.replica.node.on_persisted(ready.mark)
+            elif not self.replica.needs_another_turn or (
+                self.stops_after_a_slice and self.replica.is_mid_entry
+            ):
                 return
 
     def take_snapshot(self) -> None:
         """Make a snapshot durable, and forget the log that it covers, here and on the disk."""
-        meta, chunks = self.replica.capture()
+        meta, chunks = self.replica.capture_snapshot()
         self.snapshot = meta, tuple(chunks)
         self.membership = self.replica.node.membership_at(meta.index)
         self.replica.node.compact(meta.index)
@@ -119,19 +121,19 @@ class Server:
         self.boundary = boundary
 
     def receive_snapshot(self, sender: Server) -> None:
-        restoring = feed(self.replica.restorer(), sender.snapshot[1])
+        restoring = feed(self.replica.create_restorer(), sender.snapshot[1])
         self.snapshot, self.membership = sender.snapshot, sender.membership
         term = sender.replica.node.current_term
-        self.replica.install(sender.name, term, sender.snapshot[0], sender.membership, restoring)
+        self.replica.install_snapshot(sender.name, term, sender.snapshot[0], sender.membership, restoring)
         self.turn()
-        sender.replica.node.snapshot_ended(self.name)
+        sender.replica.node.on_snapshot_send_done(self.name)
 
     def put(self, key: bytes, value: bytes = b"v", *, ticket: Any = None, timeout_ms: float = 5000) -> None:
         deadline_ms = self.cluster.now_ms + timeout_ms
         self.replica.writes.propose(encode_put(key, value), key if ticket is None else ticket, deadline_ms)
 
     def barrier(self, ticket: Any, timeout_ms: float = 5000) -> None:
-        self.replica.barrier(ticket, self.cluster.now_ms + timeout_ms)
+        self.replica.add_read_barrier(ticket, self.cluster.now_ms + timeout_ms)
 
     def answer(self, ticket: Any) -> Result | Exception | None:
         """The one answer that ``ticket`` got."""
@@ -152,7 +154,7 @@ class Cluster:
         self.now_ms = 0.0
         self.replica_limits = limits
         self.node_limits = node_limits
-        self.membership = Membership.of(*(f"n{i}" for i in range(1, size + 1)))
+        self.membership = Membership.from_voters(*(f"n{i}" for i in range(1, size + 1)))
         self.queue: deque[Envelope] = deque()
         self.drop: set[type[Message]] = set()  # kinds of messages that get lost
         self.cut: set[str] = set()  # nodes that nobody reaches
@@ -212,4 +214,4 @@ class Cluster:
         server.alive = False
         self.queue = deque(e for e in self.queue if server.name not in (e.sender, e.receiver))
         for other in self.living:
-            other.replica.peer_lost(server.name)
+            other.replica.on_peer_lost(server.name)

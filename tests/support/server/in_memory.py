@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raftkv.consensus.types import Index, Write
+from raftkv.consensus.types import Index, StorageWrite
 from raftkv.server.os_environment import RealEnvironment
 from raftkv.sim.world.loop import settle
 from raftkv.storage.disk import DiskStatistics
@@ -82,8 +82,8 @@ class MemoryDisk:
         self._queue: deque[tuple[Callable[[], object], Callable[[], None]]] = deque()
         self._is_closed = False
 
-    def write(self, write: Write, then: Callable[[], None]) -> None:
-        self._put(partial(self._wal.commit, [write]), then)
+    def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
+        self._put(partial(self._wal.commit, [write]), on_durable)
 
     def drop_before(self, index: Index, then: Callable[[], None]) -> None:
         self._put(partial(self._wal.drop_before, index), then)

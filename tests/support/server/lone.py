@@ -82,7 +82,7 @@ class Lone:
         self.files = begin.snapshots
         node = ConsensusNode(
             config.node_id,
-            begin.membership if begin.membership.members else Membership.of(*config.cluster),
+            begin.membership if begin.membership.members else Membership.from_voters(*config.cluster),
             uniform=Random(1).uniform,
             now_ms=loop.time() * 1000,
             hard_state=begin.hard_state,

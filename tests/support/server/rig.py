@@ -23,7 +23,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.messages import Heartbeat as HeartbeatMessage
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Entry, EntryKind, Index, Limits, Membership, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, Index, Limits, Membership, NodeId, StorageWrite, Term
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.state_machine.engine.machine import KvMachine
@@ -51,11 +51,11 @@ class Rig:
         loop = asyncio.get_running_loop()
         self.events: list[Any] = []
         self.fatal: list[BaseException] = []
-        self.under_way: deque[tuple[Write, Callable[[], None]]] = deque()
+        self.under_way: deque[tuple[StorageWrite, Callable[[], None]]] = deque()
         self.machine = KvMachine()
         node = ConsensusNode(
             N1,
-            Membership.of(*voters),
+            Membership.from_voters(*voters),
             uniform=lambda least, _: least,
             now_ms=loop.time() * 1000,
             log=Log(),
@@ -68,7 +68,7 @@ class Rig:
 
     # -- ports.Storage and ports.Transport -------------------------------------------------------------------
 
-    def write(self, write: Write, then: Callable[[], None]) -> None:
+    def write(self, write: StorageWrite, then: Callable[[], None]) -> None:
         self.events.append("write")
         self.under_way.append((write, then))
 

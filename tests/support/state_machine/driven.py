@@ -40,7 +40,7 @@ def chunks_of(machine: KvMachine) -> list[bytes]:
 
 def restored(machine: KvMachine) -> KvMachine:
     copy = KvMachine()
-    restoring = copy.restorer()
+    restoring = copy.create_restorer()
     for chunk in chunks_of(machine):
         restoring.feed(chunk)
     return restoring.finish()

@@ -19,7 +19,7 @@ from tests.support.state_machine.encoded import encode_delete, encode_put
 def seen(machine: KvMachine) -> Any:
     """All that a client can see of ``machine``."""
     store = machine.store
-    return (store.revision, store.page(b"", None, 1 << 30).items)
+    return (store.revision, store.read_page(b"", None, 1 << 30).items)
 
 
 def random_command(rng: random.Random) -> bytes:

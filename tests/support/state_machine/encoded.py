@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from raftkv.state_machine.commands.operations import Compare, Condition
-from raftkv.state_machine.idempotency.numbers import parse_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import parse_numbered_key
 
 
 def _pack(*command: Any) -> bytes:

@@ -30,7 +30,7 @@ def key_chunks(machine: KvMachine) -> list[bytes]:
 
 
 def restored(chunks: Iterable[bytes]) -> KvMachine:
-    restore = KvMachine().restorer()
+    restore = KvMachine().create_restorer()
     for chunk in chunks:
         restore.feed(chunk)
     return restore.finish()

@@ -12,8 +12,8 @@ from raftkv.consensus.types import (
     Index,
     NodeId,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
 )
 from raftkv.storage.files import Files
 from raftkv.storage.record import find_commits
@@ -41,9 +41,9 @@ def write(
     term: int | None = None,
     vote: str | None = None,
     boundary: SnapshotMeta | None = None,
-) -> Write:
+) -> StorageWrite:
     hard_state = None if term is None else HardState(Term(term), NodeId(vote) if vote else None)
-    return Write(hard_state, entries, boundary)
+    return StorageWrite(hard_state, entries, boundary)
 
 
 def open_wal(
@@ -72,7 +72,7 @@ def written(files: Files, path: Path) -> bytes:
     return data[: last.end]
 
 
-def apply(log: RecoveredLog, writes: Sequence[Write]) -> RecoveredLog:
+def apply(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
     """The model: what ``log`` becomes by ``writes``, said in the plainest way."""
     hard_state, boundary, entries = log.hard_state, log.boundary, log.entries
     for one in writes:

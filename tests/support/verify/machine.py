@@ -41,7 +41,7 @@ class Machine:
                 item = store.get(key)
                 return Read(None if item is None else _item(item), store.revision)
             case List(start, end, limit, reverse):
-                page = store.page(start, end, limit, reverse=reverse)
+                page = store.read_page(start, end, limit, reverse=reverse)
                 return Listed(tuple((k, _item(i)) for k, i in page.items), page.more, store.revision)
             case Cas():
                 raise AssertionError("raftkv has none")

@@ -13,7 +13,7 @@ from raftkv.backup.continuous import copier as copier_module
 from raftkv.backup.continuous import objects
 from raftkv.backup.group_reader import GroupReader
 from raftkv.errors import BadRequest, RevisionCompacted
-from raftkv.replica.excerpt import Excerpt
+from raftkv.replica.excerpt import LogExcerpt
 from tests.support.api.node import OWNER, RestNode
 from tests.support.backup.commands import run
 from tests.support.backup.world import World, copy
@@ -30,12 +30,12 @@ def nodes(loop_thread: LoopThread) -> Iterator[list[RestNode]]:
         node.close()
 
 
-def read_log(*nodes: RestNode) -> Excerpt:
+def read_log(*nodes: RestNode) -> LogExcerpt:
     with (
         Client([node.url for node in nodes], timeout=DEADLINE_S) as client,
         closing(GroupReader(client, OWNER.cluster_id, ())) as reader,
     ):
-        return Excerpt.decode(reader.read_log(7))
+        return LogExcerpt.decode(reader.read_log(7))
 
 
 @pytest.mark.usefixtures("no_retries")

@@ -110,7 +110,7 @@ def test_parts_that_miss_a_moving_shard_are_taken_again(
     """The target's first snapshots are from before the move, and the source's from after it."""
     service = groups.home.service
     early = FakeService(cluster_id=service.cluster_id)
-    restoring = early.machine.restorer()
+    restoring = early.machine.create_restorer()
     for chunk in service.machine.export():
         restoring.feed(chunk)
     restoring.finish()

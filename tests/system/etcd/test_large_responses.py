@@ -195,7 +195,7 @@ async def test_a_revision_with_large_previous_values_is_one_message(
 @with_little_memory
 def test_watches_get_all_changes_of_a_large_revision(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     puts = fill(node, [bytes(500)] * 5_000)
-    node.store.take(dict.fromkeys(key for key, _ in puts))
+    node.store.commit(dict.fromkeys(key for key, _ in puts))
     revision = node.store.revision
     for fragment in (False, True):
         request = ALL | {"start_revision": revision, "prev_kv": True, "fragment": fragment}

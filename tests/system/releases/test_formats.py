@@ -20,7 +20,7 @@ from raftkv.cli.data.changes import is_message
 from raftkv.client.recipes.view_cache import ViewCache
 from raftkv.launcher import PROGRAM
 from raftkv.settings import LiveSettings
-from raftkv.state_machine.store.row import item_of
+from raftkv.state_machine.store.row import unpack_item
 from raftkv.testing import LocalCluster
 from tests.support.releases import expected, is_from, stores
 from tests.support.waiting import DEADLINE_S
@@ -154,7 +154,7 @@ def test_the_archive_is_read(store: Path, tmp_path: Path) -> None:
     (path,) = data.glob("*.sqlite")
     with closing(ArchiveFile(path, cluster_id)) as archive:
         changes = archive.of_key(b"config/color", before=1_000, limit=10)
-    assert [each.old and item_of(each.old).value for each in changes] == [b"green", b"red", None]
+    assert [each.old and unpack_item(each.old).value for each in changes] == [b"green", b"red", None]
     if is_from(store, "0.2.0"):
         copy = Path(shutil.copy(store / "lost-history.sqlite", tmp_path))
         with closing(ArchiveFile(copy, cluster_id)) as archive:

@@ -27,5 +27,5 @@ def test_hash_seeds_decide_nothing() -> None:
     first, second = (process.communicate(timeout=DEADLINE_S)[0] for process in processes)
     assert first == second
     assert first.rstrip("\n") == dump(7)
-    assert "Malformed" in first
+    assert "MalformedResult" in first
     assert "ConditionNotMet" in first

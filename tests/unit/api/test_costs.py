@@ -1,4 +1,4 @@
-"""Requests that would take too much work get 413 ``too_costly``, if possible before they enter the log."""
+"""Requests that would take too much work get 413 ``format_budget_error``, if possible before they enter the log."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.state_machine.commands.cost import MAX_DELETED, SHORT_WORK
-from raftkv.state_machine.idempotency.numbers import numbered_key
+from raftkv.state_machine.commands.cost import DELETE_PAGE_KEYS, SHORT_WORK
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.state_machine.encoded import encode_puts
@@ -127,12 +127,12 @@ def test_the_parts_of_a_clients_batch_are_forgotten_with_its_next_one(
 ) -> None:
     operations = [{"increment": {"key": "n"}}] * 1_000
     for number in (1, 2, 3):
-        key = numbered_key("0123456789abcdef" * 2, number, number)
+        key = format_numbered_key("0123456789abcdef" * 2, number, number)
         for _ in range(2):
             assert post(client, "/v1/batch", {"ops": operations}, key=key).status == 200
     assert client.request("GET", "/v1/kv/n").body == b"3000"
     assert len(node.service.machine.idempotency_keys) == 0
-    assert all(len(row.outcomes) == 1 for row in node.service.machine.numbered_keys.rows())
+    assert all(len(row.results) == 1 for row in node.service.machine.numbered_keys.export_rows())
 
 
 def test_a_batch_that_fails_in_the_middle_says_how_far_it_came(
@@ -160,10 +160,10 @@ def test_a_batch_that_fails_in_the_middle_says_how_far_it_came(
 def test_a_range_is_deleted_in_pages(full: RestNode, client: Connection) -> None:
     deleted = []
     while not deleted or deleted[-1]["more"]:
-        deleted.append(client.request("DELETE", f"/v1/kv?prefix=jobs/&limit={MAX_DELETED}").json)
-    assert [each["deleted"] for each in deleted] == [MAX_DELETED] * (KEYS // MAX_DELETED)
+        deleted.append(client.request("DELETE", f"/v1/kv?prefix=jobs/&limit={DELETE_PAGE_KEYS}").json)
+    assert [each["deleted"] for each in deleted] == [DELETE_PAGE_KEYS] * (KEYS // DELETE_PAGE_KEYS)
     assert client.request("DELETE", "/v1/kv?prefix=jobs/").json["deleted"] == 0
-    assert client.request("DELETE", f"/v1/kv?prefix=jobs/&limit={MAX_DELETED + 1}").status == 400
+    assert client.request("DELETE", f"/v1/kv?prefix=jobs/&limit={DELETE_PAGE_KEYS + 1}").status == 400
 
 
 def test_results_that_are_too_large_to_keep(node: RestNode, client: Connection) -> None:

@@ -13,8 +13,8 @@ import pytest
 from raftkv.database import locks
 from raftkv.state_machine.engine import txn
 from raftkv.state_machine.idempotency import keys as idempotency_keys
-from raftkv.state_machine.idempotency import numbers as idempotency_numbers
-from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
+from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
+from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.node import LIMITS, RestNode
@@ -126,7 +126,7 @@ def test_requests_that_wait_for_locks(start: Start, monkeypatch: pytest.MonkeyPa
         secured.begin("writer", "POST", "/v1/locks/k?wait=1m", TTL)
     secured.node.wait(lambda: len(secured.node.service.hub) == 4)
     assert secured.ask("writer", "POST", "/v1/locks/k?wait=1ms", TTL).json["code"] == "user_limit"
-    assert len(LockEntries(secured.node.store, LockId(LOCK, b"k"))) == 3
+    assert len(LockQueue(secured.node.store, LockId(LOCK, b"k"))) == 3
     assert secured.ask("root", "POST", "/v1/locks/free?wait=1s", TTL).status == 200
     assert secured.ask("root", "GET", "/v1/kv/k?wait=1ms").status != 429, "they don't count as watches"
 

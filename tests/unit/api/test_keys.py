@@ -6,7 +6,7 @@ from base64 import b64encode
 
 import pytest
 
-from raftkv.state_machine.store.row import client_key
+from raftkv.state_machine.store.row import to_client_key
 from tests.support.api.client import Connection, chunked, quote
 from tests.support.api.node import RestNode
 
@@ -224,7 +224,7 @@ def test_a_key_is_any_bytes(node: RestNode, client: Connection) -> None:
         key = bytes([byte])
         assert client.request("PUT", f"/v1/kv/{quote(key)}", body=key).status == 201
         assert client.request("GET", f"/v1/kv/%{byte:02x}").body == key
-    assert [client_key(key) for key, _ in node.store.rows(b"", None)] == [bytes([b]) for b in range(256)]
+    assert [to_client_key(key) for key, _ in node.store.rows(b"", None)] == [bytes([b]) for b in range(256)]
     assert client.request("PUT", "/v1/kv/a%00", body=b"").status == 201
 
 
@@ -254,7 +254,7 @@ def test_a_key_is_any_bytes(node: RestNode, client: Connection) -> None:
 )
 def test_a_path_is_taken_as_it_is(node: RestNode, client: Connection, path: str, key: bytes) -> None:
     assert client.request("PUT", f"/v1/kv/{path}", body=b"v").status == 201
-    assert [key for key, _ in node.store.page(b"", None, 9).items] == [key]
+    assert [key for key, _ in node.store.read_page(b"", None, 9).items] == [key]
     assert client.request("GET", f"/v1/kv/{path}").body == b"v"
 
 

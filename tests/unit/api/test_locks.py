@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.state_machine.store.locks import ELECTION, LOCK, LockEntries, LockId
+from raftkv.state_machine.store.locks import ELECTION, LOCK, LockId, LockQueue
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
 
@@ -33,11 +33,11 @@ def acquire(client: Connection, path: str, body: bytes = TTL) -> dict[str, Any]:
 @contextmanager
 def waiting(node: RestNode, queue: LockId, path: str, body: bytes = TTL) -> Iterator[Connection]:
     """A client whose request has its place in the queue."""
-    before = len(list(LockEntries(node.store, queue)))
+    before = len(list(LockQueue(node.store, queue)))
     with Connection(node) as client:
         head = f"POST {path}?wait=60s HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
         client.send(head.encode() + body)
-        node.wait(lambda: len(list(LockEntries(node.store, queue))) == before + 1)
+        node.wait(lambda: len(list(LockQueue(node.store, queue))) == before + 1)
         yield client
 
 
@@ -47,7 +47,7 @@ def test_a_life(node: RestNode, client: Connection, path: str, kind: bytes, hold
     nobody = client.request("GET", f"{path}/{name}")
     assert (nobody.status, nobody.json) == (200, {"name": "a/b", holder: None, "waiters": 0, "revision": 0})
     first = acquire(client, f"{path}/{name}", b'{"ttl": "10s", "value": "me"}')
-    (place,) = list(LockEntries(node.store, queue))
+    (place,) = list(LockQueue(node.store, queue))
     assert first == {
         "name": "a/b",
         "lease": 1,
@@ -110,7 +110,7 @@ def test_a_client_that_goes_away_leaves_the_queue(node: RestNode, client: Connec
     queue = LockId(LOCK, b"x")
     with waiting(node, queue, "/v1/locks/x") as other, waiting(node, queue, "/v1/locks/x") as last:
         other.close()
-        node.wait(lambda: len(list(LockEntries(node.store, queue))) == 2)
+        node.wait(lambda: len(list(LockQueue(node.store, queue))) == 2)
         assert client.request("DELETE", "/v1/locks/x?lease=1").json["deleted"] == 1
         assert last.reply().status == 200
 
@@ -269,7 +269,7 @@ def test_a_kept_place_outlasts_its_requests(
     body = json.dumps({"lease": client.request("POST", "/v1/leases", body=TTL).json["lease"]}).encode()
     keeping = f"{path}/job?wait=1ms&keep_place=true"
     assert client.request("POST", keeping, body=body).json["code"] == "lock_held"
-    (_, place), revision = LockEntries(node.store, queue), node.store.revision
+    (_, place), revision = LockQueue(node.store, queue), node.store.revision
     assert client.request("POST", keeping, body=body).json["code"] == "lock_held"
     assert node.store.revision == revision
     client.request("DELETE", f"{path}/job?lease={first['lease']}")

@@ -15,7 +15,7 @@ from raftkv.database.auth import passwords
 from raftkv.database.auth.accounts import Accounts as Stored
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.errors import NoQuorum, TooManyLogins
-from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
+from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, Headers, request_bytes
 from tests.support.api.node import RestNode
@@ -114,10 +114,10 @@ def test_a_wait_for_a_lock_ends_with_the_permission(
     assert "me" not in refused.json["detail"]
     retried = [*writer, ("Idempotency-Key", "x")]  # its place would stay if the node stopped
     client.send(request_bytes("POST", "/v1/locks/k?wait=60s", retried, body))
-    secured.wait(lambda: len(list(LockEntries(secured.store, queue))) == 2)
+    secured.wait(lambda: len(list(LockQueue(secured.store, queue))) == 2)
     secured.run(stored(secured).put_role("writer", [], deadline=inf))
     assert client.reply("POST").status == 403
-    secured.wait(lambda: len(list(LockEntries(secured.store, queue))) == 1)
+    secured.wait(lambda: len(list(LockQueue(secured.store, queue))) == 1)
 
 
 def test_passwords(

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
-from raftkv.consensus.types import AddLearner, Change, Move, NodeId, Promote, Remove
+from raftkv.consensus.types import AddLearner, MembershipChange, Move, NodeId, Promote, Remove
 from raftkv.errors import ChangeRefused, NoQuorum, Outcome, RaftkvError, TimedOut
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -15,7 +15,7 @@ from tests.support.api.node import RestNode
 PATH = "/v1/cluster/members"
 N4 = NodeId("n4")
 
-GOOD: list[tuple[str, str, bytes, Change, bool]] = [
+GOOD: list[tuple[str, str, bytes, MembershipChange, bool]] = [
     ("POST", PATH, b'{"id": "n4", "address": "d:4"}', AddLearner(N4, "d:4", True, None), False),
     (
         "POST",
@@ -33,7 +33,9 @@ GOOD: list[tuple[str, str, bytes, Change, bool]] = [
 
 
 @pytest.mark.parametrize("case", GOOD)
-def test_a_change(node: RestNode, client: Connection, case: tuple[str, str, bytes, Change, bool]) -> None:
+def test_a_change(
+    node: RestNode, client: Connection, case: tuple[str, str, bytes, MembershipChange, bool]
+) -> None:
     method, path, body, change, force = case
     reply = client.request(method, path, body=body)
     assert (reply.status, reply.json) == (200, {"index": 8, "members": [{"id": "n1"}]})

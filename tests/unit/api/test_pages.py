@@ -67,7 +67,7 @@ def test_a_walk_against_a_model(
     keys_only: bool,
 ) -> None:
     store = pages.store
-    for old, _ in store.page(b"", None, 1000).items:
+    for old, _ in store.read_page(b"", None, 1000).items:
         store.delete(old)
     for key in keys:
         store.put(key, key, None)

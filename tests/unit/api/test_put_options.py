@@ -80,7 +80,7 @@ def test_a_put_with_a_time_to_live_has_a_lease_of_its_own(node: RestNode, client
     assert (done.status, done.json["lease"]) == (201, 1)
     lease = node.service.machine.leases.get(1)
     assert lease is not None
-    assert (lease.ttl_ms, lease.own) == (30_000, True)
+    assert (lease.ttl_ms, lease.is_implicit) == (30_000, True)
     assert client.request("GET", "/v1/kv/a?format=json").json["lease"] == 1
     assert "lease" not in client.request("PUT", "/v1/kv/a", body=b"v").json
     assert node.service.machine.leases.get(1) is None
@@ -91,7 +91,7 @@ def test_a_put_with_a_lease(node: RestNode, client: Connection, loop: MemoryLoop
     assert (refused.status, refused.json["code"]) == (404, "no_such_lease")
     loop.run(node.service.propose(encode_grant(5_000, 7)))
     assert client.request("PUT", "/v1/kv/a?lease=7", body=b"").json["lease"] == 7
-    assert node.store.leased(7) == [b"a"]
+    assert node.store.list_leased_keys(7) == [b"a"]
 
 
 @pytest.mark.parametrize(

@@ -12,19 +12,28 @@ from raftkv.database.auth.permissions import Action, permission_text
 from raftkv.database.history.moments import NOW, Moment
 from raftkv.database.history.reading import PageQuestion
 from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE
-from raftkv.state_machine.store.row import ACCOUNTS, FIRST_KEY
+from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_KEY
 from tests.support.api.accounts import create_accounts
 from tests.support.api.history import Store
 from tests.support.virtual_time import MemoryLoop
 
-RESERVED = [b"", b"\0", ACCOUNTS, LOCK, LOCK + b"a\0", LOCK + b"a\1", ELECTION + b"\0", SERVICE + b"\xff\0x"]
+RESERVED = [
+    b"",
+    b"\0",
+    ACCOUNTS_PREFIX,
+    LOCK,
+    LOCK + b"a\0",
+    LOCK + b"a\1",
+    ELECTION + b"\0",
+    SERVICE + b"\xff\0x",
+]
 BOUNDS = [*RESERVED, FIRST_KEY, FIRST_KEY + b"\0", b"a", b"\xff"]
 
 
 def test_the_permission_for_any_range_has_a_text_without_reserved_keys() -> None:
     for start, end in product(BOUNDS, [*BOUNDS, None]):
         text = permission_text([Action.READ], start, end)
-        assert not any(each.decode() in text for each in (ACCOUNTS, LOCK, ELECTION, SERVICE))
+        assert not any(each.decode() in text for each in (ACCOUNTS_PREFIX, LOCK, ELECTION, SERVICE))
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])

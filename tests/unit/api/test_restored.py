@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
@@ -22,11 +22,11 @@ def _restored(node: RestNode, loop: MemoryLoop, client: Connection) -> None:
 
     async def restore() -> None:
         machine = node.service.machine
-        restoring = machine.restorer()
-        for chunk in list(initial_chunks(machine.export(), machine.store.revision + BUMP)):
+        restoring = machine.create_restorer()
+        for chunk in list(convert_for_new_cluster(machine.export(), machine.store.revision + BUMP)):
             restoring.feed(chunk)
         restoring.finish()
-        node.service.hub.look()
+        node.service.hub.poll_changes()
 
     loop.run(restore())
 

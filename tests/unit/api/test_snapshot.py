@@ -45,7 +45,7 @@ def fill(node: RestNode, keys: int) -> None:
 
 
 def read_back(content: bytes) -> tuple[BackupSummary, KvMachine]:
-    restore = KvMachine().restorer()
+    restore = KvMachine().create_restorer()
     summary = check_backup(Path("backup"), io.BytesIO(content), restore.feed)
     return summary, restore.finish()
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.api.http.documents import Envelope
 from raftkv.consensus.types import NodeId
-from raftkv.state_machine.store.history import History
+from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import LIMITS, RestNode
@@ -158,7 +158,7 @@ def test_going_on_within_a_revision_that_this_node_has_not_seen(
     """As where another node, which was ahead, died in the middle of it."""
     stream = watch("?prefix=k", [("Last-Event-ID", "1.2")])
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
-    loop.call_soon(node.service.hub.beat)
+    loop.call_soon(node.service.hub.send_heartbeat)
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
     transact(node, loop, "k1", "other", "k2", "k3")
     assert names(stream.events()) == [("put", "1", "k3")]
@@ -210,9 +210,9 @@ def test_compacted_under_way(node: RestNode, client: Connection, loop: MemoryLoo
 
     async def forget() -> None:
         node.store.put(b"a", b"v", None)
-        node.service.hub.look()
+        node.service.hub.poll_changes()
         history = node.store.history
-        assert isinstance(history, History)
+        assert isinstance(history, ChangeHistory)
         history.compact(1)
 
     loop.run(forget())
@@ -233,7 +233,7 @@ def test_a_beat_says_how_far_it_is(
     node.wait(lambda: node.service.hub.revision == 1)
 
     async def beat() -> None:
-        node.service.hub.beat()
+        node.service.hub.send_heartbeat()
 
     loop.run(beat())
     assert stream.event() == {"event": "progress", "id": "1", "revision": 1}
@@ -252,7 +252,7 @@ def test_on_a_stale_node_it_ends(
     node.service.leader = leader
 
     async def beat() -> None:
-        node.service.hub.beat()
+        node.service.hub.send_heartbeat()
 
     loop.run(beat())
     assert stream.event() == {

@@ -13,7 +13,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.database.history.merging import key_states, pinned
 from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import HistoryPage, HistoryReader, PageQuestion
-from raftkv.database.watching import Compacted, Watch
+from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import Compact, Purge
 from raftkv.state_machine.commands.operations import Put
@@ -49,7 +49,7 @@ def member(node: Archived, tmp_path: Path) -> Iterator[Callable[..., Archived]]:
 
 
 def install(snapshot_of: Archived, member: Archived) -> None:
-    restore = member.machine.restorer()
+    restore = member.machine.create_restorer()
     for chunk in chunks_of(snapshot_of.machine):
         restore.feed(chunk)
     restore.finish()
@@ -206,5 +206,5 @@ async def test_a_watch_drops_what_it_has_loaded_before_a_purge(node: Archived) -
         node.run(Purge(b"key"))
         assert watch.pull().changes == []
         await watch.load()
-        with pytest.raises(Compacted):
+        with pytest.raises(CompactedError):
             watch.pull()

@@ -14,7 +14,7 @@ from raftkv.archive import archive, backfill, file
 from raftkv.consensus.types import NodeId
 from raftkv.database import listing
 from raftkv.database.listing import RangeView
-from raftkv.database.watching import Compacted, Watch
+from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import Overloaded, RevisionCompacted, TimedOut
 from raftkv.state_machine.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put, Txn
@@ -53,7 +53,7 @@ async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
     while True:
         page = await view.page(limit, bound=bound, **options)
         found.append((page.items, page.folders))
-        if (bound := page.rest) is None:
+        if (bound := page.next_bound) is None:
             return [each for each in found if each != ([], [])]
 
 
@@ -107,7 +107,7 @@ async def test_compaction_ends_reads_by_revision_but_not_by_time(node: Archived)
     assert await node.values(3) == {b"k": b"3"}
     with pytest.raises(RevisionCompacted, match="oldest that can still be read is 3"):
         await node.values(2)
-    with pytest.raises(Compacted):
+    with pytest.raises(CompactedError):
         await node.watched(1)
     former = await node.archive.former(b"k", None, await node.archive.revision_at(START_MS + 1000, NEVER), 9)
     assert former.records[0].old.endswith(b"1")
@@ -148,7 +148,7 @@ async def test_a_busy_key_does_not_push_out_quiet_ones(tmp_path: Path, is_disk_f
     assert await node.values(node.store.revision - 9) == {b"busy": bytes(5000)}
     with pytest.raises(RevisionCompacted, match="'busy'"):
         await node.values(before)
-    with pytest.raises(Compacted):
+    with pytest.raises(CompactedError):
         await node.watched(before)
     node.archive.free_disk_bytes = 0
     for _ in range(10):
@@ -367,7 +367,7 @@ async def test_a_new_member_of_a_restored_cluster_reaches_back_to_the_restore(
     node: Archived, tmp_path: Path
 ) -> None:
     founded = node.store.restored_revision = node.run(Put(b"k", b"1"))
-    node.machine.timeline.begin(founded)
+    node.machine.timeline.start_history_at(founded)
     await node.archive.flush()
     node.run(Tick(), Delete(b"k"))
     late = Archived(tmp_path / "late", restored(node.machine))
@@ -473,7 +473,7 @@ async def test_a_watch_does_not_load_all_values_of_a_large_deletion(
     monkeypatch.setattr(file, "_MAX_WATCHED_BYTES", 2000)
     before = with_large_revision(node)
     assert len(await node.watched(before, b"k0", b"k1")) == 10
-    with pytest.raises(Compacted) as error:
+    with pytest.raises(CompactedError) as error:
         await node.watched(0)
     assert error.value.oldest == before + 1
     with Watch(node.hub, b"k", None, before, node.archive) as watch:

@@ -14,7 +14,7 @@ from raftkv.archive import backfill, file, range_gaps
 from raftkv.archive.range_gaps import RECIPE_PREFIXES, key_range, prefix_range, with_gaps
 from raftkv.archive.records import RangeGap
 from raftkv.consensus.types import NodeId
-from raftkv.database.watching import Compacted
+from raftkv.database.watching import CompactedError
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import Batch
 from raftkv.state_machine.commands.operations import Delete, Put
@@ -65,7 +65,7 @@ async def test_short_lived_keys_do_not_push_out_settings(node: Archived, prefix:
 
     with pytest.raises(RevisionCompacted, match="removed to make room"):
         await node.values(good + 9)
-    with pytest.raises(Compacted):
+    with pytest.raises(CompactedError):
         await node.watched(good)
     assert len(await node.values(node.store.revision - 9, *prefix_range(prefix))) == 9, (
         "the newest changes stay"

@@ -12,8 +12,8 @@ import pytest
 
 from raftkv.backup import verify
 from raftkv.backup.parts import source_of
-from raftkv.state_machine.engine.restore import initial_chunks
-from raftkv.state_machine.engine.shards import Holding, Stage
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
+from raftkv.state_machine.engine.shards import LocalShard, ShardStage
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.groups import KEY, SHARD, Groups
@@ -67,7 +67,7 @@ class Moment(NamedTuple):
 
     begin: int
     end: int
-    held: Holding
+    held: LocalShard
     table_epoch: int
     value: int | None
 
@@ -87,7 +87,7 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
             machine, shards = service.machine, service.machine.shards
             assert shards is not None
             held = shards.held[SHARD]
-            if held.stage is Stage.SERVING and not (moments[name] and moments[name][-1].held == held):
+            if held.stage is ShardStage.SERVING and not (moments[name] and moments[name][-1].held == held):
                 machine.store.put(KEY.encode(), b"%d" % now, None)
                 written[now] = now
             item = machine.store.get(KEY.encode())
@@ -112,7 +112,7 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
         else:
             assert (parts[source].value or 0) >= written[first], parts
             accepted.add(parts[source].held.stage)
-    assert (accepted, refused > 0) == ({Stage.SERVING, Stage.FROZEN}, True)
+    assert (accepted, refused > 0) == ({ShardStage.SERVING, ShardStage.FROZEN}, True)
 
 
 # -- verify ------------------------------------------------------------------------------------------------
@@ -143,7 +143,10 @@ def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, 
     """The home cluster lists a restored group before it tells it which shards it still owns."""
     service = groups.other.service
     encoder = SnapshotEncoder(FileOwner(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
-    pieces = [encoder.begin(b""), *map(encoder.chunk, initial_chunks(service.machine.export(), 10**6))]
+    pieces = [
+        encoder.begin(b""),
+        *map(encoder.chunk, convert_for_new_cluster(service.machine.export(), 10**6)),
+    ]
     path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.end()]))
     result = run("snapshot", "verify", path)
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)

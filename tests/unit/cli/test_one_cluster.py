@@ -11,7 +11,7 @@ from raftkv import Client
 from raftkv.cli.options import connect
 from raftkv.errors import NoQuorum, RevisionCompacted
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from tests.support.api.node import FakeService, RestNode
 from tests.support.virtual_time import MemoryLoop
 
@@ -34,8 +34,10 @@ def of(*nodes: RestNode) -> Client:
 def restore(node: RestNode, *, bump: int) -> None:
     """It starts again, in a cluster that a backup of its own was restored to."""
     restored = KvMachine()
-    restoring = restored.restorer()
-    for chunk in initial_chunks(node.service.machine.export(), node.service.machine.store.revision + bump):
+    restoring = restored.create_restorer()
+    for chunk in convert_for_new_cluster(
+        node.service.machine.export(), node.service.machine.store.revision + bump
+    ):
         restoring.feed(chunk)
     restoring.finish()
     node.restart(FakeService(restored, cluster_id=RESTORED, previous_cluster_ids=("old",)))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.state_machine.commands.cost import OPERATION, RANGE
+from raftkv.state_machine.commands.cost import OPERATION_COST, RANGE_COST
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import StartNode, answer
 from tests.support.cli.run_commands import run, run_at
@@ -98,7 +98,7 @@ def test_what_is_no_transaction_is_refused_with_its_reason(node: RestNode) -> No
 def test_put_with_a_lease(node: RestNode) -> None:
     assert run(node, "put", "k", "v", "--ttl", "30s").stdout == "created k (revision 1, version 1, lease 1)\n"
     assert run(node, "put", "k2", "v", "--lease", "1").exit_code == 0
-    assert node.store.leased(1) == [b"k", b"k2"]
+    assert node.store.list_leased_keys(1) == [b"k", b"k2"]
     assert run(node, "put", "k", "v", "--ttl", "1s", "--lease", "1").exit_code == 2
     refused = run(node, "put", "k", "v", "--lease", "9")
     assert (refused.exit_code, refused.stderr) == (
@@ -151,7 +151,7 @@ def test_keys_are_deleted_in_steps_if_necessary(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, steps: int, options: tuple[str, ...], revision: int
 ) -> None:
     monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
-    node.service.machine.work_limit = OPERATION + RANGE + steps
+    node.service.machine.work_limit = OPERATION_COST + RANGE_COST + steps
     for number in range(5):
         run(node, "put", f"a/{number}", "v", *options)
     for _ in range(2):
@@ -171,7 +171,7 @@ def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.Monke
 
     monkeypatch.setattr("raftkv.cli.data.kv.bar", bar)
     monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
-    node.service.machine.work_limit = OPERATION + RANGE + 29
+    node.service.machine.work_limit = OPERATION_COST + RANGE_COST + 29
     node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")
     assert shown == [5, 2, 2, 1]

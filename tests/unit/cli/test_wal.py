@@ -21,13 +21,19 @@ from raftkv.consensus.types import (
     Membership,
     NodeId,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
 )
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BatchId, Command, Purge, Trim, encode, encode_batch
-from raftkv.state_machine.commands.operations import Compare, Condition, ConditionKind, Relation, Target
-from raftkv.state_machine.idempotency.numbers import numbered_key
+from raftkv.state_machine.commands.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    Condition,
+    ConditionKind,
+)
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.start import open_storage
@@ -79,7 +85,7 @@ def directory(tmp_path: Path) -> Path:
     wal = open_storage(OsFiles(), path, "0123456789abcdef", NodeId("n1"), segment_bytes=1 << 20).wal
     hard_state = HardState(Term(2), NodeId("n2"))
     entries = (entry(1, b"", EntryKind.NOOP), entry(2, batch), entry(3, b"?"))
-    wal.commit([Write(hard_state, entries)])
+    wal.commit([StorageWrite(hard_state, entries)])
     wal.stop()
     return path
 
@@ -91,7 +97,7 @@ def test_dump_of_memberships(tmp_path: Path) -> None:
         entry(1, encode_membership(joint), EntryKind.CONFIG),
         entry(2, b"membership 7", EntryKind.CONFIG),
     )
-    wal.commit([Write(None, entries)])
+    wal.commit([StorageWrite(None, entries)])
     wal.close()
     lines = [" ".join(line.split()[4:]) for line in run("dump", tmp_path).stdout.splitlines()]
     assert lines[3:5] == [
@@ -141,7 +147,9 @@ def test_dump_for_machines_is_exact(directory: Path) -> None:
 
 def test_every_command_is_shown() -> None:
     txn = encode_txn(
-        [Compare(b"a", Target.VERSION, Relation.EQUAL, 3)], [encode_put(b"b", b"x"), encode_get(b"c")], []
+        [Compare(b"a", CompareTarget.VERSION, CompareOperator.EQUAL, 3)],
+        [encode_put(b"b", b"x"), encode_get(b"c")],
+        [],
     )
     commands = {
         encode_put(b"a", b"xyz", lease=7): "put a (3 B) lease=7",
@@ -158,7 +166,7 @@ def test_every_command_is_shown() -> None:
         ),
         encode_once("token", b"f", encode_delete(b"a")): "once: delete a",
         encode_as_user("shop", encode_delete(b"a")): "as shop: delete a",
-        encode_once(numbered_key("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
+        encode_once(format_numbered_key("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
         encode_delete(b"a"): "delete a",
         encode_get(b"a"): "get a",
         encode_grant(5000): "grant ttl_ms=5000",
@@ -231,7 +239,7 @@ def test_verify_names_a_missing_manifest(directory: Path) -> None:
 def test_a_torn_tail_is_no_damage(directory: Path) -> None:
     (segment,) = directory.glob("wal-*.log")
     opened = open_storage(OsFiles(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
-    opened.wal.commit([Write(None, (Entry(Index(4), Term(2), EntryKind.NOOP, 40, b"x" * 900),))])
+    opened.wal.commit([StorageWrite(None, (Entry(Index(4), Term(2), EntryKind.NOOP, 40, b"x" * 900),))])
     opened.wal.close()
     segment.write_bytes(segment.read_bytes()[:1536] + bytes(1024))
     result = run("verify", directory)
@@ -249,7 +257,7 @@ def shortened(directory: Path) -> Path:
         writer.append(b"machine")
         writer.finish()
     boundary = SnapshotMeta(Index(5), Term(2), 50)
-    opened.wal.commit([Write(None, (entry(6, b""),), boundary)])
+    opened.wal.commit([StorageWrite(None, (entry(6, b""),), boundary)])
     opened.wal.close()
     return directory
 

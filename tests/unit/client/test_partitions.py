@@ -146,7 +146,7 @@ class Crew:
     async def watch(self) -> None:
         while True:
             await advance(LOOK_MS)
-            if self.store.machine.due_ms <= asyncio.get_running_loop().time() * 1000 * CLUSTER_TIME:
+            if self.store.machine.next_expiry_ms <= asyncio.get_running_loop().time() * 1000 * CLUSTER_TIME:
                 await self.store.propose(encode_tick())
             self.look()
 

@@ -17,7 +17,7 @@ from raftkv.client.http.transport import Response, SendProgress, target_of
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NotFound, Outcome
 from raftkv.sim.world.transport import SimulatedTransport
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.groups import SHARD, Groups
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
@@ -149,7 +149,7 @@ class TestGroups:
 
     @pytest.fixture
     def groups(self, loop: MemoryLoop) -> Iterator[Groups]:
-        assert shard_of(self.KEY.encode()) == SHARD
+        assert shard_of_key(self.KEY.encode()) == SHARD
         with closing(Groups(loop)) as groups:
             groups.move("g2")
             yield groups

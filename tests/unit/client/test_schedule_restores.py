@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Run, Txn, TxnResult
-from raftkv.state_machine.engine.restore import unused_revision
+from raftkv.state_machine.engine.restore import choose_unused_revision
 from tests.support.api.node import EPOCH_MS, RestNode
 
 # The virtual clock starts at this time.
@@ -40,7 +40,7 @@ async def run_between(
 
 def mark_restored(node: RestNode, *, at_s: float = 0, revision: int = 0) -> None:
     store = node.service.machine.store
-    store.revision = revision or unused_revision(store.revision, EPOCH_S + at_s)
+    store.revision = revision or choose_unused_revision(store.revision, EPOCH_S + at_s)
     store.restored_revision = store.revision
 
 

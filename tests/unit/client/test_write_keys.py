@@ -13,8 +13,8 @@ import pytest
 from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys, Unreachable
 from raftkv.client.http import idempotency
 from raftkv.client.http.idempotency import WriteKeys
-from raftkv.state_machine.commands.commands import MAX_SPAN
-from raftkv.state_machine.idempotency.numbers import MAX_NUMBER, NumberedKey, parse_numbered_key
+from raftkv.state_machine.commands.commands import MAX_SEQ_WINDOW
+from raftkv.state_machine.idempotency.numbered_keys import MAX_SEQ, NumberedKey, parse_numbered_key
 from tests.support.client.stub import LOST, Answer, Stub, problem
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
@@ -35,7 +35,7 @@ def test_a_key_says_which_writes_are_settled() -> None:
             pass
         with keys.one() as fifth:
             pass
-    said = [(parsed(each).seq, parsed(each).low) for each in (first, second, third, fourth, fifth)]
+    said = [(parsed(each).seq, parsed(each).low_watermark) for each in (first, second, third, fourth, fifth)]
     assert said == [(1, 1), (2, 1), (103, 103), (104, 103), (105, 103)]
     assert len({parsed(each).client for each in (first, fifth)}) == 1
 
@@ -43,12 +43,12 @@ def test_a_key_says_which_writes_are_settled() -> None:
 def test_a_write_that_hangs_holds_up_no_others() -> None:
     keys = WriteKeys()
     with keys.one() as hangs:
-        for _ in range(MAX_SPAN + 10):
+        for _ in range(MAX_SEQ_WINDOW + 10):
             with keys.one() as key:
                 assert parse_numbered_key(key) is not None
     assert parsed(key).client != parsed(hangs).client
     with keys.one() as key:
-        assert parsed(key).low == parsed(key).seq
+        assert parsed(key).low_watermark == parsed(key).seq
 
 
 def test_a_forked_process_is_another_client() -> None:
@@ -81,7 +81,7 @@ def ids_of(keys: WriteKeys, writes: int) -> set[str]:
 
 def test_an_id_lasts_until_its_numbers_are_used_up() -> None:
     assert len(ids_of(WriteKeys(now_s=count().__next__), 20_000)) == 1
-    assert len(ids_of(WriteKeys(draw_gap=lambda: MAX_NUMBER // 2 - 1, now_s=count().__next__), 6)) == 2
+    assert len(ids_of(WriteKeys(draw_gap=lambda: MAX_SEQ // 2 - 1, now_s=count().__next__), 6)) == 2
 
 
 def test_a_busy_client_keeps_its_id_for_longer() -> None:
@@ -128,7 +128,7 @@ async def test_what_was_given_up_is_settled_too() -> None:
         node.script = [PUT]
         await client.put("k", "v")
         last = parsed(node.requests[-1].headers["Idempotency-Key"])
-        assert last.seq == last.low > 1
+        assert last.seq == last.low_watermark > 1
 
 
 async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(

@@ -178,5 +178,5 @@ async def test_a_dead_member_is_not_waited_for(tmp_path: Path) -> None:
 def test_what_keeps_a_member(others: list[Holding | None], expected: str | None) -> None:
     staying = {NodeId(f"s{number}"): each for number, each in enumerate(others)}
     found = obstacle(NodeId("old"), Holding(10, False, 500, 1000), staying)
-    assert (found and ("lasts" if found.is_lasting else "waits")) == expected
+    assert (found and ("lasts" if found.is_permanent else "waits")) == expected
     assert obstacle(NodeId("old"), Holding(), staying) is None

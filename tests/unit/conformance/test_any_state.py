@@ -43,7 +43,7 @@ def in_role(role: str) -> Single:
             single.lead()
             # Time has passed, but no tick has told it that it lost its majority.
             single.now_ms += 301
-            single.node.clock(single.now_ms)
+            single.node.set_time(single.now_ms)
     assert isinstance(single.node.role, ROLES[role])
     return single
 
@@ -81,7 +81,7 @@ def test_a_pre_vote_changes_no_role(role: str, last: int, last_term: int, grante
     before = (single.node.current_term, single.node.voted_for, single.node.role, single.terms)
     if role == "candidate":  # it waits for its own election first
         single.now_ms = due_ms
-        single.node.clock(single.now_ms)
+        single.node.set_time(single.now_ms)
     term = single.node.current_term
     sent = single.receive("n2", PreVote(Term(9), Index(last), Term(last_term)), term=term)
     assert messages(sent, PreVoteReply, "n2") == [PreVoteReply(Term(9), granted)]
@@ -148,7 +148,7 @@ def test_only_a_leader_beats(role: str) -> None:
 def test_who_leads_or_stands_does_not_stand_again_for_a_lost_link(role: str) -> None:
     single = in_role(role)
     state = single.node.role
-    single.node.peer_lost(NodeId("n2"))
+    single.node.on_peer_lost(NodeId("n2"))
     sent = single.end_turn()
     assert single.node.role is state
     assert all(isinstance(each.message, AppendEntries) and each.receiver == "n2" for each in sent)
@@ -156,7 +156,7 @@ def test_who_leads_or_stands_does_not_stand_again_for_a_lost_link(role: str) -> 
 
 def outsider() -> ConsensusNode:
     """A node that isn't among its own voters."""
-    membership = Membership.of("n1", "n2", "n3")
+    membership = Membership.from_voters("n1", "n2", "n3")
     return ConsensusNode(NodeId("n9"), membership, uniform=lambda low, high: low, now_ms=0.0)
 
 
@@ -164,7 +164,7 @@ def hear(node: ConsensusNode, message: Message, term: int) -> list[Message]:
     node.step(Envelope(NodeId("n1"), node.node_id, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
-        node.persisted(ready.mark)
+        node.on_persisted(ready.mark)
     return [each.message for each in (*ready.messages, *ready.promises)]
 
 
@@ -197,7 +197,7 @@ def test_a_bundle_is_taken_once() -> None:
     first = node.take_ready()
     assert first.messages
     assert first.write is not None
-    node.persisted(first.mark)
+    node.on_persisted(first.mark)
     node.step(Envelope(NodeId("n2"), NodeId("n1"), Term(1), AppendEntriesReply(Index(1))))
     second = node.take_ready()
     assert [each.index for each in second.committed] == [1]

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.consensus import Envelope
 from raftkv.consensus.types import Limits, Timing
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.sim import play
 from raftkv.sim import run as run_module
 from raftkv.sim.world.plan import NetworkPlan, Plan, SnapshotPlan

@@ -34,7 +34,7 @@ class SnapshotLab(Lab):
 
     def _note_applied(self, server: Server, ready: Ready) -> None:
         super()._note_applied(server, ready)
-        if ready.installed is not None:
+        if ready.installed_snapshot is not None:
             self.installed += 1
             self._note_snapshot(server)
 

@@ -14,7 +14,7 @@ from raftkv.consensus.messages import (
     HeartbeatReply,
     Message,
 )
-from raftkv.consensus.progress import Mode, Progress
+from raftkv.consensus.progress import Progress, ReplicationMode
 from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term
 from tests.support.consensus.harness import Cluster, entries
 from tests.support.consensus.single import Single, messages
@@ -38,19 +38,19 @@ def sent_to_n2(sent: list[Message]) -> list[tuple[int, int]]:
     ("answer", "mode", "match", "next_index", "probes"),
     [
         # refused, but not about the probe that is out: late
-        (AppendEntriesRefusal(Index(2), Index(0), Term(0)), Mode.PROBE, 0, 4, []),
+        (AppendEntriesRefusal(Index(2), Index(0), Term(0)), ReplicationMode.PROBE, 0, 4, []),
         # refused: back to where the logs may agree, and another probe
-        (AppendEntriesRefusal(Index(3), Index(2), Term(1)), Mode.PROBE, 0, 3, [(2, 2)]),
+        (AppendEntriesRefusal(Index(3), Index(2), Term(1)), ReplicationMode.PROBE, 0, 3, [(2, 2)]),
         # all is there; nothing is left to send
-        (AppendEntriesReply(Index(4)), Mode.REPLICATE, 4, 5, []),
+        (AppendEntriesReply(Index(4)), ReplicationMode.REPLICATE, 4, 5, []),
         # what was probed matches, but the no-op isn't there yet: it is sent again
-        (AppendEntriesReply(Index(3)), Mode.REPLICATE, 3, 5, [(3, 1)]),
+        (AppendEntriesReply(Index(3)), ReplicationMode.REPLICATE, 3, 5, [(3, 1)]),
         # an answer about the log's begin confirms nothing and moves nothing
-        (AppendEntriesReply(Index(0)), Mode.PROBE, 0, 4, []),
+        (AppendEntriesReply(Index(0)), ReplicationMode.PROBE, 0, 4, []),
     ],
 )
 def test_answers_to_a_probe(
-    answer: Message, mode: Mode, match: int, next_index: int, probes: list[tuple[int, int]]
+    answer: Message, mode: ReplicationMode, match: int, next_index: int, probes: list[tuple[int, int]]
 ) -> None:
     """n1 probes n2 at index 3, with its no-op, entry 4."""
     single, progress = leading(log=[1, 1, 2])
@@ -65,7 +65,7 @@ def test_an_empty_log_is_probed_from_its_begin() -> None:
     sent = single.receive("n2", AppendEntriesRefusal(Index(2), Index(0), Term(0)))
     assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(0, 3)]
     single.receive("n2", AppendEntriesReply(Index(0)))
-    assert (progress.mode, progress.match_index) == (Mode.REPLICATE, 0)
+    assert (progress.mode, progress.match_index) == (ReplicationMode.REPLICATE, 0)
 
 
 @pytest.mark.parametrize("prev", [1, 2, 3])
@@ -75,13 +75,13 @@ def test_a_late_refusal_after_a_broken_link_goes_not_below_what_matches(prev: in
     single.acknowledge("n2", 2)
     single.node.propose([b"a", b"b"])
     single.end_turn()
-    single.node.peer_lost(N2)
+    single.node.on_peer_lost(N2)
     single.end_turn()
-    assert (progress.mode, progress.match_index, progress.next_index) == (Mode.PROBE, 2, 3)
+    assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
     for _ in range(2):
         sent = single.receive("n2", AppendEntriesRefusal(Index(prev), Index(0), Term(0)))
         assert messages(sent, AppendEntries, "n2") == []
-        assert (progress.mode, progress.match_index, progress.next_index) == (Mode.PROBE, 2, 3)
+        assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
 
 
 def test_a_late_refusal_in_a_pipeline_goes_not_below_what_matches() -> None:
@@ -90,9 +90,9 @@ def test_a_late_refusal_in_a_pipeline_goes_not_below_what_matches() -> None:
     single.acknowledge("n2", 2)
     single.node.propose([b"a", b"b"])
     single.end_turn()
-    assert (progress.mode, progress.match_index, progress.next_index) == (Mode.REPLICATE, 2, 5)
+    assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 2, 5)
     sent = single.receive("n2", AppendEntriesRefusal(Index(4), Index(1), Term(1)))
-    assert (progress.mode, progress.match_index, progress.next_index) == (Mode.PROBE, 2, 3)
+    assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
     assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(2, 2)]
 
 
@@ -109,7 +109,7 @@ def full_window() -> tuple[Single, Progress]:
 
 def test_a_full_window_takes_nothing_more() -> None:
     single, progress = full_window()
-    assert not progress.has_room(3, 1 << 20)
+    assert not progress.has_window_capacity(3, 1 << 20)
     assert messages(single.end_turn(), AppendEntries, "n2") == []
 
 

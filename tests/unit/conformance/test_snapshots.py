@@ -34,7 +34,7 @@ def follower(
     """n1, which has applied what its log doesn't have any more."""
     return ConsensusNode(
         ME,
-        members or Membership.of("n1", "n2", "n3"),
+        members or Membership.from_voters("n1", "n2", "n3"),
         uniform=lambda low, high: low,
         now_ms=0.0,
         hard_state=HardState(Term(term), vote),
@@ -47,7 +47,7 @@ def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
     node.step(Envelope(N2, ME, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
-        node.persisted(ready.mark)
+        node.on_persisted(ready.mark)
     return [each.message for each in (*ready.messages, *ready.promises)]
 
 
@@ -69,7 +69,7 @@ def test_entries_round_the_beginning(held: int, prev: int, count: int) -> None:
 
 
 def voting(*names: str) -> Membership:
-    return Membership.of(*names)
+    return Membership.from_voters(*names)
 
 
 JOINT = Membership(voters=(ME, N2, N4), outgoing=(ME, N2, N3))
@@ -105,7 +105,7 @@ def test_an_installed_snapshot_says_who_the_members_are(
     assert isinstance(node.role, Follower)
     node.tick(node.due_ms)
     asked = {(each.receiver, type(each.message)) for each in node.take_ready().messages}
-    others = set(after.electorate) - {ME}
+    others = set(after.all_voters) - {ME}
     assert asked == ({(name, PreVote) for name in others} if stands else set())
 
 

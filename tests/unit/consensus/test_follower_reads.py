@@ -107,7 +107,7 @@ def test_joint_membership_needs_majority_of_new_voters(removed: NodeId, expected
 
 def test_request_does_not_confirm_other_reads() -> None:
     leader = leader_with_learner(3)
-    leader.node.read(1)
+    leader.node.request_read_index(1)
     leader.receive(N4, ReadIndex(2))
     sent = leader.receive(N2, ReadIndex(3))
     assert messages(sent, ReadIndexReply) == [ReadIndexReply(3, leader.node.commit_index)]
@@ -126,7 +126,7 @@ def test_request_does_not_extend_lease_or_freshness() -> None:
 def test_reconnected_follower_must_answer_new_round_first() -> None:
     leader = established_leader()
     leader.wait(leader.node.timing.heartbeat_ms)
-    leader.node.peer_lost(N2)
+    leader.node.on_peer_lost(N2)
     leader.receive(N2, HeartbeatReply(leader.leader_role.round))
     assert not is_granted_immediately(leader, N2)
     leader.receive(N2, HeartbeatReply(leader.leader_role.round))

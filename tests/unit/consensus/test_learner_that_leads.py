@@ -25,7 +25,7 @@ def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(LEARNING))
     node = ConsensusNode(
         ME,
-        Membership.of("n1", "n2", "n3"),
+        Membership.from_voters("n1", "n2", "n3"),
         uniform=lambda low, high: low,
         now_ms=0.0,
         hard_state=HardState(Term(1), None),
@@ -37,7 +37,7 @@ def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
             node.step(Envelope(peer, ME, Term(term), message))
         ready = node.take_ready()
         if ready.write is not None:
-            node.persisted(ready.mark)
+            node.on_persisted(ready.mark)
 
     node.tick(1_000.0)
     node.take_ready()

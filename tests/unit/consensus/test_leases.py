@@ -47,20 +47,20 @@ def request(*, transfer: bool = False) -> RequestVote:
 
 def test_who_is_bound_votes_for_nobody_whatever_its_link_says() -> None:
     single = follower()
-    single.node.peer_lost(NodeId("n2"))
+    single.node.on_peer_lost(NodeId("n2"))
     single.wait(199)
     assert single.receive("n3", request(), term=2) == []
     assert single.node.current_term == 1
     answers = messages(single.receive("n3", PreVote(Term(2), Index(0), Term(0)), term=1), PreVoteReply)
     assert answers == [PreVoteReply(Term(2), granted=False)]
     single.now_ms += 1
-    single.node.clock(single.now_ms)
+    single.node.set_time(single.now_ms)
     assert votes(single.receive("n3", request(), term=2)) == [True]
 
 
 def test_a_fast_election_waits_until_the_granted_lease_expires() -> None:
     single = follower()
-    single.node.peer_lost(NodeId("n2"))
+    single.node.on_peer_lost(NodeId("n2"))
     assert single.wait(199) == []
     assert len(messages(single.wait(1), PreVote)) == 2
 
@@ -102,7 +102,7 @@ def test_nobody_is_bound_without_leases() -> None:
     single = Single()
     sent = single.receive("n2", Heartbeat(Index(0), Index(0), 7), term=1)
     assert [each.message for each in sent] == [HeartbeatReply(7)]
-    single.node.peer_lost(NodeId("n2"))
+    single.node.on_peer_lost(NodeId("n2"))
     assert votes(single.receive("n3", request(), term=2)) == [True]
 
 

@@ -20,7 +20,7 @@ def test_long_lineage_keeps_newest_ids_and_stays_decodable() -> None:
     lineage: tuple[str, ...] = ()
     for number in range(50):
         lineage = new_lineage(f"c{number}", lineage, [f"r{number}"])
-    membership = replace(Membership.of("n1"), cluster_ids=lineage)
+    membership = replace(Membership.from_voters("n1"), cluster_ids=lineage)
     assert decode_membership(encode_membership(membership)) == membership
     assert ancestor_ids(lineage)[0] == "c48"
     assert replaced_ids(lineage)[0] == "r49"

@@ -56,7 +56,7 @@ def test_splice_is_cut_at_the_first_conflict_then_append(
 @given(logs(), st.integers(0, 14), st.integers(0, 8))
 def test_last_at_or_below_is_the_highest_that_could_match(mine: list[Entry], index: int, term: int) -> None:
     below = [each.index for each in mine if each.index <= index and each.term <= term]
-    assert Log(mine).last_at_or_below(Index(index), Term(term)) == max(below, default=0)
+    assert Log(mine).find_conflict_by_term(Index(index), Term(term)) == max(below, default=0)
 
 
 @given(logs(), st.integers(1, 14), st.integers(0, 9), st.none() | st.integers(0, 14))
@@ -107,10 +107,10 @@ def test_hints_never_skip_the_last_shared_entry(leader: list[int], follower: lis
     assert term is not None
     if theirs.matches(index, term):
         return
-    hint = theirs.last_at_or_below(index, term)
+    hint = theirs.find_conflict_by_term(index, term)
     hint_term = theirs.term_at(hint)
     assert hint_term is not None
-    assert shared <= ours.last_at_or_below(hint, hint_term) < index
+    assert shared <= ours.find_conflict_by_term(hint, hint_term) < index
 
 
 def test_what_a_log_refuses() -> None:
@@ -130,7 +130,7 @@ def test_a_log_after_a_boundary() -> None:
     assert (log.last_index, log.last_term) == (6, 2)
     assert log.matches(Index(5), Term(2))
     assert log.term_at(Index(4)) is None
-    assert log.last_at_or_below(Index(3), Term(9)) == 5
+    assert log.find_conflict_by_term(Index(3), Term(9)) == 5
     assert Log([], log.boundary).last_time_ms == 50
 
 
@@ -153,7 +153,7 @@ def test_majority_value_is_what_a_majority_has_reached(values: list[int]) -> Non
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 def test_votes_counted_against_brute_force(size: int) -> None:
     """Lost: even if all who are silent say yes, it isn't enough. Strangers don't count."""
-    voters = Membership.of(*(f"n{i}" for i in range(size))).voters
+    voters = Membership.from_voters(*(f"n{i}" for i in range(size))).voters
     for answers in product([None, True, False], repeat=size):
         votes = {voter: answer for voter, answer in zip(voters, answers, strict=True) if answer is not None}
         votes[NodeId("stranger")] = True
@@ -167,7 +167,7 @@ def test_votes_counted_against_brute_force(size: int) -> None:
 
 
 def test_membership_is_sorted_and_unique() -> None:
-    assert Membership.of("b", "a", "b").voters == ("a", "b")
+    assert Membership.from_voters("b", "a", "b").voters == ("a", "b")
     for bad in ((NodeId("b"), NodeId("a")), (NodeId("a"), NodeId("a"))):
         with pytest.raises(ValueError, match="sorted and without duplicates"):
             Membership(bad)
@@ -191,5 +191,5 @@ def test_a_reset_log_begins_after_the_snapshot() -> None:
     assert (log.last_index, log.last_term, log.last_time_ms) == (7, 3, 70)
     assert not log.is_up_to_date(Index(9), Term(2))
     log.append(entry(8, 3))
-    assert log.last_at_or_below(Index(20), Term(9)) == 8
-    assert log.last_at_or_below(Index(3), Term(1)) == 7
+    assert log.find_conflict_by_term(Index(20), Term(9)) == 8
+    assert log.find_conflict_by_term(Index(3), Term(1)) == 7

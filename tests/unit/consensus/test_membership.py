@@ -11,24 +11,24 @@ from hypothesis import strategies as st
 from raftkv.consensus.membership import (
     MAX_MEMBERS,
     ChangeRejected,
-    Configurations,
-    after_joint,
+    MembershipHistory,
     apply_change,
     decode_membership,
     encode_membership,
-    joint_membership,
+    enter_joint,
+    leave_joint,
 )
-from raftkv.consensus.quorum import VoteResult, count_votes, joint_result, joint_value, majority
+from raftkv.consensus.quorum import VoteResult, count_votes, joint_majority_value, joint_vote_result, majority
 from raftkv.consensus.types import (
     NO_MEMBERS,
     AddLearner,
-    Change,
     Entry,
     EntryKind,
     Index,
     InvariantBroken,
     Learner,
     Membership,
+    MembershipChange,
     Move,
     NodeId,
     Promote,
@@ -39,7 +39,7 @@ from tests.support.consensus.members import check_step, membership_text
 from tests.support.transport.wire.strategies import memberships
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{i}") for i in range(1, 6))
-THREE = Membership.of("n1", "n2", "n3", addresses={"n1": "a:1", "n2": "b:1", "n3": "c:1"})
+THREE = Membership.from_voters("n1", "n2", "n3", addresses={"n1": "a:1", "n2": "b:1", "n3": "c:1"})
 
 
 # -- bytes -------------------------------------------------------------------------------------------------
@@ -115,34 +115,36 @@ def test_what_is_no_membership(data: bytes) -> None:
 
 
 def config(index: int, *voters: str) -> Entry:
-    return Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(Membership.of(*voters)))
+    return Entry(
+        Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(Membership.from_voters(*voters))
+    )
 
 
 def test_which_is_in_force_where() -> None:
     batch = Entry(Index(6), Term(1), EntryKind.BATCH, 0, encode_membership(NO_MEMBERS))
-    known = Configurations(THREE, Index(3), [config(5, "n1", "n2"), batch, config(7, "n1")])
-    assert [known.at(Index(i)).voters for i in (3, 4, 5, 6, 7, 8)] == [
+    known = MembershipHistory(THREE, Index(3), [config(5, "n1", "n2"), batch, config(7, "n1")])
+    assert [known.membership_at(Index(i)).voters for i in (3, 4, 5, 6, 7, 8)] == [
         THREE.voters, THREE.voters, (N1, N2), (N1, N2), (N1,), (N1,),
     ]  # fmt: skip
-    assert (known.since, known.current.voters) == (7, (N1,))
-    assert [each.voters for each in known.from_index(Index(6))] == [(N1, N2), (N1,)]
-    known.cut(Index(7))
-    assert (known.since, known.current.voters) == (5, (N1, N2))
-    known.add([config(7, "n2")])
-    known.forget(Index(4))
-    assert known.at(Index(4)) == THREE
-    known.forget(Index(5))
-    assert known.at(Index(6)).voters == (N1, N2)
+    assert (known.current_index, known.current.voters) == (7, (N1,))
+    assert [each.voters for each in known.memberships_from(Index(6))] == [(N1, N2), (N1,)]
+    known.truncate(Index(7))
+    assert (known.current_index, known.current.voters) == (5, (N1, N2))
+    known.add_entries([config(7, "n2")])
+    known.compact(Index(4))
+    assert known.membership_at(Index(4)) == THREE
+    known.compact(Index(5))
+    assert known.membership_at(Index(6)).voters == (N1, N2)
     with pytest.raises(InvariantBroken, match="no longer known"):
-        known.at(Index(4))
-    known.forget(Index(9))
-    known.cut(Index(1))
+        known.membership_at(Index(4))
+    known.compact(Index(9))
+    known.truncate(Index(1))
     assert known.current.voters == (N2,), "the last one stays: it is below the log"
 
 
 def test_an_entry_that_holds_no_membership_stops_the_node() -> None:
     with pytest.raises(InvariantBroken, match="entry 4 has no valid membership"):
-        Configurations(THREE, Index(3), [Entry(Index(4), Term(1), EntryKind.CONFIG, 0, b"?")])
+        MembershipHistory(THREE, Index(3), [Entry(Index(4), Term(1), EntryKind.CONFIG, 0, b"?")])
 
 
 # -- changes -----------------------------------------------------------------------------------------------
@@ -167,7 +169,7 @@ LEARNING = Membership(THREE.voters, (), (Learner(N4, True, N3),), (*THREE.addres
         (THREE, Move(N2, "x:9"), "{n1 n2 n3}"),
     ],
 )
-def test_what_changes_make(before: Membership, change: Change, after: str) -> None:
+def test_what_changes_make(before: Membership, change: MembershipChange, after: str) -> None:
     made = apply_change(before, change)
     assert membership_text(made).partition("}")[0] + "}" == after
     assert set(dict(made.addresses)) == set(made.members), "addresses come and go with their nodes"
@@ -189,18 +191,18 @@ def test_a_move_changes_one_address() -> None:
         (Move(N4, "d:1"), "n4 is not a member"),
     ],
 )
-def test_changes_that_cannot_be(change: Change, why: str) -> None:
+def test_changes_that_cannot_be(change: MembershipChange, why: str) -> None:
     with pytest.raises(ChangeRejected, match=why):
         apply_change(THREE, change)
 
 
 def test_the_last_voter_stays() -> None:
     with pytest.raises(ChangeRejected, match="the last voter"):
-        apply_change(Membership.of("n1"), Remove(N1))
+        apply_change(Membership.from_voters("n1"), Remove(N1))
 
 
 def test_a_cluster_has_a_largest_size() -> None:
-    full = Membership.of(*(f"m{i}" for i in range(MAX_MEMBERS)))
+    full = Membership.from_voters(*(f"m{i}" for i in range(MAX_MEMBERS)))
     with pytest.raises(ChangeRejected, match="at most 64"):
         apply_change(full, AddLearner(N1, "a:1"))
 
@@ -214,7 +216,7 @@ def test_any_change_is_two_sound_steps(current: Membership, name: str, data: st.
     """Against the rules of what may follow on what; and asking again for what is done changes nothing."""
     node = NodeId(name)
     replaces = data.draw(st.sampled_from([None, N1, N2]))
-    kinds: list[Change] = [
+    kinds: list[MembershipChange] = [
         AddLearner(node, "x:1", True, replaces),
         Promote(node),
         Remove(node),
@@ -227,11 +229,11 @@ def test_any_change_is_two_sound_steps(current: Membership, name: str, data: st.
         target = apply_change(current, change)
     except ChangeRejected:
         return
-    first = joint_membership(current, target)
+    first = enter_joint(current, target)
     check_step(current, first)
     if first.is_joint:
-        check_step(first, after_joint(first))
-        assert after_joint(first) == target
+        check_step(first, leave_joint(first))
+        assert leave_joint(first) == target
     else:
         assert first == target
     assert apply_change(target, change) == target
@@ -253,7 +255,7 @@ def test_joint_votes_against_brute_force(halves: tuple[tuple[NodeId, ...], ...])
     nodes = (N1, N2, N3, N4, N5)
     for answers in product((True, False, None), repeat=len(nodes)):
         votes = {node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
-        result = joint_result(count_votes(half, votes) for half in halves)
+        result = joint_vote_result(count_votes(half, votes) for half in halves)
         granted = [sum(votes.get(voter) is True for voter in half) for half in halves]
         possible = [sum(votes.get(voter) is not False for voter in half) for half in halves]
         needed = [majority(len(half)) for half in halves]
@@ -270,4 +272,4 @@ def test_joint_values_against_brute_force(halves: tuple[tuple[NodeId, ...], ...]
     def reached(value: int) -> bool:
         return all(sum(values[each] >= value for each in half) >= majority(len(half)) for half in halves)
 
-    assert joint_value(halves, values) == max(value for value in range(5) if reached(value))
+    assert joint_majority_value(halves, values) == max(value for value in range(5) if reached(value))

@@ -97,10 +97,10 @@ def test_a_silent_follower_delays_only_one_read(cluster: Cluster) -> None:
     cluster.read("n1", 2)
     assert not cluster.in_flight("n1", "n3")
     role = cluster.node("n1").role
-    assert cluster.run(TIMING.pace_ms + 2, until=lambda: role.reads_open is None)
+    assert cluster.run(TIMING.pace_ms + 2, until=lambda: role.read_round is None)
     cluster.read("n1", 3)
     cluster.settle()
-    assert role.reads_open is None
+    assert role.read_round is None
 
 
 def test_its_own_writes_do_not_wait(cluster: Cluster) -> None:

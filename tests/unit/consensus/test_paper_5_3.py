@@ -13,9 +13,9 @@ from raftkv.consensus.messages import (
     Propose,
     RequestVoteReply,
 )
-from raftkv.consensus.progress import Mode
+from raftkv.consensus.progress import ReplicationMode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import HardState, Index, Limits, Mark, NodeId, Term
+from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term, WriteMark
 from tests.support.consensus.harness import Cluster, entries, entry
 from tests.support.consensus.single import Single, append, messages
 
@@ -94,7 +94,7 @@ def test_a_late_completion_of_an_older_term_is_not_counted() -> None:
     single = Single(3)
     single.lead()
     assert single.leader_role.durable_index == 1
-    single.node.persisted(Mark(Term(0), Index(99), 0))
+    single.node.on_persisted(WriteMark(Term(0), Index(99), 0))
     assert single.leader_role.durable_index == 1
 
 
@@ -251,10 +251,10 @@ def test_stale_and_repeated_answers_move_nothing_back() -> None:
     single.node.propose([b"x"])
     single.end_turn()
     progress = single.leader_role.progress[N2]
-    assert (progress.mode, progress.match_index, progress.next_index) == (Mode.REPLICATE, 4, 6)
+    assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 4, 6)
     for stale in (AppendEntriesReply(Index(1)), AppendEntriesRefusal(Index(3), Index(0), Term(0))):
         single.receive("n2", stale)
-        assert (progress.mode, progress.match_index, progress.next_index) == (Mode.REPLICATE, 4, 6)
+        assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 4, 6)
 
 
 def test_a_repeated_refusal_is_not_counted_twice() -> None:
@@ -296,7 +296,7 @@ def test_a_lost_link_makes_a_probe_of_what_was_in_flight(lost: bool, mode: str, 
     single.node.propose([b"a", b"b"])
     single.end_turn()
     if lost:
-        single.node.peer_lost(N2)
+        single.node.on_peer_lost(N2)
     progress = single.leader_role.progress[N2]
     assert (progress.mode.value, progress.next_index) == (mode, next_index)
 
@@ -314,7 +314,7 @@ def test_a_candidate_takes_no_proposals() -> None:
     single = Single()
     single.stand()
     assert not single.node.propose([b"a"])
-    assert not single.node.read(1)
+    assert not single.node.request_read_index(1)
     assert single.receive("n2", Propose((b"a",))) == []
     assert single.terms == []
 
@@ -335,7 +335,7 @@ def test_committed_entries_are_handed_out_once_and_in_bounded_turns() -> None:
     five = [entry(i, 1, b"x") for i in range(1, 6)]
     single.receive("n2", append(0, 0, five, commit=5), term=1)
     sizes = [len(single.applied)]
-    while single.node.has_more:
+    while single.node.has_more_committed:
         single.end_turn()
         sizes.append(len(single.applied))
     assert [each.index for each in single.applied] == [1, 2, 3, 4, 5]

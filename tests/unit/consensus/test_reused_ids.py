@@ -29,7 +29,7 @@ def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
         node.tick(now_ms)
         ready = node.take_ready()
         if ready.write is not None:
-            node.persisted(ready.mark)
+            node.on_persisted(ready.mark)
     return node
 
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.consensus.incarnations import MAX_INCARNATIONS, find_incarnation_conflict, prune_incarnations
 from raftkv.consensus.membership import (
     ChangeRejected,
-    after_joint,
     apply_change,
     decode_membership,
     encode_membership,
-    joint_membership,
+    enter_joint,
+    leave_joint,
 )
-from raftkv.consensus.runs import MAX_RUNS, retained_runs, run_conflict
 from raftkv.consensus.types import AddLearner, Membership, NodeId, Promote, RegisterRun, Remove, Run
 
 N1, N2, N4 = NodeId("n1"), NodeId("n2"), NodeId("n4")
@@ -34,30 +34,30 @@ SEVENTH = Run("disk", 7, "g")
     ],
 )
 def test_what_speaks_against_a_start(claimed: Run, earlier: dict[int, str], why: str) -> None:
-    found = run_conflict(SEVENTH, claimed, earlier)
+    found = find_incarnation_conflict(SEVENTH, claimed, earlier)
     assert why in found
     assert bool(found) == bool(why)
 
 
 def test_an_initial_member_of_which_no_start_is_registered_may_come_with_any() -> None:
-    assert run_conflict(Run("disk", 0, ""), Run("disk", 3, "c"), {1: "a"}) == ""
-    assert run_conflict(Run("disk", 0, ""), Run("other", 3, "c")) != ""
+    assert find_incarnation_conflict(Run("disk", 0, ""), Run("disk", 3, "c"), {1: "a"}) == ""
+    assert find_incarnation_conflict(Run("disk", 0, ""), Run("other", 3, "c")) != ""
 
 
 def test_an_older_copy_is_rejected_however_often_it_is_started() -> None:
     """It is, by whatever restarts programs that exit. Its log ends with start 5; 7 was the member's last."""
     runs = {5: "e"}
-    for number in range(6, 3 * MAX_RUNS):
-        runs = retained_runs({**runs, number: f"copy-{number}"}, 5)
-        assert run_conflict(SEVENTH, Run("disk", number, runs[number]), runs), number
-    assert len(runs) == MAX_RUNS
+    for number in range(6, 3 * MAX_INCARNATIONS):
+        runs = prune_incarnations({**runs, number: f"copy-{number}"}, 5)
+        assert find_incarnation_conflict(SEVENTH, Run("disk", number, runs[number]), runs), number
+    assert len(runs) == MAX_INCARNATIONS
 
 
 def test_a_member_that_starts_often_without_a_leader_may_come_back() -> None:
     runs = {number: str(number) for number in range(1, 8)} | {7: "g"}
-    for number in range(8, 3 * MAX_RUNS):
-        runs = retained_runs({**runs, number: str(number)}, 6)  # its log lacks the last registration
-        assert run_conflict(SEVENTH, Run("disk", number, str(number)), runs) == ""
+    for number in range(8, 3 * MAX_INCARNATIONS):
+        runs = prune_incarnations({**runs, number: str(number)}, 6)  # its log lacks the last registration
+        assert find_incarnation_conflict(SEVENTH, Run("disk", number, str(number)), runs) == ""
 
 
 MEMBERS = Membership(
@@ -74,7 +74,11 @@ def test_runs_and_cluster_ids_are_written_with_the_members() -> None:
 
 def test_a_start_is_registered_with_its_address() -> None:
     after = apply_change(MEMBERS, RegisterRun(N2, "b:2", Run("disk", 8, "h")))
-    assert (after.run(N2), after.address(N2), after.run(N1)) == (Run("disk", 8, "h"), "b:2", MEMBERS.run(N1))
+    assert (after.get_incarnation(N2), after.get_address(N2), after.get_incarnation(N1)) == (
+        Run("disk", 8, "h"),
+        "b:2",
+        MEMBERS.get_incarnation(N1),
+    )
     assert after.cluster_ids == MEMBERS.cluster_ids
 
 
@@ -86,15 +90,17 @@ def test_a_start_that_is_not_the_member_s_is_not_registered(run: Run) -> None:
 
 def test_who_is_removed_may_come_back_from_another_directory() -> None:
     without = apply_change(MEMBERS, Remove(N2))
-    assert without.run(N2) is None
-    assert joint_membership(MEMBERS, without).run(N2) == SEVENTH, "it still votes: its directory still counts"
-    again = apply_change(after_joint(joint_membership(MEMBERS, without)), AddLearner(N2, "b:1"))
-    assert apply_change(again, RegisterRun(N2, "b:1", Run("new disk", 1, "a"))).run(N2) == Run(
+    assert without.get_incarnation(N2) is None
+    assert enter_joint(MEMBERS, without).get_incarnation(N2) == SEVENTH, (
+        "it still votes: its directory still counts"
+    )
+    again = apply_change(leave_joint(enter_joint(MEMBERS, without)), AddLearner(N2, "b:1"))
+    assert apply_change(again, RegisterRun(N2, "b:1", Run("new disk", 1, "a"))).get_incarnation(N2) == Run(
         "new disk", 1, "a"
     )
 
 
 def test_changes_keep_what_they_are_not_about() -> None:
     added = apply_change(MEMBERS, AddLearner(N4, "d:1"))
-    for after in (added, joint_membership(added, apply_change(added, Promote(N4)))):
+    for after in (added, enter_joint(added, apply_change(added, Promote(N4)))):
         assert (after.runs, after.cluster_ids) == (MEMBERS.runs, MEMBERS.cluster_ids)

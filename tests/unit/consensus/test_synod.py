@@ -12,20 +12,20 @@ from itertools import combinations
 import pytest
 
 from raftkv.consensus import synod
-from raftkv.consensus.synod import Accepted, Acceptor, PaxosLearner
+from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner
 
 ACCEPTORS = ("a", "b", "c")
 VALUES = {1: "x", 2: "y"}  # by ballot; each has one proposer
 
-Answers = frozenset[tuple[str, Accepted[str] | None]]
+Answers = frozenset[tuple[str, AcceptedProposal[str] | None]]
 
 
 @dataclass(frozen=True)
 class State:
-    acceptors: tuple[tuple[int, Accepted[str] | None], ...] = ((0, None),) * len(ACCEPTORS)
+    acceptors: tuple[tuple[int, AcceptedProposal[str] | None], ...] = ((0, None),) * len(ACCEPTORS)
     promises: tuple[Answers, ...] = (frozenset(),) * len(VALUES)  # by proposer
-    proposals: frozenset[Accepted[str]] = frozenset()  # asked for in phase 2
-    accepts: frozenset[tuple[str, Accepted[str]]] = frozenset()
+    proposals: frozenset[AcceptedProposal[str]] = frozenset()  # asked for in phase 2
+    accepts: frozenset[tuple[str, AcceptedProposal[str]]] = frozenset()
 
     def acceptor(self, number: int) -> Acceptor[str]:
         return Acceptor(*self.acceptors[number])
@@ -47,8 +47,8 @@ def following(state: State) -> Iterator[State]:
                 yield replace(state.with_acceptor(number, acceptor), promises=tuple(promises))
         if not any(proposal.ballot == ballot for proposal in state.proposals):
             for two in combinations(state.promises[proposer], 2):
-                value = synod.choose([accepted for _, accepted in two], VALUES[ballot])
-                yield replace(state, proposals=state.proposals | {Accepted(ballot, value)})
+                value = synod.choose_value([accepted for _, accepted in two], VALUES[ballot])
+                yield replace(state, proposals=state.proposals | {AcceptedProposal(ballot, value)})
     for proposal in state.proposals:
         for number, name in enumerate(ACCEPTORS):
             acceptor = state.acceptor(number)
@@ -69,7 +69,7 @@ def outcomes() -> set[frozenset[str]]:
             for name, accepted in state.accepts:
                 if accepted == proposal:
                     learner.learn(name, accepted)
-            values.add(learner.chosen([ACCEPTORS]))
+            values.add(learner.chosen_value([ACCEPTORS]))
         found.add(frozenset(value for value in values if value is not None))
         for after in following(state):
             if after not in seen:
@@ -88,7 +88,7 @@ def _always_promises(acceptor: Acceptor[str], ballot: int) -> bool:
 
 
 def _always_accepts(acceptor: Acceptor[str], ballot: int, value: str) -> bool:
-    acceptor.accepted = Accepted(ballot, value)
+    acceptor.accepted = AcceptedProposal(ballot, value)
     return True
 
 
@@ -96,7 +96,7 @@ def _always_accepts(acceptor: Acceptor[str], ballot: int, value: str) -> bool:
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [
-        (synod, "choose", lambda promises, value: value),
+        (synod, "choose_value", lambda promises, value: value),
         (Acceptor, "prepare", _always_promises),
         (Acceptor, "accept", _always_accepts),
     ],
@@ -110,12 +110,12 @@ def test_two_values_are_chosen_without(
 
 
 def test_a_value_needs_a_majority_of_each_group() -> None:
-    learner, accepted = PaxosLearner[str](), Accepted(3, "x")
+    learner, accepted = PaxosLearner[str](), AcceptedProposal(3, "x")
     for name in ("a", "b"):
         learner.learn(name, accepted)
-    assert learner.chosen([("a", "b", "c")]) == "x"
-    assert learner.chosen([("a", "b", "c"), ("b", "c", "d")]) is None
-    learner.learn("d", Accepted(4, "x"))  # in another ballot, it doesn't count
-    assert learner.chosen([("a", "b", "c"), ("b", "c", "d")]) is None
+    assert learner.chosen_value([("a", "b", "c")]) == "x"
+    assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
+    learner.learn("d", AcceptedProposal(4, "x"))  # in another ballot, it doesn't count
+    assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
     learner.learn("c", accepted)
-    assert learner.chosen([("a", "b", "c"), ("b", "c", "d")]) == "x"
+    assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) == "x"

@@ -37,7 +37,7 @@ def leading(size: int = 3, *, up_to_date: tuple[str, ...] = ("n2", "n3")) -> Sin
 
 
 def transfer(single: Single, target: NodeId | None) -> list[Envelope]:
-    assert not single.node.transfer(target)
+    assert not single.node.transfer_leadership(target)
     return single.end_turn()
 
 
@@ -142,7 +142,7 @@ def test_to_itself_is_done_and_ends_what_is_under_way() -> None:
 @pytest.mark.parametrize("target", ["n9", ""])
 def test_who_is_no_member_is_refused(target: str) -> None:
     single = leading()
-    assert single.node.transfer(NodeId(target))
+    assert single.node.transfer_leadership(NodeId(target))
     single.receive("n3", TransferLeadership(NodeId(target)))
     assert single.node.transfer_target is None
 
@@ -150,9 +150,9 @@ def test_who_is_no_member_is_refused(target: str) -> None:
 def test_a_lost_link_to_the_target_ends_it() -> None:
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
-    single.node.peer_lost(N3)
+    single.node.on_peer_lost(N3)
     assert single.node.transfer_target == N2
-    single.node.peer_lost(N2)
+    single.node.on_peer_lost(N2)
     assert single.node.transfer_target is None
 
 
@@ -161,7 +161,7 @@ def test_a_leader_that_steps_down_forgets_it() -> None:
     transfer(single, N2)
     single.receive("n2", RequestVote(Index(1), Term(1), transfer=True), term=2)
     assert single.node.transfer_target is None
-    assert single.node.transfer(N3)
+    assert single.node.transfer_leadership(N3)
 
 
 def test_the_fittest_has_a_working_link_then_the_most_of_the_log() -> None:
@@ -171,10 +171,10 @@ def test_the_fittest_has_a_working_link_then_the_most_of_the_log() -> None:
     single.acknowledge("n4", 2)
     transfer(single, None)
     assert single.node.transfer_target == "n4"
-    single.node.peer_lost(NodeId("n4"))
+    single.node.on_peer_lost(NodeId("n4"))
     assert single.node.transfer_target is None
     for peer in ("n2", "n3"):
-        single.node.peer_lost(NodeId(peer))
+        single.node.on_peer_lost(NodeId(peer))
     transfer(single, None)
     assert single.node.transfer_target == "n5"
 
@@ -182,7 +182,7 @@ def test_the_fittest_has_a_working_link_then_the_most_of_the_log() -> None:
 def test_without_a_fit_follower_nothing_begins() -> None:
     alone = Single(1)
     alone.time_out()
-    assert alone.node.transfer(None)
+    assert alone.node.transfer_leadership(None)
     single = leading(5)
     single.wait(200)
     for peer in ("n4", "n5"):
@@ -197,7 +197,7 @@ def test_without_a_fit_follower_nothing_begins() -> None:
 
 def test_a_follower_forwards_the_request() -> None:
     single = Single()
-    assert single.node.transfer(N2)
+    assert single.node.transfer_leadership(N2)
     single.receive("n2", append(0, 0), term=1)
     (sent,) = transfer(single, N3)
     assert (sent.receiver, sent.message) == ("n2", TransferLeadership(N3))
@@ -279,7 +279,7 @@ def test_a_node_in_a_fast_election_may_be_the_target_too() -> None:
     """Its link to the leader broke just when the message had come through."""
     single = Single(5)
     single.receive("n2", append(0, 0), term=1)
-    single.node.peer_lost(N2)
+    single.node.on_peer_lost(N2)
     single.wait(5)
     assert isinstance(single.node.role, PreCandidate)
     single.receive("n2", TimeoutNow(), term=1)
@@ -298,7 +298,7 @@ def test_timeout_now_of_an_older_term_is_ignored() -> None:
 def test_who_is_no_voter_does_not_stand() -> None:
     """TestTransferNonMember: one that isn't a member, or no more, has nothing to win."""
     node = ConsensusNode(
-        NodeId("n9"), Membership.of("n1", "n2", "n3"), uniform=lambda low, high: low, now_ms=0.0
+        NodeId("n9"), Membership.from_voters("n1", "n2", "n3"), uniform=lambda low, high: low, now_ms=0.0
     )
     node.step(Envelope(N2, NodeId("n9"), Term(0), TimeoutNow()))
     assert isinstance(node.role, Follower)

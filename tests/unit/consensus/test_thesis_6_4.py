@@ -27,7 +27,7 @@ def reads(single: Single) -> list[ReadGrant]:
 
 def ask(single: Single, read_id: int) -> int:
     """Register a read; returns the number of the round that was begun for it (0: none)."""
-    assert single.node.read(read_id)
+    assert single.node.request_read_index(read_id)
     rounds = {m.round for m in messages(single.end_turn(), Heartbeat) if isinstance(m, Heartbeat)}
     return max(rounds, default=0)
 
@@ -109,8 +109,8 @@ def test_confirmed_reads_are_freed() -> None:
     single = leading()
     number = ask(single, 7)
     single.receive("n2", HeartbeatReply(number))
-    assert single.leader_role.reads_open is None
-    assert single.leader_role.reads_waiting == []
+    assert single.leader_role.read_round is None
+    assert single.leader_role.queued_reads == []
     single.receive("n2", HeartbeatReply(number))
     assert reads(single) == []
 
@@ -124,7 +124,7 @@ def test_followers_ask_the_leader() -> None:
     assert messages(sent, ReadIndexReply, "n3") == [ReadIndexReply(55, Index(1))]
     follower = Single()
     follower.receive("n2", Heartbeat(Index(0), Index(0), 1), term=1)
-    assert follower.node.read(9)
+    assert follower.node.request_read_index(9)
     assert messages(follower.end_turn(), ReadIndex, "n2") == [ReadIndex(9)]
     follower.receive("n2", ReadIndexReply(9, Index(4)))
     assert reads(follower) == [ReadGrant(9, Index(4))]
@@ -140,7 +140,7 @@ def test_a_follower_answers_a_round_once() -> None:
 def test_waiting_reads_are_bounded() -> None:
     single = Single(limits=Limits(max_waiting_reads=2))
     single.lead()
-    assert [single.node.read(i) for i in range(3)] == [True, True, False]
+    assert [single.node.request_read_index(i) for i in range(3)] == [True, True, False]
 
 
 def test_a_minority_leader_grants_nothing() -> None:

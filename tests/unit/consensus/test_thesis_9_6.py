@@ -227,7 +227,7 @@ def test_late_notices_cost_milliseconds_too(seed: int) -> None:
 
 def test_a_fast_election_ends_when_the_leader_is_heard() -> None:
     single = hearing(Single())
-    single.node.peer_lost(NodeId("n2"))
+    single.node.on_peer_lost(NodeId("n2"))
     assert single.node.leader is None
     single.wait(5)
     assert isinstance(single.node.role, PreCandidate)
@@ -238,7 +238,7 @@ def test_a_fast_election_ends_when_the_leader_is_heard() -> None:
 
 def test_a_lost_link_to_somebody_else_is_nothing() -> None:
     single = hearing(Single())
-    single.node.peer_lost(NodeId("n3"))
+    single.node.on_peer_lost(NodeId("n3"))
     assert single.node.leader == "n2"
 
 

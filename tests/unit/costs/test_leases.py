@@ -8,9 +8,9 @@ from itertools import count
 from raftkv.state_machine.commands import etcd, steps
 from raftkv.state_machine.commands.commands import Etcd, encode
 from raftkv.state_machine.commands.results import EtcdResult
-from raftkv.state_machine.engine.restore import initial_chunks
-from raftkv.state_machine.engine.sharding.copying import read_rest
-from raftkv.state_machine.store.ring import SHARDS, shard_of
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
+from raftkv.state_machine.engine.sharding.copying import read_metadata_page
+from raftkv.state_machine.store.ring import SHARDS, shard_of_key
 from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import (
     encode_grant,
@@ -49,30 +49,32 @@ def _importing(driven: Driven) -> bytes:
 def test_the_end_of_an_import() -> None:
     driven = Driven()
     assert _calls(driven, _importing(driven)) < MAX_CALLS
-    assert driven.machine.due_ms == driven.time_ms + TTL_MS
+    assert driven.machine.next_expiry_ms == driven.time_ms + TTL_MS
 
 
 def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
     driven = Driven()
     driven.time_ms += 10 * TTL_MS
     _importing(driven)
-    chunks = initial_chunks(chunks_of(driven.machine), driven.machine.store.revision + 1)
-    assert restored(chunks).due_ms == driven.time_ms + TTL_MS
+    chunks = convert_for_new_cluster(chunks_of(driven.machine), driven.machine.store.revision + 1)
+    assert restored(chunks).next_expiry_ms == driven.time_ms + TTL_MS
 
 
 def test_the_steps_of_a_move() -> None:
-    driven, shard = Driven(), shard_of(b"{tag}")
+    driven, shard = Driven(), shard_of_key(b"{tag}")
     driven.do(encode_step("home", steps.Begin, "g1", []))
     for number in LEASES:
         driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
     most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
     assert _calls(driven, encode_step("home", steps.Freeze, shard, 2)) < most
-    assert not read_rest(driven.machine, {shard: 2}, driven.time_ms + 1).pieces, "they go with their keys"
+    assert not read_metadata_page(driven.machine, {shard: 2}, driven.time_ms + 1).chunks, (
+        "they go with their keys"
+    )
     driven.time_ms += TTL_MS // 2
     assert _calls(driven, encode_step("home", steps.Thaw, shard, 2)) < most
     driven.time_ms += TTL_MS - 1
     driven.do(encode_tick())
-    assert (len(driven.machine.leases), driven.machine.due_ms) == (len(LEASES), driven.time_ms + 1)
+    assert (len(driven.machine.leases), driven.machine.next_expiry_ms) == (len(LEASES), driven.time_ms + 1)
 
 
 def test_the_time_at_which_renewed_and_revoked_leases_would_have_expired() -> None:

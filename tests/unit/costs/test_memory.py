@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.state_machine.engine.sharding.copying import read_left
+from raftkv.state_machine.engine.sharding.copying import read_leftover_keys
 from raftkv.state_machine.store import history
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import (
     encode_batch_of,
@@ -69,7 +69,7 @@ def test_freeing_keeps_up_with_large_entries(monkeypatch: pytest.MonkeyPatch, va
 
 
 def test_a_shard_that_has_left_is_swept_in_steps() -> None:
-    shard = shard_of(b"{tag}")
-    found, after = read_left(_with_large_values().machine, {shard}, b"")
+    shard = shard_of_key(b"{tag}")
+    found, after = read_leftover_keys(_with_large_values().machine, {shard}, b"")
     assert len(found[shard]) == 16
     assert after == found[shard][-1] + b"\0"

@@ -13,7 +13,7 @@ from raftkv.database import Database
 from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, apply_batch, apply_in_shards
 from raftkv.state_machine.commands.commands import Batch
 from raftkv.state_machine.commands.operations import Get, Increment, Put
-from raftkv.state_machine.commands.results import MAX_KEPT_BYTES
+from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from tests.support.api.node import FakeService
 from tests.support.virtual_time import advance
 
@@ -47,7 +47,7 @@ async def in_shards(database: Database) -> bool:
 async def test_one_of_them_gets_all_results(has_results: Callable[[Database], Awaitable[bool]]) -> None:
     """Both have waited for an election, and the second one is at the faster node."""
     database = FakeService().database
-    await database.execute(Put(b"large", bytes(2 * MAX_KEPT_BYTES)), deadline=inf)
+    await database.execute(Put(b"large", bytes(2 * MAX_STORED_RESULT_BYTES)), deadline=inf)
     nodes = [cast(Database, AtNode(database, delay_s)) for delay_s in (0.02, 0.01)]
     assert await asyncio.gather(*map(has_results, nodes)) == [True, False]
     assert getattr(database.item(b"n"), "value", None) == b"5"

@@ -14,7 +14,7 @@ from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, KeepAlive
 from raftkv.state_machine.commands.operations import DeleteRange, Put, Txn
 from raftkv.state_machine.engine.sharding import copying
-from raftkv.state_machine.idempotency.keys import KEPT_MS
+from raftkv.state_machine.idempotency.keys import RETENTION_MS
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each, move
 from tests.support.state_machine.driven import restored
@@ -47,10 +47,10 @@ def remaining_ms(store: ShardedStore, name: str, lease: int) -> int | None:
 
 @pytest.fixture
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copying, "PIECE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(copying, "CHUNK_BYTES", PIECE_BYTES)
     monkeypatch.setattr(copying, "_PAGE_BYTES", 3 * PIECE_BYTES)
     for module in (copying, steps):
-        monkeypatch.setattr(module, "MAX_SWEPT", 50)
+        monkeypatch.setattr(module, "MAX_SWEEP_ITEMS", 50)
 
 
 async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = "freeze") -> None:
@@ -118,7 +118,7 @@ async def test_many_leases_without_keys() -> None:
     store = await begun()
     leases = [(await store.execute(Grant(0, 3_600_000, key=KEY))).lease for _ in range(1_500)]
     await move_in_pieces(store)
-    assert store.services["g2"].machine.leases.of_shard(SHARD) == leases
+    assert store.services["g2"].machine.leases.list_by_shard(SHARD) == leases
 
 
 @pytest.mark.usefixtures("small_pieces")
@@ -143,7 +143,7 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
     async def interfere(*_: Any) -> None:
         if others and not others.pop():
             await store.execute(Put(KEY, b"old"))
-            store.fails = lambda: bool(store.services["g2"].machine.store.row(KEY))
+            store.fails = lambda: bool(store.services["g2"].machine.store.get_row(KEY))
             with pytest.raises(NoQuorum):
                 await store.mover().round()
             store.fails = lambda: False
@@ -178,13 +178,13 @@ async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None
     await store.admins[HOME].move(SHARD, "g2", store.deadline)
     await store.settle()
     assert store.owners(SHARD) == [HOME]
-    assert "g2 would be too near its quota" in store.table.owners[SHARD].refusal
+    assert "g2 would be too near its quota" in store.table.owners[SHARD].rejection_reason
     assert 80_000 < max(sizes_bytes) < 91_000
     assert target.machine.store.count(b"{job}", b"{job}~") == 0
 
     await store.execute(DeleteRange(b"{job}5", b"{job}~"))
     await move(store, "g2")
-    assert store.table.owners[SHARD].refusal == ""
+    assert store.table.owners[SHARD].rejection_reason == ""
 
 
 async def test_a_move_to_full_disks_is_refused() -> None:
@@ -194,7 +194,7 @@ async def test_a_move_to_full_disks_is_refused() -> None:
     await store.admins[HOME].move(SHARD, "g2", store.deadline)
     await store.settle()
     assert store.owners(SHARD) == [HOME]
-    assert "the disks of g2 are nearly full" in store.table.owners[SHARD].refusal
+    assert "the disks of g2 are nearly full" in store.table.owners[SHARD].rejection_reason
 
 
 # -- lifetimes -----------------------------------------------------------------------------------------------
@@ -260,13 +260,13 @@ async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
 async def test_an_idempotency_key_keeps_its_age() -> None:
     store = await begun()
     first = await store.execute(Put(KEY, b""), idempotency_key="once")
-    await pass_time(store, HOME, KEPT_MS - 2_000)
+    await pass_time(store, HOME, RETENTION_MS - 2_000)
     await store.execute(Put(KEY, b""), idempotency_key="newer, and copied first")
     await pass_time(store, HOME, 1_000)
     await move(store, "g2")
     await pass_time(store, "g2", 999)
     assert await store.execute(Put(KEY, b""), idempotency_key="once") == first
-    assert restored(store.services["g2"].machine).knows("", "once")
+    assert restored(store.services["g2"].machine).has_stored_result("", "once")
     await pass_time(store, "g2", 1)
     second = await store.execute(Put(KEY, b""), idempotency_key="once")
     assert second.revision > first.revision

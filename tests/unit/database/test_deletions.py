@@ -6,10 +6,10 @@ import pytest
 
 from raftkv.database.database import deleted_ranges
 from raftkv.state_machine.commands.commands import Batch, UserCommand
-from raftkv.state_machine.commands.operations import Compare, DeleteRange, Relation, Target, Txn
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, DeleteRange, Txn
 
 ALL = DeleteRange(b"a", b"b")
-EXISTS = Compare(b"k", Target.EXISTS, Relation.EQUAL, 1)
+EXISTS = Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.database.sharding.groups import GroupClient, GroupState, OwnGroup
 from raftkv.errors import BadRequest
-from raftkv.state_machine.engine.sharding.copying import Piece, Rest
+from raftkv.state_machine.engine.sharding.copying import ShardChunk, ShardMetadataPage
 from raftkv.state_machine.engine.shards import GroupStatus
 from tests.support.database.sharded import ShardedStore
 
@@ -58,8 +58,8 @@ def test_a_method_takes_the_released_arguments(name: str) -> None:
 
 def test_results_have_the_released_fields() -> None:
     assert " ".join(GroupState._fields) == "cluster_id urls held restored_revision version accounts_version"
-    assert " ".join(Piece._fields) == "rows leases revision time_ms then is_last"
-    assert " ".join(Rest._fields) == "pieces then frozen next_lease"
+    assert " ".join(ShardChunk._fields) == "rows leases revision time_ms then is_last"
+    assert " ".join(ShardMetadataPage._fields) == "pieces then frozen next_lease"
 
 
 async def test_a_client_sends_the_name_and_the_arguments() -> None:

@@ -14,14 +14,14 @@ from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke, encode
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import FIRST_KEY, pack_row
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each, move
 from tests.support.state_machine.driven import restored
 from tests.support.state_machine.encoded import encode_step, encode_tick
 
 TAG = 1  # of another shard
-OTHER = shard_of(b"{%d}" % TAG)
+OTHER = shard_of_key(b"{%d}" % TAG)
 
 
 async def test_a_snapshot_after_any_command_can_be_restored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,7 +107,7 @@ async def test_keys_with_older_leases_stay_and_others_move() -> None:
     await store.admins[HOME].move(SHARD - 1, "g2", store.deadline)
     await store.settle()
     assert (store.owners(SHARD), store.owners(SHARD - 1)) == ([HOME], ["g2"])
-    assert "leases from before" in store.table.owners[SHARD].refusal
+    assert "leases from before" in store.table.owners[SHARD].rejection_reason
     await store.execute(Revoke(lease))
     await move(store, "g2")
     with pytest.raises(CrossShard, match="at least"):  # nobody can make such leases later
@@ -144,7 +144,7 @@ async def test_a_client_is_remembered_from_its_last_write_in_any_group() -> None
     other = store.services["g2"]
     await store.admins[HOME].move(SHARD - 1, "g2", store.deadline)
     await store.settle()
-    there = next(b"%d" % number for number in range(10_000) if shard_of(b"%d" % number) == SHARD - 1)
+    there = next(b"%d" % number for number in range(10_000) if shard_of_key(b"%d" % number) == SHARD - 1)
     name = f"client:{'0' * 32}"
     await store.execute(Put(there, b""), idempotency_key=f"{name}:1:1")
     other.time_ms = 599_000
@@ -182,9 +182,11 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
         await service.database.execute(Put(b"{job}%d" % number, b""), deadline=store.deadline)
     layout = service.database.sharding.layout
     row = pack_row(b"", 1, 1, 1, None)
-    await service.propose(encode_step(store.table.author, steps.Prepare, OTHER, 9))
+    await service.propose(encode_step(store.table.home_incarnation, steps.Prepare, OTHER, 9))
     await service.propose(
-        encode_step(store.table.author, steps.Import, OTHER, 9, 1, 1, [(b"{%d}" % TAG, row)], [], [], [])
+        encode_step(
+            store.table.home_incarnation, steps.Import, OTHER, 9, 1, 1, [(b"{%d}" % TAG, row)], [], [], []
+        )
     )
     assert service.database.sharding.layout != layout, "a list that has begun is read again"
     assert await service.database.view(FIRST_KEY, None, partial=True).count() == 2_000
@@ -236,7 +238,10 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     backup = store.backup(HOME)
     forgotten = store.table.owners[SHARD].epoch + 3
     await store.admins["g3"].own.call(
-        "steps", store.table.author, [encode(steps.Refuse(SHARD, forgotten))], deadline=store.deadline
+        "steps",
+        store.table.home_incarnation,
+        [encode(steps.Refuse(SHARD, forgotten))],
+        deadline=store.deadline,
     )
     store.restore(HOME, backup)
     await store.admins[HOME].confirm(store.deadline, replace=True)
@@ -248,14 +253,18 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     await store.begin()
     await store.execute(Put(KEY, b""))
     own = store.admins["g2"].own
-    row = store.services[HOME].machine.store.row(KEY)
+    row = store.services[HOME].machine.store.get_row(KEY)
     revision = store.services[HOME].machine.store.revision
     sent = [steps.Prepare(SHARD, 2), steps.Import(SHARD, 2, 1, revision, [(KEY, row)], [], [], [])]
-    assert await own.call("steps", store.table.author, list(map(encode, sent)), deadline=store.deadline) == [
+    assert await own.call(
+        "steps", store.table.home_incarnation, list(map(encode, sent)), deadline=store.deadline
+    ) == [
         "",
         "",
     ]
-    await own.call("steps", store.table.author, [encode(steps.Prepare(SHARD, 3))], deadline=store.deadline)
+    await own.call(
+        "steps", store.table.home_incarnation, [encode(steps.Prepare(SHARD, 3))], deadline=store.deadline
+    )
     shards = store.services["g2"].machine.shards
     assert shards is not None
     assert shards.held[SHARD].has_rows
@@ -272,7 +281,9 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
 
     async def refuse_first(*_: Any) -> None:
         refusal = encode(steps.Refuse(first, 2))
-        await store.admins["g2"].own.call("steps", store.table.author, [refusal], deadline=store.deadline)
+        await store.admins["g2"].own.call(
+            "steps", store.table.home_incarnation, [refusal], deadline=store.deadline
+        )
 
     before_each(store, HOME, "freeze", refuse_first)
     await store.settle()

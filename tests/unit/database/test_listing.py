@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.database.listing import RangeView
-from raftkv.state_machine.store.history import History
+from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.store import Store
 
 NEWER_KEYS = 12_000
@@ -15,7 +15,7 @@ NEWER_KEYS = 12_000
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> None:
     store = Store()
-    store.history = History(0)
+    store.history = ChangeHistory(0)
     for key in (b"a", b"z"):
         store.put(key, b"", None)
     revision = store.revision
@@ -28,7 +28,7 @@ async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> No
             page = await view.page(limit, bound=bound, reverse=reverse)
             assert page.items  # no page is empty only because newer keys were skipped
             seen += [key for key, _ in page.items]
-            if (bound := page.rest) is None:
+            if (bound := page.next_bound) is None:
                 return seen
 
     assert await pages() == ([b"z", b"a"] if reverse else [b"a", b"z"])

@@ -9,7 +9,7 @@ import pytest
 from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, NotHolder
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.locks import ELECTION, LOCK, LockEntries, LockId
+from raftkv.state_machine.store.locks import ELECTION, LOCK, LockId, LockQueue
 from tests.support.database.table import JOB, Table, waiting
 from tests.support.state_machine.encoded import encode_delete, encode_revoke, encode_tick
 from tests.support.virtual_time import advance, settle
@@ -167,7 +167,7 @@ async def test_a_leader_proclaims_and_nobody_else() -> None:
     await waiting(waiter)
     proclaimed = await table.locks.proclaim(lock, leader.lease, b"uno", deadline=inf)
     assert (proclaimed.token, proclaimed.value) == (leader.token, b"uno")
-    assert [entry.value for entry in list(LockEntries(table.machine.store, lock))] == [b"uno", b"two"]
+    assert [entry.value for entry in list(LockQueue(table.machine.store, lock))] == [b"uno", b"two"]
     for lease in (other, 99):
         with pytest.raises(NotHolder):
             await table.locks.proclaim(lock, lease, b"x", deadline=inf)
@@ -197,7 +197,7 @@ async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
         waiter = table.acquire(lease=table.grant(10**6))
         await waiting(waiter)
         other = KvMachine()
-        restoring = other.restorer()
+        restoring = other.create_restorer()
         for chunk in table.machine.export():
             restoring.feed(chunk)
         restoring.finish()
@@ -207,11 +207,11 @@ async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
         assert other.store.history is not None
         if compacts:
             other.store.history.compact(other.store.revision)
-        restoring = table.machine.restorer()
+        restoring = table.machine.create_restorer()
         for chunk in other.export():
             restoring.feed(chunk)
         restoring.finish()
-        table.hub.look()
+        table.hub.poll_changes()
         await settle()
         assert (await waiter).token == 2
 

@@ -16,7 +16,7 @@ from raftkv.state_machine.commands.commands import Grant, encode
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, DeleteRange, Put
 from raftkv.state_machine.engine.sharding.owners import GroupEntry
 from raftkv.state_machine.store.locks import LOCK, LockId
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.database.sharded import ShardedStore
 from tests.support.scale import scaled, spread
 from tests.support.state_machine.encoded import encode_step
@@ -38,8 +38,8 @@ async def test_a_store_grows_and_shrinks() -> None:
         ).revision
     await store.begin()
     planned = (await store.admins[HOME].rebalance(store.deadline, dry_run=True)).owners
-    assert Counter(owner.wanted for owner in planned) == {HOME: 86, "g2": 85, "g3": 85}
-    assert {owner.wanted for owner in store.table.owners} == {""}
+    assert Counter(owner.desired_group for owner in planned) == {HOME: 86, "g2": 85, "g3": 85}
+    assert {owner.desired_group for owner in store.table.owners} == {""}
     table = await store.admins[HOME].rebalance(store.deadline)
     assert table.owners == planned
     assert table == store.table, "with its version"
@@ -61,7 +61,7 @@ async def test_a_store_grows_and_shrinks() -> None:
 async def test_what_belongs_to_a_shard_moves_along() -> None:
     store = ShardedStore()
     await store.begin()
-    home, shard = store.services[HOME], shard_of(b"job")
+    home, shard = store.services[HOME], shard_of_key(b"job")
     home.time_ms = 1_000
     lease = (await store.execute(Grant(0, 10_000, key=b"job"))).lease
     token = (await store.execute(Put(b"job", b"1", lease=lease))).revision
@@ -69,7 +69,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     by_client = f"client:{'0' * 32}:5:5"
     counted = await store.execute(Put(b"job", b"3", lease=lease), idempotency_key=by_client)
     queue = LockId(LOCK, b"job")
-    await store.execute(Put(queue.key(b"1"), b"holder", ttl_ms=20_000))
+    await store.execute(Put(queue.entry_key(b"1"), b"holder", ttl_ms=20_000))
     home.time_ms = 9_000  # 2 s are left
     await store.admins[HOME].move(shard, "g2", store.deadline)
     await store.settle()
@@ -132,7 +132,7 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     store.fails = lambda: rng.random() < 0.02
     tasks = [asyncio.create_task(each) for each in (client(1), client(2), client(3), move(), move())]
     for _ in range(12):
-        shard = shard_of(b"{%d}" % rng.randrange(8))
+        shard = shard_of_key(b"{%d}" % rng.randrange(8))
         try:
             if rng.random() < 0.2:
                 await store.admins[HOME].abort(shard, store.deadline)
@@ -146,7 +146,7 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     await store.settle()
     for key, count in counts.items():
         assert int((await store.get(key)).value) == count
-    assert len(store.owners(shard_of(b"{1}"))) == 1
+    assert len(store.owners(shard_of_key(b"{1}"))) == 1
 
 
 async def test_only_an_empty_cluster_joins() -> None:
@@ -158,7 +158,7 @@ async def test_only_an_empty_cluster_joins() -> None:
 
 async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
     """Otherwise, the group would never be removed."""
-    store, shard = ShardedStore(), shard_of(b"key")
+    store, shard = ShardedStore(), shard_of_key(b"key")
     await store.begin()
     admin = store.admins[HOME]
     await admin.move(shard, "g2", store.deadline)
@@ -195,11 +195,11 @@ async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
     serving: list[list[str]] = []  # before and after each call of the mover
 
     def note() -> bool:
-        serving.append(store.owners(shard_of(b"key")))
+        serving.append(store.owners(shard_of_key(b"key")))
         return False
 
     store.fails = note
-    await store.admins[HOME].move(shard_of(b"key"), "g2", store.deadline)
+    await store.admins[HOME].move(shard_of_key(b"key"), "g2", store.deadline)
     await store.settle()
     assert serving[0] == [HOME]
     assert serving[-1] == ["g2"]

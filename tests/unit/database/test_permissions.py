@@ -15,12 +15,12 @@ from raftkv.database.auth.permissions import (
     KeySet,
     Need,
     Permission,
-    governing_keys,
+    effective_key_range,
     needs_of,
     permission_text,
 )
 from raftkv.state_machine.commands.commands import decode
-from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.store.row import FIRST_KEY
 from tests.support.scale import examples
 from tests.support.state_machine import encoded
@@ -69,7 +69,7 @@ def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: 
 def test_reserved_keys_are_governed_by_names(
     start: bytes, end: bytes | None, governing: Range | None
 ) -> None:
-    assert governing_keys(start, end) == governing
+    assert effective_key_range(start, end) == governing
 
 
 def test_what_is_not_granted_is_denied() -> None:
@@ -123,9 +123,9 @@ NEEDS = [
     (
         encoded.encode_txn(
             [
-                Compare(b"c", Target.EXISTS, Relation.EQUAL, 1),
-                Compare(b"r", Target.EXISTS, Relation.EQUAL, 1, b"s"),
-                Compare(b"t", Target.EXISTS, Relation.EQUAL, 1, b""),
+                Compare(b"c", CompareTarget.EXISTS, CompareOperator.EQUAL, 1),
+                Compare(b"r", CompareTarget.EXISTS, CompareOperator.EQUAL, 1, b"s"),
+                Compare(b"t", CompareTarget.EXISTS, CompareOperator.EQUAL, 1, b""),
             ],
             [encoded.encode_range(b"a", b"b", 9)],
             [encoded.encode_txn([], [], [PUT])],

@@ -12,8 +12,8 @@ from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, encode
 from raftkv.state_machine.commands.operations import Delete, Put
-from raftkv.state_machine.engine.shards import GroupStatus, Stage
-from raftkv.state_machine.store.ring import SHARDS, shard_of
+from raftkv.state_machine.engine.shards import GroupStatus, ShardStage
+from raftkv.state_machine.store.ring import SHARDS, shard_of_key
 from raftkv.state_machine.store.row import FIRST_KEY
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import Backup, ShardedStore
@@ -37,7 +37,7 @@ async def started() -> ShardedStore:
 
 
 async def move(store: ShardedStore, key: bytes, to: str, home: str = HOME) -> None:
-    await store.admins[home].move(shard_of(key), to, store.deadline)
+    await store.admins[home].move(shard_of_key(key), to, store.deadline)
     await store.settle(home)
 
 
@@ -53,7 +53,7 @@ async def value(store: ShardedStore, address: str, key: bytes) -> bytes | None:
 def status(store: ShardedStore, address: str) -> GroupStatus:
     shards = store.services[address].machine.shards
     assert shards is not None
-    return shards.affiliation.status
+    return shards.membership.status
 
 
 def keys(store: ShardedStore, address: str) -> list[bytes]:
@@ -101,7 +101,7 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
     assert_whole(store, *GROUPS)
     assert_whole(store, COPY, "copy of g2", "copy of g3")
     live, copy = (store.services[address].database.sharding for address in ("g2", "copy of g3"))
-    live.check_sender(store.table.identity("g3"))
+    live.check_sender(store.table.group_identity("g3"))
     for receiver, sender in ((live, copy), (copy, live)):
         with pytest.raises(NotInStore):
             receiver.check_sender(sender.identity)
@@ -122,7 +122,7 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
     store = await started()
     saved = backups(store)
     store.restore("g2", saved["g2"])
-    claim = encode_step(store.table.author, steps.Follow, store.table.store_id, "", 0)
+    claim = encode_step(store.table.home_incarnation, steps.Follow, store.table.store_id, "", 0)
     await store.services["g2"].propose(claim)
     store.restore(COPY, saved[HOME])
     store.restore("copy of g3", saved["g3"])
@@ -160,14 +160,14 @@ async def test_a_group_comes_back_on_other_machines() -> None:
     store.stop("g2")
     store.restore("new", backup)
     await store.settle()
-    assert store.owners(shard_of(b"g2")) == []
+    assert store.owners(shard_of_key(b"g2")) == []
     with pytest.raises(ChangeRefused, match="run raftkv shards confirm --replace --group g2=new"):
         await store.admins[HOME].add("g2", ["new"], store.deadline)
     with pytest.raises(ChangeRefused, match="add --replace"):
         await store.admins[HOME].confirm(store.deadline, addresses={"g2": ["new"]})
 
     confirmed = await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
-    assert confirmed.incomplete == [shard_of(b"comes")]
+    assert confirmed.incomplete == [shard_of_key(b"comes")]
     assert_whole(store, HOME, "new", "g3")
     assert await value(store, "new", b"g2") == b"in the backup"
     assert await value(store, "g3", b"leaves") == b"newer"
@@ -294,16 +294,16 @@ async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_repl
     """The lost group had just begun to serve it, and the live one still has its frozen copy."""
     store = await started()
     backup = store.backup(name)
-    await store.admins[HOME].move(shard_of(b"g3"), name, store.deadline)
+    await store.admins[HOME].move(shard_of_key(b"g3"), name, store.deadline)
     mover = store.mover()
-    while store.owners(shard_of(b"g3")) != [name]:
+    while store.owners(shard_of_key(b"g3")) != [name]:
         await mover.round()
     for _ in range(100):
         token = (await store.execute(Put(b"g3", b"lost"))).revision
     lease = (await store.execute(Grant(0, 60_000, key=b"g3"))).lease
     store.restore(name, backup)
     await store.admins[HOME].confirm(store.deadline, replace=True)
-    await store.admins[HOME].abort(shard_of(b"g3"), store.deadline)
+    await store.admins[HOME].abort(shard_of_key(b"g3"), store.deadline)
     await store.settle()
     assert await value(store, "g3", b"g3") == b"in the backup"
     assert (await store.execute(Put(b"g3", b"new"))).revision > token
@@ -316,7 +316,7 @@ async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
     token = (await store.execute(Put(b"g2", b"lost"))).revision
     store.start("g2", FakeService(cluster_id="empty"))
     confirmed = await store.admins[HOME].confirm(store.deadline, replace=True)
-    assert confirmed.incomplete == [shard_of(b"g2")]
+    assert confirmed.incomplete == [shard_of_key(b"g2")]
     assert (await store.execute(Put(b"g2", b"new"))).revision > token + 1_000_000
     assert (await store.execute(Grant(0, 60_000, key=b"g2"))).lease > lease + 1_000_000
 
@@ -334,7 +334,7 @@ async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
     await store.execute(Put(b"leaves", b"newer"))
     store.restore(HOME, backup)
     await store.settle()
-    assert store.owners(shard_of(b"g1")) == []
+    assert store.owners(shard_of_key(b"g1")) == []
     confirmed = await store.admins[HOME].confirm(store.deadline, replace=True)
     assert confirmed.incomplete == []
     await store.settle()
@@ -381,20 +381,22 @@ async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
 async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     """It may have been on its way when the new one read what the groups have."""
     store = await started()
-    old, g2 = store.table.author, store.admins["g2"].own
+    old, g2 = store.table.home_incarnation, store.admins["g2"].own
     store.restore(HOME, store.backup(HOME))
     await store.admins[HOME].confirm(store.deadline, replace=True)
-    (why,) = await g2.call("steps", old, [encode(steps.Freeze(shard_of(b"g2"), 9))], deadline=store.deadline)
+    (why,) = await g2.call(
+        "steps", old, [encode(steps.Freeze(shard_of_key(b"g2"), 9))], deadline=store.deadline
+    )
     assert "no member of a store with that home cluster" in why
-    assert store.owners(shard_of(b"g2")) == ["g2"]
+    assert store.owners(shard_of_key(b"g2")) == ["g2"]
 
 
 async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> None:
     """The restored home cluster doesn't know of it. Its group could never be removed."""
     store = await started()
     backup, mover = store.backup(HOME), store.mover()
-    await store.admins[HOME].move(shard_of(b"g2"), "g3", store.deadline)
-    while store.owners(shard_of(b"g2")) != ["g3"]:
+    await store.admins[HOME].move(shard_of_key(b"g2"), "g3", store.deadline)
+    while store.owners(shard_of_key(b"g2")) != ["g3"]:
         await mover.round()
     store.restore(HOME, backup)
     await store.admins[HOME].confirm(store.deadline, replace=True)
@@ -409,7 +411,7 @@ async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> 
 async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> None:
     store = await started()
     backup = store.backup(HOME)
-    await store.admins[HOME].move(shard_of(b"g2"), "g3", store.deadline)
+    await store.admins[HOME].move(shard_of_key(b"g2"), "g3", store.deadline)
     left = iter(range(calls))
     store.fails = lambda: next(left, None) is None
     await asyncio.gather(store.settle(), return_exceptions=True)
@@ -423,7 +425,7 @@ async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> N
     for name in GROUPS:
         shards = store.services[name].machine.shards
         assert shards is not None
-        assert shards.held[shard_of(b"g2")].stage not in (Stage.STAGING, Stage.FROZEN)
+        assert shards.held[shard_of_key(b"g2")].stage not in (ShardStage.STAGING, ShardStage.FROZEN)
 
 
 @pytest.mark.parametrize("replace", [True, False])
@@ -451,7 +453,7 @@ async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> Non
     for name, backup in saved.items():
         store.restore(name, backup)
     await store.admins[HOME].confirm(store.deadline)
-    assert store.owners(shard_of(b"key")) == [HOME]
+    assert store.owners(shard_of_key(b"key")) == [HOME]
     assert await value(store, HOME, b"key") == HOME.encode()
 
 

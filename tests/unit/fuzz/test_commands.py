@@ -15,7 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.cli import main
-from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
 from raftkv.state_machine.commands.commands import BATCH_VERSION
 from raftkv.state_machine.commands.cost import MAX_WORK
 from raftkv.state_machine.engine.machine import KvMachine
@@ -68,7 +68,7 @@ def test_names_of_batches(name: Any) -> None:
     """Whatever stands where a batch's name does, the machine is as it was, or has one row more."""
     machine = KvMachine()
     machine.apply(0, msgpack.packb([BATCH_VERSION, name, 1, 1, 1, MAX_WORK, []]))
-    assert len(machine.sessions._rows) == int(isinstance(name, str))
+    assert len(machine.sessions._sessions) == int(isinstance(name, str))
 
 
 # -- raftkv wal --------------------------------------------------------------------------------------------
@@ -84,7 +84,7 @@ def a_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
     entries = tuple(
         Entry(Index(index), Term(1), EntryKind.BATCH, 0, data) for index, data in enumerate(datas, 1)
     )
-    wal.commit([Write(HardState(Term(1), NodeId("n1")), entries)])
+    wal.commit([StorageWrite(HardState(Term(1), NodeId("n1")), entries)])
     wal.close()
     return path
 

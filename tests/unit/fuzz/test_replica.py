@@ -23,12 +23,12 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     MAX_NUMBER,
     AddLearner,
-    Change,
     ChangeStatus,
     Entry,
     EntryKind,
     Index,
     InvariantBroken,
+    MembershipChange,
     Move,
     NodeId,
     Promote,
@@ -103,7 +103,7 @@ blobs = (
 
 
 NAMES = st.sampled_from(["n1", "n2", "n3", "n9"])
-CHANGES: list[Change] = [
+CHANGES: list[MembershipChange] = [
     AddLearner(NodeId("n9"), "h:1"),
     AddLearner(NodeId("n9"), "h:1", True, NodeId("n1")),
     Promote(NodeId("n9")),
@@ -220,10 +220,10 @@ def one_step(player: Player, data: st.DataObject) -> None:
             change, force = data.draw(st.sampled_from(CHANGES)), data.draw(st.booleans())
             player.change(change, force, data.draw(TIMEOUTS))
         case 4:
-            player.replica.peer_lost(NodeId(data.draw(LOST)))
+            player.replica.on_peer_lost(NodeId(data.draw(LOST)))
             player.turn()
         case _:
-            player.replica.clock(player.now_ms)
+            player.replica.set_time(player.now_ms)
             player.replica.step(an_envelope(player, data))
             player.turn()
 
@@ -245,7 +245,7 @@ def test_anything_a_peer_may_say(prepare: Callable[[Player], None] | None, data:
     # Whatever was said, nobody waits beyond a deadline, and nothing of theirs is left then.
     player.wait(20_000)
     assert set(player.answers) == set(range(1, player.tickets + 1))
-    assert player.replica.waiting == {
+    assert player.replica.pending_counts == {
         "commands": 0,
         "command_bytes": 0,
         "batches": 0,

@@ -11,9 +11,9 @@ from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.sharding.owners import GroupEntry, Owner, Table
-from raftkv.state_machine.idempotency.numbers import ClientRow, pack_client
-from raftkv.state_machine.store.ring import SHARDS, shard_of
+from raftkv.state_machine.engine.sharding.owners import GroupEntry, ShardOwner, ShardOwnerTable
+from raftkv.state_machine.idempotency.numbered_keys import ClientRow, pack_client
+from raftkv.state_machine.store.ring import SHARDS, shard_of_key
 from raftkv.state_machine.store.row import pack_row
 from tests.support.scale import scaled
 from tests.support.state_machine.encoded import (
@@ -25,11 +25,13 @@ from tests.support.state_machine.encoded import (
 )
 
 KEY = b"k"
-SHARD = shard_of(KEY)
+SHARD = shard_of_key(KEY)
 LEASE = 300 * SHARDS + SHARD
 ROW = pack_row(b"v", 1, 1, 1, None, LEASE)
 CLIENT = pack_client(ClientRow("0" * 32, 5, 1, ()))
-TABLE = Table("g1", {"g1": GroupEntry("group", "former", ())}, [Owner("g1")] * SHARDS, "store", SHARDS)
+TABLE = ShardOwnerTable(
+    "g1", {"g1": GroupEntry("group", "former", ())}, [ShardOwner("g1")] * SHARDS, "store", SHARDS
+)
 NUMBERS = (-1, 0, 1, 2, SHARDS, 1 << 62, (1 << 64) - 1, 1.5, float("inf"), float("nan"))
 WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY, None], {}, b"\x09" * SHARDS)
 
@@ -77,12 +79,12 @@ def test_wrong_steps_do_no_harm(seed: int) -> None:
         machine, command = KvMachine(), encode_level(FEATURE_LEVEL)
         for seq in range(1, 40):
             machine.apply(seq * 700, machine.encode_batch(BatchId("n1", 1, seq, seq), [command]))
-            changed_at = 0 if machine.shards is None else machine.shards.affiliation.changed_at
+            changed_at = 0 if machine.shards is None else machine.shards.membership.changed_revision
             command = (
                 encode_step("home", *step_of(rng, changed_at)) if rng.random() < 0.8 else rng.choice(others)
             )
         chunks = list(machine.export())
-        restoring = KvMachine().restorer()
+        restoring = KvMachine().create_restorer()
         for chunk in chunks:
             restoring.feed(chunk)
         assert list(restoring.finish().export()) == chunks

@@ -7,7 +7,7 @@ import pytest
 from raftkv.config import MAX_BODY_BYTES
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose, TimeoutNow
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Limits, Mark
+from raftkv.consensus.types import Limits, WriteMark
 from raftkv.errors import Outcome, TimedOut
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.transport.limits import LinkLimits
@@ -49,7 +49,7 @@ def test_a_large_value_is_appended_as_soon_as_a_transfer_has_failed() -> None:
     leader = cluster.elect()
     target, follower = cluster.followers
     cluster.drop = {TimeoutNow}
-    leader.replica.transfer(target.replica.node.node_id, "transfer", cluster.now_ms + 100)
+    leader.replica.transfer_leadership(target.replica.node.node_id, "transfer", cluster.now_ms + 100)
     cluster.settle()
     follower.put(b"large", LARGE)
     cluster.settle()
@@ -107,8 +107,8 @@ def test_batches_that_were_given_up_make_room_for_a_new_one() -> None:
 def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
     leader = cluster.elect()
-    persisted, marks = leader.replica.node.persisted, list[Mark]()
-    monkeypatch.setattr(leader.replica.node, "persisted", marks.append)
+    persisted, marks = leader.replica.node.on_persisted, list[WriteMark]()
+    monkeypatch.setattr(leader.replica.node, "on_persisted", marks.append)
     leader.put(b"first", b"x" * 200)
     cluster.settle()
     cluster.followers[0].put(b"second")

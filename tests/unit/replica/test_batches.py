@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.messages import AppendEntries
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster
 
@@ -30,7 +30,7 @@ def test_while_batches_are_under_way_commands_gather_into_the_next() -> None:
         leader.put(b"key%d" % i)
         leader.turn()
     assert leader.replica.node.log.last_index == before + 2
-    assert leader.replica.waiting["commands"] == 8
+    assert leader.replica.pending_counts["commands"] == 8
     cluster.drop = set()
     cluster.advance(200)
     assert leader.replica.node.log.last_index == before + 3
@@ -47,7 +47,7 @@ def test_only_a_full_batch_joins_many_that_are_under_way(limits: dict[str, int])
         leader.put(b"key%d" % i, b"x" * 200)
         leader.turn()
     assert leader.replica.node.log.last_index == before + 2, "the third has room for more"
-    assert leader.replica.waiting["commands"] == 4
+    assert leader.replica.pending_counts["commands"] == 4
     for i in range(12):
         leader.put(b"more%d" % i, b"x" * 200)
         leader.turn()
@@ -65,7 +65,7 @@ def test_a_batch_waits_until_it_is_as_large_as_the_one_in_flight() -> None:
         for _ in range(puts):
             leader.put(b"key", b"value")
         leader.turn()
-        assert leader.replica.waiting["batches"] == batches
+        assert leader.replica.pending_counts["batches"] == batches
 
 
 def test_a_small_batch_does_not_wait_for_one_that_may_be_lost() -> None:
@@ -77,7 +77,7 @@ def test_a_small_batch_does_not_wait_for_one_that_may_be_lost() -> None:
             leader.put(b"key", b"value")
         leader.turn()
     cluster.advance(2 * leader.replica.node.timing.heartbeat_ms)
-    assert leader.replica.waiting["batches"] == 2
+    assert leader.replica.pending_counts["batches"] == 2
 
 
 def test_a_batch_is_bounded_in_commands_and_in_bytes() -> None:

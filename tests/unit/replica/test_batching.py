@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.state_machine.commands.commands import AsUser, Command, KeepAlive, Once, OnceForClient, encode
 from raftkv.state_machine.commands.operations import DeleteRange, Increment, Put, Txn
 from raftkv.state_machine.commands.results import LeaseResult
@@ -35,10 +35,10 @@ def test_small_expensive_commands_are_logged_once(with_cheap_commands: bool) -> 
     for ticket, command in enumerate(commands * 60):
         ask(follower, ticket, command)
     follower.turn()
-    assert follower.replica.writes.sizes["batches"] >= 15
+    assert follower.replica.writes.pending_counts["batches"] >= 15
     cluster.advance(200)
     assert not follower.replica.writes.is_active
-    assert sum(count for count, _ in follower.replica.writes.completed) == 61 * len(commands)
+    assert sum(count for count, _ in follower.replica.writes.batch_stats) == 61 * len(commands)
 
 
 @pytest.mark.parametrize("renewal", RENEWALS.values(), ids=list(RENEWALS))

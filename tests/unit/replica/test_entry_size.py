@@ -9,9 +9,9 @@ from raftkv.consensus.messages import AppendEntries, Envelope, Propose
 from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, Index, InvariantBroken, Term
 from raftkv.errors import Outcome, TooLarge
 from raftkv.replica.batching import MAX_COMMAND_BYTES
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.state_machine.commands.results import PutResult
-from raftkv.state_machine.engine.sharding.copying import PIECE_BYTES
+from raftkv.state_machine.engine.sharding.copying import CHUNK_BYTES
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelope
 from tests.support.replica.harness import Cluster
@@ -61,4 +61,4 @@ def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:
 
 
 def test_the_largest_value_can_be_written_and_moved() -> None:
-    assert MAX_BODY_BYTES + 2 * PIECE_BYTES < MAX_COMMAND_BYTES
+    assert MAX_BODY_BYTES + 2 * CHUNK_BYTES < MAX_COMMAND_BYTES

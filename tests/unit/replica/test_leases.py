@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus.roles import Leader
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from raftkv.state_machine.commands.results import Done, LeaseResult, PutResult
+from raftkv.state_machine.commands.results import EmptyResult, LeaseResult, PutResult
 from tests.support.replica.harness import Cluster, Server
 from tests.support.scale import scaled
 from tests.support.state_machine.encoded import (
@@ -32,7 +32,7 @@ def keep_house(cluster: Cluster) -> None:
     """As ``server/monitors/housekeeping.py`` does: who leads says when a lease is due."""
     for server in cluster.living:
         now_ms = server.replica.node.cluster_time_ms
-        if now_ms is not None and server.machine.due_ms <= now_ms:
+        if now_ms is not None and server.machine.next_expiry_ms <= now_ms:
             server.replica.writes.propose(encode_tick(), f"tick {cluster.now_ms}", cluster.now_ms + 5000)
 
 
@@ -44,7 +44,7 @@ def has_it(server: Server) -> bool:
 def test_no_leader_shortens_a_lease_and_none_keeps_it_for_ever(seed: int) -> None:
     cluster = Cluster(seed=seed)
     leader = cluster.elect()
-    assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), Done)
+    assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), EmptyResult)
     granted_ms = cluster.now_ms
     assert ask(cluster, cluster.followers[0], encode_grant(TTL_MS, 7), "grant") == LeaseResult(
         7, TTL_MS, dict(leader.machine.leases.rows())[7].expires_ms
@@ -81,14 +81,14 @@ def test_a_lease_ends_in_an_idle_cluster_whose_leader_changes_all_the_time() -> 
     """A key of its own is all that was ever written, and no leader lasts as long as it."""
     cluster = Cluster()
     leader = cluster.elect()
-    assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), Done)
+    assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), EmptyResult)
     put_ms = cluster.now_ms
     assert isinstance(ask(cluster, leader, encode_put(KEY, b"v", ttl_ms=TTL_MS), "put"), PutResult)
     leaders = set()
     while any(map(has_it, cluster.living)):
         leader = cluster.leader
         leaders.add((leader.name, leader.replica.node.current_term))
-        leader.replica.transfer(None, cluster.now_ms, cluster.now_ms + 1000)
+        leader.replica.transfer_leadership(None, cluster.now_ms, cluster.now_ms + 1000)
         for _ in range(50):
             keep_house(cluster)
             cluster.advance(STEP_MS, STEP_MS)

@@ -11,9 +11,9 @@ import pytest
 from raftkv.consensus.messages import AppendEntries, ChangeMembers, ChangeMembersReply
 from raftkv.consensus.types import (
     AddLearner,
-    Change,
     HardState,
     Index,
+    MembershipChange,
     Move,
     NodeId,
     Promote,
@@ -39,7 +39,12 @@ N1, N2, N3, N4 = (NodeId(f"n{i}") for i in range(1, 5))
 
 
 def request(
-    cluster: Cluster, server: Server, change: Change, *, force: bool = False, timeout_ms: float = 5000
+    cluster: Cluster,
+    server: Server,
+    change: MembershipChange,
+    *,
+    force: bool = False,
+    timeout_ms: float = 5000,
 ) -> None:
     """Its ticket is "request"."""
     server.replica.change_members(change, force, "request", cluster.now_ms + timeout_ms)
@@ -73,8 +78,8 @@ def test_a_voter_is_removed(through_the_leader: bool) -> None:
     asked = leader if through_the_leader else other
     request(cluster, asked, Remove(gone.name))
     cluster.advance(100)
-    assert asked.answer("request") == asked.replica.node.membership_since  # type: ignore[comparison-overlap]
-    assert asked.replica.last_applied >= asked.replica.node.membership_since
+    assert asked.answer("request") == asked.replica.node.membership_index  # type: ignore[comparison-overlap]
+    assert asked.replica.last_applied >= asked.replica.node.membership_index
     assert voters(asked) == tuple(sorted((leader.name, other.name)))
 
 
@@ -83,12 +88,12 @@ def test_it_is_not_answered_before_the_joint_membership_is_left() -> None:
     leader, gone = cluster.leader, cluster.followers[1]
     request(cluster, leader, Remove(gone.name))
     leader.turn()
-    joint = leader.replica.node.membership_since
+    joint = leader.replica.node.membership_index
     while leader.replica.last_applied < joint:
         envelope = cluster.queue.popleft()
         cluster.servers[envelope.receiver].replica.step(envelope)
         cluster.servers[envelope.receiver].turn()
-    assert leader.replica.node.membership_since > joint, "and left, in its log"
+    assert leader.replica.node.membership_index > joint, "and left, in its log"
     assert not leader.answers
     cluster.settle()
     assert isinstance(leader.answer("request"), int)
@@ -101,7 +106,7 @@ def test_who_asks_for_its_own_removal_hears_of_it(self_asked: bool) -> None:
     gone = cluster.followers[0] if self_asked else cluster.leader
     request(cluster, gone, Remove(gone.name))
     cluster.advance(200)
-    assert gone.answer("request") == gone.replica.node.membership_since  # type: ignore[comparison-overlap]
+    assert gone.answer("request") == gone.replica.node.membership_index  # type: ignore[comparison-overlap]
     assert gone.name not in voters(gone)
     assert cluster.leader is not gone
 
@@ -110,16 +115,16 @@ def test_a_removal_that_a_peer_reports_outlasts_the_memberships_before_it() -> N
     cluster = elected()
     behind = cluster.followers[0].replica
     assert behind.up_to_date_ms > -inf
-    behind.note_omitted(Index(behind.last_applied + 10))
+    behind.on_removal_reported(Index(behind.last_applied + 10))
     request(cluster, cluster.leader, Remove(cluster.followers[1].name))
     cluster.advance(100)
-    assert behind.last_applied == cluster.leader.replica.node.membership_since
+    assert behind.last_applied == cluster.leader.replica.node.membership_index
     assert (behind.up_to_date_ms, behind.read_confirmed_ms) == (-inf, -inf)
 
 
 def test_a_reported_removal_is_ignored_if_that_entry_is_already_applied() -> None:
     member = elected().followers[0].replica
-    member.note_omitted(member.last_applied)
+    member.on_removal_reported(member.last_applied)
     assert member.up_to_date_ms > -inf
 
 
@@ -170,7 +175,7 @@ def test_a_new_member_votes_once_its_data_directory_is_registered() -> None:
     """
     cluster = elected()
     leader = cluster.leader
-    leader.replica.node._core.directory = "own"  # as all nodes have but those of tests
+    leader.replica.node._core.directory_id = "own"  # as all nodes have but those of tests
     cluster.join("n4")
     request(cluster, leader, AddLearner(N4, "n4:1"))
     cluster.advance(1000)
@@ -200,7 +205,7 @@ def test_what_is_there_already_is_done() -> None:
     request(cluster, asked, Remove(NodeId("n9")))
     cluster.settle()
     assert isinstance(asked.answer("request"), int)
-    assert asked.replica.node.membership_since == 0
+    assert asked.replica.node.membership_index == 0
 
 
 def test_what_cannot_be_is_refused() -> None:
@@ -244,7 +249,7 @@ def test_the_second_waits_for_the_first() -> None:
     cluster.advance(1000)
     assert isinstance(leader.answer("request"), int)
     assert isinstance(leader.answer("second"), int)
-    assert leader.replica.node.membership.address(other.name) == "x:1"
+    assert leader.replica.node.membership.get_address(other.name) == "x:1"
 
 
 def test_one_that_never_gets_its_turn_is_not_applied() -> None:
@@ -286,7 +291,7 @@ def test_what_an_old_leader_took_and_lost_is_asked_of_the_next() -> None:
     cluster.drop = set()
     cluster.advance(1500)
     assert isinstance(asked.answer("request"), int)
-    assert asked.replica.node.membership.address(N1) == "x:1"
+    assert asked.replica.node.membership.get_address(N1) == "x:1"
 
 
 def test_what_was_taken_may_happen_yet_though_its_leader_is_lost() -> None:
@@ -341,7 +346,7 @@ def test_only_so_many_wait() -> None:
         request(cluster, cluster.leader, Move(N1, "x:1"))
     with pytest.raises(TooManyRequests):
         request(cluster, cluster.leader, Move(N1, "x:1"))
-    assert cluster.leader.replica.waiting["changes"] == MAX_PENDING_CHANGES
+    assert cluster.leader.replica.pending_counts["changes"] == MAX_PENDING_CHANGES
 
 
 def test_a_joining_node_gets_a_snapshot_and_the_membership_in_it() -> None:
@@ -364,4 +369,4 @@ def test_a_joining_node_gets_a_snapshot_and_the_membership_in_it() -> None:
     cluster.kill(server)
     server.start()
     assert server.replica.node.membership == leader.replica.node.membership
-    assert server.replica.node.membership.address(N1) == "x:1"
+    assert server.replica.node.membership.get_address(N1) == "x:1"

@@ -13,7 +13,7 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Limits
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown, TimedOut, TooManyRequests
-from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.pending import ReplicaLimits
 from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster, Server
 from tests.support.scale import scaled
@@ -330,7 +330,8 @@ def test_a_batch_that_a_full_leader_did_not_take_is_offered_again_also_by_the_le
     cluster.drop = set()
     cluster.advance(2000)
     assert all(
-        len(server.replica.waiting) and not server.replica.waiting["batches"] for server in cluster.living
+        len(server.replica.pending_counts) and not server.replica.pending_counts["batches"]
+        for server in cluster.living
     )
     assert revisions(cluster) == {3}
 

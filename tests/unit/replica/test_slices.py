@@ -27,7 +27,7 @@ def deleting() -> Cluster:
         server.machine.store.slice_rows, server.stops_after_a_slice = 1, True
     ask(cluster.leader, "delete", encode_delete_range(b"k", b"l"), 60_000)
     cluster.advance(100, SLICE_MS)
-    assert all(server.replica.is_within_entry for server in cluster.living)
+    assert all(server.replica.is_mid_entry for server in cluster.living)
     return cluster
 
 
@@ -54,7 +54,7 @@ def test_a_snapshot_from_the_leader_ends_it() -> None:
     leader.put(b"k1")
     cluster.advance(100, SLICE_MS)
     leader.take_snapshot()
-    assert slow.replica.is_within_entry
+    assert slow.replica.is_mid_entry
     slow.receive_snapshot(leader)
     cluster.cut.clear()
     leader.put(b"k2")

@@ -111,7 +111,7 @@ def test_a_follower_that_was_away_gets_it_once() -> None:
     assert isinstance(leader.answer("large"), PutResult)
     cluster.cut.clear()
     cluster.sent_bytes.clear()
-    leader.replica.peer_lost(away.name)
+    leader.replica.on_peer_lost(away.name)
     cluster.advance(10_000, step_ms=10)
     assert away.replica.last_applied == leader.replica.last_applied
     assert cluster.sent_bytes[leader.name, away.name] < 2 * MIB
@@ -141,6 +141,6 @@ def test_what_a_broken_connection_lost_is_sent_again_at_once() -> None:
         for one in cluster.living:
             for other in cluster.living:
                 if one is not other:
-                    one.replica.bulk_link_up(other.name)
+                    one.replica.on_bulk_link_up(other.name)
         cluster.advance(4_500, step_ms=10)
         assert isinstance(asked.answer("large"), PutResult)

@@ -33,7 +33,7 @@ def test_a_snapshot_that_comes_without_its_bytes_is_not_installed() -> None:
     term, before = leader.replica.node.current_term, follower.replica.node.log.last_index
     message = InstallSnapshot(SnapshotMeta(Index(100), term, 5), cluster.membership)
     follower.replica.step(Envelope(leader.name, follower.name, term, message))
-    assert follower.replica.take_ready().installed is None
+    assert follower.replica.take_ready().installed_snapshot is None
     assert follower.replica.node.log.last_index == before
 
 
@@ -80,7 +80,7 @@ def test_a_write_that_comes_back_within_a_snapshot_is_answered_as_unknown() -> N
     answer = writer.answer(b"mine")
     assert isinstance(answer, RaftkvError)
     assert answer.outcome is Outcome.UNKNOWN
-    assert not any(writer.replica.waiting.values())
+    assert not any(writer.replica.pending_counts.values())
     assert writer.machine.store.get(b"mine").version == 1  # type: ignore[union-attr]
 
 
@@ -104,7 +104,7 @@ def test_a_log_that_keeps_entries_for_slow_followers_is_not_applied_twice() -> N
     for _ in range(5):
         leader.put(b"key", ticket=object())
         cluster.settle()
-    meta, chunks = leader.replica.capture()
+    meta, chunks = leader.replica.capture_snapshot()
     leader.snapshot = meta, tuple(chunks)  # and the log is whole
     cluster.kill(leader)
     leader.start()
@@ -116,7 +116,7 @@ def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
     with pytest.raises(InvariantBroken, match="isn't adjacent"):
         ConsensusNode(
             NodeId("n1"),
-            Membership.of("n1"),
+            Membership.from_voters("n1"),
             uniform=lambda a, b: a,
             now_ms=0,
             log=Log(),
@@ -127,11 +127,11 @@ def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
 def test_only_the_snapshot_that_came_is_installed() -> None:
     _, leader, behind = elected_with_one_behind()
     meta, chunks = leader.snapshot
-    restoring = feed(behind.replica.restorer(), chunks)
+    restoring = feed(behind.replica.create_restorer(), chunks)
     term, membership = leader.replica.node.current_term, behind.cluster.membership
-    behind.replica.install(leader.name, term, meta, membership, restoring)
+    behind.replica.install_snapshot(leader.name, term, meta, membership, restoring)
     ready = behind.replica.take_ready()
-    assert ready.installed == meta
+    assert ready.installed_snapshot == meta
     behind.replica.apply(ready)
     assert behind.replica.last_applied == meta.index
     with pytest.raises(InvariantBroken, match="not received"):
@@ -142,10 +142,12 @@ def test_another_one_that_comes_in_the_same_turn_does_not_take_its_place() -> No
     _, leader, behind = elected_with_one_behind()
     meta, chunks = leader.snapshot
     term, members = leader.replica.node.current_term, leader.replica.node.membership
-    behind.replica.install(leader.name, term, meta, members, feed(behind.replica.restorer(), chunks))
+    behind.replica.install_snapshot(
+        leader.name, term, meta, members, feed(behind.replica.create_restorer(), chunks)
+    )
     earlier = SnapshotMeta(Index(meta.index - 1), meta.term, meta.time_ms)
-    behind.replica.install(leader.name, term, earlier, members, behind.replica.restorer())
-    behind.replica.install(leader.name, term, meta, members, behind.replica.restorer())
+    behind.replica.install_snapshot(leader.name, term, earlier, members, behind.replica.create_restorer())
+    behind.replica.install_snapshot(leader.name, term, meta, members, behind.replica.create_restorer())
     behind.replica.apply(behind.replica.take_ready())
     assert behind.replica.last_applied == meta.index
     assert list(behind.machine.export()) == list(leader.machine.export())

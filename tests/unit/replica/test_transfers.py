@@ -13,7 +13,7 @@ from tests.support.replica.harness import Cluster, Server
 
 def request(cluster: Cluster, server: Server, target: str | None, timeout_ms: float = 5000) -> None:
     """Its ticket is "request"."""
-    server.replica.transfer(
+    server.replica.transfer_leadership(
         None if target is None else NodeId(target), "request", cluster.now_ms + timeout_ms
     )
 
@@ -95,7 +95,7 @@ def test_writes_wait_and_the_next_leader_decides_them_once() -> None:
     for server in cluster.living:
         server.put(server.name.encode())
     cluster.settle()
-    assert old.replica.waiting["commands"] == 1
+    assert old.replica.pending_counts["commands"] == 1
     assert not any(server.answers for server in cluster.living)
     cluster.drop = set()
     cluster.advance(51)
@@ -161,7 +161,7 @@ def test_another_transfer_ends_the_first() -> None:
     cluster.settle()
     request(cluster, old, one.name)
     cluster.settle()
-    old.replica.transfer(other.name, "second", cluster.now_ms + 5000)
+    old.replica.transfer_leadership(other.name, "second", cluster.now_ms + 5000)
     cluster.drop = {TimeoutNow}  # so that the old leader has time to say so
     cluster.settle()
     cluster.advance(4)
@@ -232,9 +232,9 @@ def test_a_node_that_stops_tells_who_waits() -> None:
     cluster.drop = {TransferLeadership}
     request(cluster, asked, other.name)
     cluster.settle()
-    assert asked.replica.waiting["transfers"] == 1
+    assert asked.replica.pending_counts["transfers"] == 1
     (answer,) = asked.replica.fail_all(ShuttingDown, "stopping")
     assert answer[0] == "request"
     assert isinstance(answer[1], ShuttingDown)
     assert answer[1].outcome is Outcome.UNKNOWN
-    assert asked.replica.waiting["transfers"] == 0
+    assert asked.replica.pending_counts["transfers"] == 0

@@ -66,7 +66,7 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
     replica = follower.replica
     while True:
         replica.apply(replica.take_ready())
-        if not replica.has_more:
+        if not replica.needs_another_turn:
             break
         assert replica.up_to_date_ms == float("-inf"), (
             f"{replica.last_applied} of {replica.node.commit_index}"

@@ -7,8 +7,8 @@ import pytest
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
-from raftkv.replica.waiting import Answer, ReplicaLimits
-from raftkv.state_machine.commands.cost import PLAIN
+from raftkv.replica.pending import Completion, ReplicaLimits
+from raftkv.state_machine.commands.cost import PLAIN_COST
 from raftkv.state_machine.commands.results import BatchResult, IncrementResult, PutResult
 from tests.support.replica.harness import Server
 from tests.support.replica.work import INCREMENTS, ask, costly, upgraded
@@ -19,7 +19,7 @@ def note_turns(server: Server) -> list[int]:
     """How many entries each turn applies, from now on."""
     replica, apply, taken = server.replica, server.replica.apply, []
 
-    def noting(ready: Ready) -> list[Answer]:
+    def noting(ready: Ready) -> list[Completion]:
         before = replica.last_applied
         answers = apply(ready)
         taken.append(replica.last_applied - before)
@@ -134,5 +134,5 @@ def test_a_turn_applies_a_bounded_amount_of_work() -> None:
     cluster.advance(1_500)
     assert server.machine.store.revision == revision
     costly_turns = 4
-    turns_of_puts = PLAIN * 10_000 // (ReplicaLimits().max_turn_work + PLAIN * 1_000)
+    turns_of_puts = PLAIN_COST * 10_000 // (ReplicaLimits().max_turn_work + PLAIN_COST * 1_000)
     assert sum(each > 0 for each in taken) >= costly_turns + turns_of_puts, taken

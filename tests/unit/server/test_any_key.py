@@ -35,27 +35,27 @@ from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportChanges
 from raftkv.state_machine.engine.shards import shard_of_range
 from raftkv.state_machine.store.locks import shard_of_row
-from raftkv.state_machine.store.ring import shard_of
-from raftkv.state_machine.store.row import FIRST_KEY, client_key, stored_key
+from raftkv.state_machine.store.ring import shard_of_key
+from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, to_stored_key
 from raftkv.state_machine.store.store import prefix_end
 from tests.support.server.embedded import add_group, with_token
 from tests.support.waiting import DEADLINE_S, until
 
 KEYS = sorted(bytes(each) for size in (1, 2, 3) for each in product(b"\0\1\xff", repeat=size))
-MOVED = {shard_of(key) for key in (b"\0", b"\0\xff\1", b"t")}
+MOVED = {shard_of_key(key) for key in (b"\0", b"\0\xff\1", b"t")}
 TTL_S = 3600
 
 
 def test_the_translation_preserves_order_prefixes_and_shards() -> None:
-    stored = list(map(stored_key, KEYS))
+    stored = list(map(to_stored_key, KEYS))
     assert stored == sorted(stored)
-    assert stored[0] == stored_key(b"") == FIRST_KEY
-    assert list(map(client_key, stored)) == KEYS
+    assert stored[0] == to_stored_key(b"") == FIRST_KEY
+    assert list(map(to_client_key, stored)) == KEYS
     for key, its in zip(KEYS, stored, strict=True):
-        assert prefix_end(its) == ((end := prefix_end(key)) and stored_key(end))
-        assert shard_of_row(its) == shard_of_range(its, its + b"\0") == shard_of(key)
+        assert prefix_end(its) == ((end := prefix_end(key)) and to_stored_key(end))
+        assert shard_of_row(its) == shard_of_range(its, its + b"\0") == shard_of_key(key)
     with pytest.raises(ValueError, match="reserved"):
-        client_key(b"\0auth/user/ada")
+        to_client_key(b"\0auth/user/ada")
 
 
 def keys_of(found: Iterable[Any]) -> list[bytes]:
@@ -204,7 +204,7 @@ async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncCli
             assert (await client.txn().when(absent(key)).then(Put(key, "mine")).commit()).succeeded
         assert (await client.history.rollback("", to=before)).deleted == len(names)
         database = nodes[0].database
-        for key in [key for key in names if shard_of(key) not in MOVED]:
+        for key in [key for key in names if shard_of_key(key) not in MOVED]:
             await database.put(key, b"embedded", deadline=float("inf"))
             assert (await client.get(key)).value == b"embedded"
             assert (await database.delete(key, deadline=float("inf"))).deleted

@@ -30,7 +30,7 @@ def backup(node: Lone) -> MachineBackup:
 
 
 def read_back(pieces: MachineBackup) -> tuple[BackupSummary, KvMachine]:
-    restore = KvMachine().restorer()
+    restore = KvMachine().create_restorer()
     summary = check_backup(Path("backup"), io.BytesIO(b"".join(pieces)), restore.feed)
     return summary, restore.finish()
 

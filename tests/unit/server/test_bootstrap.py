@@ -63,7 +63,7 @@ async def test_a_cluster_of_one_begins_at_once_at_the_newest_level() -> None:
     for entry in one.log:
         if entry.kind is EntryKind.BATCH:
             machine.apply(entry.time_ms, entry.data)
-    assert (machine.level, machine.store.revision) == (FEATURE_LEVEL, 0)
+    assert (machine.feature_level, machine.store.revision) == (FEATURE_LEVEL, 0)
 
 
 @pytest.mark.parametrize("seed", range(scaled(24)))

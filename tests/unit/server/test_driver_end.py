@@ -98,11 +98,11 @@ def broken(*_: Any) -> Any:
     raise RuntimeError("a bug")
 
 
-@pytest.mark.parametrize("method", ["tick", "step", "peer_lost", "persisted", "take_ready", "apply"])
+@pytest.mark.parametrize("method", ["tick", "step", "on_peer_lost", "on_persisted", "take_ready", "apply"])
 async def test_a_bug_anywhere_in_the_replica_stops_the_node_once(method: str) -> None:
     rig, waiters = await with_waiters()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rig.replica.node if method == "persisted" else rig.replica, method, broken)
+        patch.setattr(rig.replica.node if method == "on_persisted" else rig.replica, method, broken)
         rig.driver.on_peer_lost(NodeId("n2"))
         await rig.hear("n2", HeartbeatReply(1))
         await rig.complete(len(rig.under_way))
@@ -147,7 +147,7 @@ async def test_a_read_that_is_granted_but_not_applied_still_waits() -> None:
     (asked,) = rig.sent(ReadIndex)
     assert isinstance(asked, ReadIndex)
     await rig.hear("n2", ReadIndexReply(asked.context, Index(1)))
-    assert rig.replica.waiting["barriers"] == 1
+    assert rig.replica.pending_counts["barriers"] == 1
     await rig.hear("n2", Heartbeat(Index(1), Index(1), 2))
     assert read.done()
-    assert rig.replica.waiting["barriers"] == 0
+    assert rig.replica.pending_counts["barriers"] == 0

@@ -26,7 +26,9 @@ CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> Housekeeping:
     """Of n1, one of n1 and n2, which proposes to ``table``."""
     now_ms = round(asyncio.get_running_loop().time() * 1000) if leads else None
-    node = SimpleNamespace(node_id=NodeId("n1"), cluster_time_ms=now_ms, membership=Membership.of("n1", "n2"))
+    node = SimpleNamespace(
+        node_id=NodeId("n1"), cluster_time_ms=now_ms, membership=Membership.from_voters("n1", "n2")
+    )
     core: Any = SimpleNamespace(
         config=CONFIG,
         replica=SimpleNamespace(node=node),
@@ -58,7 +60,7 @@ async def test_leases_expire_during_an_upgrade() -> None:
 async def test_a_restored_history_is_dated_before_the_first_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else that write couldn't be undone by a time."""
     table = Table()
-    table.machine.timeline.begin(0)
+    table.machine.timeline.start_history_at(0)
     monkeypatch.setattr(table.machine, "wall_clock", lambda: 1_000_000)
     running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
     await advance(Intervals().housekeeping_s * 1000 + 1)
@@ -89,10 +91,10 @@ async def test_an_idle_follower_frees_compacted_history() -> None:
         await table.propose(command, float("inf"))
     history = table.machine.store.history
     assert history is not None
-    assert history._gone
+    assert history._blocks_to_free
     running = asyncio.create_task(housekeeping(table, leads=False).run(Intervals().housekeeping_s))
     await advance(150)
-    assert not history._gone
+    assert not history._blocks_to_free
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 

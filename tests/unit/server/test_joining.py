@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from raftkv.config import Address, Config, parse_cluster
-from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
 from raftkv.errors import StartError
 from raftkv.launcher import free_ports
 from raftkv.server.bootstrap import joining
@@ -154,7 +154,7 @@ async def test_a_node_that_adds_itself_follows_until_it_has_had_an_entry(
         first = await enter(adding)
         wal, _ = open_wal(OsFiles(), tmp_path, cluster_id=first.cluster_id, node_id=first.node_id)
         entry = Entry(Index(1), Term(1), EntryKind.BATCH, 0, b"")
-        wal.commit([Write(HardState(Term(1), None), (entry,) * entries)])
+        wal.commit([StorageWrite(HardState(Term(1), None), (entry,) * entries)])
         wal.close()
         assert (await enter(adding) != first) == follows
 
@@ -173,7 +173,7 @@ async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Pa
         assert (other.cluster_id, other.contacts) == ("f" * 16, {"n1": "a:1"})
         assert other.directory != first.directory
         wal, _ = open_wal(files, tmp_path, cluster_id=other.cluster_id, node_id=other.node_id)
-        wal.commit([Write(HardState(Term(1), None), ())])
+        wal.commit([StorageWrite(HardState(Term(1), None), ())])
         wal.close()
     async with member(ANSWER) as (url, asked):
         assert await enter(joiner(tmp_path, url)) == other

@@ -15,12 +15,12 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import (
     NO_MEMBERS,
     AddLearner,
-    Change,
     Entry,
     EntryKind,
     Index,
     Learner,
     Membership,
+    MembershipChange,
     NodeId,
     RegisterRun,
     Run,
@@ -41,8 +41,8 @@ N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 DISK, START = "0123456789abcdef", "fedcba9876543210"
 RUN = Run(DISK, 3, START)
 AT = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
-THREE = Membership.of("n1", "n2", "n3", addresses=AT)
-WITHOUT_ME = Membership.of("n2", "n3", addresses={"n2": "b:2", "n3": "c:3"})
+THREE = Membership.from_voters("n1", "n2", "n3", addresses=AT)
+WITHOUT_ME = Membership.from_voters("n2", "n3", addresses={"n2": "b:2", "n3": "c:3"})
 
 
 def listed(*nodes: NodeId) -> dict[NodeId, str]:
@@ -63,7 +63,7 @@ class Process:
         self.node = SimpleNamespace(
             node_id=N1,
             membership=membership,
-            membership_since=Index(0),
+            membership_index=Index(0),
             is_repairing=False,
             possible_memberships=[membership],
             leader=N2,
@@ -71,12 +71,12 @@ class Process:
             role=None,
             timing=Timing(),
             log=log or Log(),
-            may_stand=N1 in membership.electorate,
+            can_campaign=N1 in membership.all_voters,
         )
         self.replica: Any = SimpleNamespace(node=self.node, last_applied=Index(0))
         self.linked: list[tuple[Mapping[NodeId, str], str]] = []
         self.refusing: str | None = None
-        self.asked: list[Change] = []
+        self.asked: list[MembershipChange] = []
         self.move_error: ChangeRefused | None = None
         self.ended = 0
         self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
@@ -104,7 +104,7 @@ class Process:
     def refuse(self, detail: str | None) -> None:
         self.refusing = detail
 
-    async def change_members(self, change: Change, *, force: bool, deadline: float) -> Index:
+    async def change_members(self, change: MembershipChange, *, force: bool, deadline: float) -> Index:
         assert not force
         self.asked.append(change)
         if self.move_error is not None:
@@ -116,8 +116,8 @@ class Process:
 
     def turn(self, membership: Membership, since: int) -> None:
         """A turn in which ``membership`` came into force."""
-        self.node.membership, self.node.membership_since = membership, Index(since)
-        self.node.may_stand = N1 in membership.electorate
+        self.node.membership, self.node.membership_index = membership, Index(since)
+        self.node.can_campaign = N1 in membership.all_voters
         self.members.after_turn(SimpleNamespace(membership=membership))  # type: ignore[arg-type]
 
     async def look_for(self, seconds: float) -> None:
@@ -130,14 +130,14 @@ async def test_links_follow_the_membership_in_force() -> None:
     process = Process(THREE)
     process.members.start()
     process.members.after_turn(SimpleNamespace(membership=None))  # type: ignore[arg-type]
-    process.turn(Membership.of("n1", "n2", addresses={"n1": "a:1", "n2": "b:9"}), 5)
+    process.turn(Membership.from_voters("n1", "n2", addresses={"n1": "a:1", "n2": "b:9"}), 5)
     assert process.linked == [(listed(N2, N3), "a:1"), ({N2: "b:9"}, "a:1")]
 
 
 async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() -> None:
     """Else it would reject the new one for ever, which may lead."""
     runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
-    process = Process(replace(THREE, runs=runs))
+    process = Process(replace(THREE, incarnations=runs))
     process.members.start()
     for index, directories in ((0, {N3: "new"}), (7, {N2: "disk2", N3: 7}), (7, {N2: "disk2", N3: "new"})):
         assert process.runs == dict(runs)
@@ -152,10 +152,10 @@ async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() ->
 async def test_one_that_counts_no_votes_hears_whoever_leads() -> None:
     """A new member's log begins with lists from long ago, and all the others may have been replaced since."""
     runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
-    process = Process(replace(WITHOUT_ME, runs=runs))
+    process = Process(replace(WITHOUT_ME, incarnations=runs))
     process.members.start()
     assert process.runs == {}
-    process.turn(replace(THREE, runs=runs), 7)
+    process.turn(replace(THREE, incarnations=runs), 7)
     assert process.runs == dict(runs)
 
 
@@ -299,8 +299,8 @@ async def test_a_snapshot_says_who_the_members_are(tmp_path: Path) -> None:
         await node.fill(1, 20)
         taken = await node.snapshots.take()
         membership = node.replica.node.membership
-        assert membership.learner(N2) == Learner(N2)
-        assert taken.meta.index > node.replica.node.membership_since
+        assert membership.get_learner(N2) == Learner(N2)
+        assert taken.meta.index > node.replica.node.membership_index
     async with lone(tmp_path) as node:
         assert node.replica.node.log.boundary.index == taken.meta.index
         assert node.replica.node.membership == membership

@@ -96,11 +96,11 @@ def test_tiny_keys_take_no_more_memory_than_is_counted(ttl_ms: int) -> None:
 def test_a_restored_store_shares_its_rows_with_the_history() -> None:
     driven, machine = Driven(), KvMachine()
     driven.do(encode_put(b"k", b"value"))
-    restoring = machine.restorer()
+    restoring = machine.create_restorer()
     for chunk in driven.machine.export():
         restoring.feed(chunk)
     restoring.finish()
-    assert machine.store.row(b"k") is next(machine.store.changes_since(0))[3]
+    assert machine.store.get_row(b"k") is next(machine.store.changes_since(0))[3]
 
 
 def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor:
@@ -143,7 +143,7 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
         assert monitor.report() == {"log_at_limit": True, "log_full": True}
         assert monitor.quota.waits_for == "n1 (the leader)"
         assert not node.replica.node.is_paused
-        assert not node.replica.node.unfit, "under heavy load, leadership would move all the time"
+        assert not node.replica.node.unhealthy_reason, "under heavy load, leadership would move all the time"
         node.worker.resume()
         await until(lambda: not node.snapshots.is_taking)
         monitor.check()
@@ -166,7 +166,7 @@ REPORTS: dict[str, dict[str, int]] = {
     "full": {"log_at_limit": True},
     "asks": {"log_at_limit": True, "log_full": True},
 }
-THREE = Membership.of("n1", "n2", "n3")
+THREE = Membership.from_voters("n1", "n2", "n3")
 WITH_LEARNER = Membership(THREE.voters, learners=(Learner(NodeId("n4"), promote=False),))
 JOINT = Membership((NodeId("n1"), NodeId("n4"), NodeId("n5")), outgoing=THREE.voters)
 NEEDED = "needed for a majority"

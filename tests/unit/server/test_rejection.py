@@ -27,15 +27,15 @@ WRONG_DATA = (CloseCode.WRONG_DATA, "older copy")
 class Process:
     def __init__(self, *voters: str, node: ConsensusNode | None = None) -> None:
         runs = tuple((NodeId(voter), Run(f"disk of {voter}", 1, "x")) for voter in sorted(voters))
-        membership = Membership(Membership.of(*voters).voters, runs=runs)
+        membership = Membership(Membership.from_voters(*voters).voters, runs=runs)
         self.node: Any = node or SimpleNamespace(
-            node_id=N1, membership=membership, added_at=5, leader=None, role=Follower(None, 0.0)
+            node_id=N1, membership=membership, join_index=5, leader=None, role=Follower(None, 0.0)
         )
         self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
         self.statuses: dict[NodeId, dict[str, Any]] = {}
         self.failures: list[StartError] = []
         self.removed = 0
-        replica = SimpleNamespace(node=self.node, note_omitted=lambda index: None)
+        replica = SimpleNamespace(node=self.node, on_removal_reported=lambda index: None)
         core: Any = SimpleNamespace(replica=replica, network=self)
         self.standing = RejectionMonitor(core, self.failures.append, self._on_removed)
 
@@ -96,7 +96,7 @@ async def test_a_later_committed_list_without_it_is_evidence() -> None:
     assert (process.removed, process.failures) == (1, [])
 
 
-WITH, WITHOUT = Membership.of("n1", "n2", "n3"), Membership.of("n2", "n3")
+WITH, WITHOUT = Membership.from_voters("n1", "n2", "n3"), Membership.from_voters("n2", "n3")
 NAMESAKE = Membership(WITH.voters, runs=((N1, Run("lost", 1, "x")),))
 
 

@@ -21,7 +21,7 @@ N2, N3 = NodeId("n2"), NodeId("n3")
 def behind(node: Lone, **members: int) -> None:
     """Members that make progress, and have the log up to so far."""
     progress = {
-        NodeId(name): Progress(Index(index + 1), 0.0, answered=True, match_index=Index(index))
+        NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
         for name, index in members.items()
     }
     role, needed_after = leader(**progress), node.snapshots.retention.needed_after
@@ -87,11 +87,11 @@ def leader(**members: Progress) -> Leader:
 def test_only_members_that_make_progress_count() -> None:
     now_s = 0.0
     retention = Retention(lambda: now_s)
-    moves, stands = (Progress(Index(6), 0.0, answered=True, match_index=Index(5)) for _ in range(2))
+    moves, stands = (Progress(Index(6), 0.0, has_responded=True, match_index=Index(5)) for _ in range(2))
     role = leader(n2=moves, n3=stands, n4=Progress(Index(6), 0.0, match_index=Index(5)))
     assert retention.needed_after(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
     now_s = STALL_S
-    moves.acknowledged(Index(7))
+    moves.record_ack(Index(7))
     assert retention.needed_after(role, Index(0)) == {N2: 7}
     assert retention.needed_after(role, Index(8)) == {}, "only a snapshot can help"
     assert retention.needed_after(Follower(None, 0.0), Index(0)) == {}

@@ -16,7 +16,9 @@ from tests.support.server.lone import config_of
 def test_it_remembers_its_own_starts(tmp_path: Path) -> None:
     """It forgot those before the removed member's last start, and was rejected (seed 708255)."""
     files, config = OsFiles(), config_of(tmp_path)
-    former = replace(Membership.of("n1"), runs=((config.node_id, Run("a" * 16, 7, "b" * 16)),))
+    former = replace(
+        Membership.from_voters("n1"), incarnations=((config.node_id, Run("a" * 16, 7, "b" * 16)),)
+    )
     cluster = NewCluster("0" * 16, {}, ((EntryKind.CONFIG, encode_membership(former)),))
     identity = begin_log(files, tmp_path, open_identity(files, tmp_path, config.node_id), cluster)
     numbers = []

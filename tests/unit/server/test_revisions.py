@@ -13,7 +13,7 @@ from raftkv.errors import NotReached, Outcome, ShardMoved, ShuttingDown, TooMany
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.server.embedded import configs
 from tests.support.virtual_time import after, settle
 
@@ -105,6 +105,6 @@ async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> Non
         await own.call("steps", "home", [encode(steps.Begin("g1", []))], deadline=after(60_000))
         fresh = Consistency("stale", min_revision=1_000)
         reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))
-        await own.call("steps", "home", [encode(steps.Freeze(shard_of(b"k"), 2))], deadline=after(60_000))
+        await own.call("steps", "home", [encode(steps.Freeze(shard_of_key(b"k"), 2))], deadline=after(60_000))
         with pytest.raises(ShardMoved):
             await reading

@@ -71,7 +71,7 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
         first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())
-        await until(lambda: len(places()) == 2 and node._started.database._hub.for_locks > 0)
+        await until(lambda: len(places()) == 2 and node._started.database._hub.lock_watcher_count > 0)
         _, place = places()
         await rotate(node, file, NEW)
         await first.release()

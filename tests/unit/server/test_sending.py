@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Index, Mark, NodeId, Term
+from raftkv.consensus.types import Index, NodeId, Term, WriteMark
 from raftkv.server.snapshots.sending import SnapshotSender
 from raftkv.transport.snapshot_transfer import SnapshotNotAccepted
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
@@ -27,7 +27,7 @@ ENOUGH = 1 << 30
 
 def asks(*peers: NodeId) -> Ready:
     """The core asks a snapshot for them."""
-    return Ready((), None, (), Mark(Term(1), Index(0), 0), (), (), None, peers)
+    return Ready((), None, (), WriteMark(Term(1), Index(0), 0), (), (), None, peers)
 
 
 class Wire:
@@ -69,7 +69,7 @@ async def leader(
         await node.fill(1, 200, value_bytes=1000)
         await node.snapshots.take()
         ended: list[NodeId] = []
-        driver = cast(Any, SimpleNamespace(snapshot_ended=ended.append))
+        driver = cast(Any, SimpleNamespace(on_snapshot_send_done=ended.append))
         wire, reader = Wire(), MemoryWorker()
         config = replace(node.core.config, snapshot_send_bytes_per_s=bytes_per_s)
         core = replace(node.core, config=config, driver=driver, network=cast(Any, wire))

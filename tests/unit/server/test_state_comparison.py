@@ -26,7 +26,7 @@ class Compared:
     def __init__(self, *voters: str) -> None:
         self.machine = KvMachine()
         self.stops: list[StartError] = []
-        node = ConsensusNode(N1, Membership.of(*voters), uniform=lambda least, _: least, now_ms=0.0)
+        node = ConsensusNode(N1, Membership.from_voters(*voters), uniform=lambda least, _: least, now_ms=0.0)
         self.node = node
         core: Any = SimpleNamespace(replica=SimpleNamespace(node=node), machine=self.machine)
         self.comparing = StateComparison(core, self.stops.append)
@@ -112,7 +112,7 @@ def test_an_alarm_goes_with_the_member_that_it_names(monkeypatch: pytest.MonkeyP
     point = compared.point
     assert compared.look(n2=point, n3=other(point)) is not None
     assert compared.look(n2=point, n3=None) is not None  # what was said stays said
-    members = Membership.of("n1", "n2", "n4")
+    members = Membership.from_voters("n1", "n2", "n4")
     monkeypatch.setattr(type(compared.node), "membership", property(lambda _: members))
     assert compared.look(n2=point, n4=point) is None
 

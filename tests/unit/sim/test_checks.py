@@ -13,8 +13,8 @@ from raftkv.consensus.types import (
     InvariantBroken,
     NodeId,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
 )
 from raftkv.sim.checks.checks import check_transfer_target
 from raftkv.sim.world.durable import DurableState
@@ -48,7 +48,7 @@ def test_room_may_be_made_before_an_installed_snapshot_is_in_the_log() -> None:
     node = disk(1, *[1] * 40)
     node.add_snapshot(SnapshotMeta(Index(24), Term(1), 0))
     installed = SnapshotMeta(Index(40), Term(1), 0)
-    begins_after = [Write(None, (), installed)]
+    begins_after = [StorageWrite(None, (), installed)]
     with pytest.raises(InvariantBroken, match="but needed from 24"):  # it isn't durable
         node.remove_log_before(installed.index, waiting=begins_after)
     node.add_snapshot(installed)

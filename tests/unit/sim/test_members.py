@@ -34,7 +34,7 @@ def test_a_seed_without_spares_is_as_it_was_drawn() -> None:
 
 
 def test_what_is_committed_last_counts() -> None:
-    one, other = Membership.of("n1"), Membership.of("n1", "n2")
+    one, other = Membership.from_voters("n1"), Membership.from_voters("n1", "n2")
     log = [
         Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(one)),
         Entry(Index(2), Term(1), EntryKind.CONFIG, 0, encode_membership(other)),

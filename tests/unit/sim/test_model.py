@@ -9,9 +9,9 @@ from raftkv.sim.checks.reference import Reference
 from raftkv.state_machine.commands import cost
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.idempotency.numbers import numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
 from tests.support.state_machine.encoded import (
     encode_as_user,
     encode_batch_of,
@@ -35,8 +35,8 @@ from tests.support.state_machine.encoded import (
 CLIENT = "0123456789abcdef" * 2
 COUNT = encode_once("payment", b"print", encode_increment(b"n", 2))
 HOLDS = [
-    Compare(b"n", Target.VALUE, Relation.EQUAL, b"2"),
-    Compare(b"", Target.VERSION, Relation.GREATER, 0, b""),
+    Compare(b"n", CompareTarget.VALUE, CompareOperator.EQUAL, b"2"),
+    Compare(b"", CompareTarget.VERSION, CompareOperator.GREATER, 0, b""),
 ]
 RANGE = encode_range(b"a", b"n", 2, reverse=True)
 MORTAL = encode_put(b"e", b"5", ttl_ms=500)
@@ -67,16 +67,16 @@ STEPS = (  # (cluster time, command): each changes something
     (220, encode_put(b"h", b"8", ttl_ms=500)),
     (230, encode_put(b"h", b"9")),  # and with its key, that of its own
     (240, encode_revoke(9)),
-    (250, encode_once(numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
-    (260, encode_once(numbered_key(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
-    (270, encode_once(numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
+    (250, encode_once(format_numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
+    (260, encode_once(format_numbered_key(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
+    (270, encode_once(format_numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
     (280, encode_delete_range(b"", None, 2)),
     (290, encode_delete_range(b"", None)),
     (300, encode_as_user("ada", encode_once("hers", b"print", encode_grant(500)))),
     (310, encode_as_user("bob", encode_once("hers", b"other", encode_put(b"i", b"z", ttl_ms=500)))),
     (320, encode_once("hers", b"print", encode_grant(500))),  # credentials have become optional
     (330, encode_as_user("ada", COUNT)),  # and required
-    (340, encode_as_user("ada", encode_once(numbered_key("0" * 32, 1, 1), b"print", encode_grant(500)))),
+    (340, encode_as_user("ada", encode_once(format_numbered_key("0" * 32, 1, 1), b"print", encode_grant(500)))),
 )  # fmt: skip
 
 
@@ -120,10 +120,16 @@ def test_what_differs_is_seen(steps: int, instead: bytes, what: str) -> None:
 
 COSTLY = [
     encode_txn([], [encode_put(b"r%d" % number, b"x%d" % number, lease=7) for number in range(9)], []),
-    encode_txn([Compare(b"r", Target.VERSION, Relation.GREATER, 0, b"s")] * 2, [encode_put(b"r0", b"y")], []),
-    encode_txn([Compare(b"r", Target.VERSION, Relation.GREATER, 1, b"s")], [], [encode_get(b"r0")]),
+    encode_txn(
+        [Compare(b"r", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"s")] * 2,
+        [encode_put(b"r0", b"y")],
+        [],
+    ),
+    encode_txn(
+        [Compare(b"r", CompareTarget.VERSION, CompareOperator.GREATER, 1, b"s")], [], [encode_get(b"r0")]
+    ),
     encode_txn([], [encode_put(b"large", bytes(3000)), encode_increment(b"n", 1), RANGE], []),
-    encode_txn([Compare(b"large", Target.VALUE, Relation.NOT_EQUAL, b"", b"")], [MORTAL], []),
+    encode_txn([Compare(b"large", CompareTarget.VALUE, CompareOperator.NOT_EQUAL, b"", b"")], [MORTAL], []),
     encode_txn(
         [], [encode_put(b"q", b"z"), encode_range(b"r", None, 5), encode_delete_range(b"r2", b"r5")], []
     ),
@@ -134,7 +140,7 @@ COSTLY = [
 ]
 
 
-@pytest.mark.parametrize("work_limit", range(0, 2 * cost.RANGE + 150, 7))
+@pytest.mark.parametrize("work_limit", range(0, 2 * cost.RANGE_COST + 150, 7))
 @pytest.mark.parametrize("together", [1, 3, len(COSTLY)])
 def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
     """... to the step, by themselves and with others in their entry."""

@@ -15,8 +15,8 @@ from raftkv.consensus.types import (
     InvariantBroken,
     NodeId,
     SnapshotMeta,
+    StorageWrite,
     Term,
-    Write,
 )
 from raftkv.sim.checks.reference import Reference
 from raftkv.sim.world.durable import DurableState
@@ -103,15 +103,15 @@ def test_a_value_that_differs_is_seen(value: bytes) -> None:
 
 def test_an_installed_snapshot_replaces_a_log_that_does_not_hold_its_end() -> None:
     durable = DurableState(entries(1, 1, 2, 2, 2), entries=entries(1, 1, 1))
-    durable.confirm([Write(None, (), meta(4, 2))])
+    durable.confirm([StorageWrite(None, (), meta(4, 2))])
     assert durable.entries == entries(1, 1, 2, 2)
-    durable.confirm([Write(None, (), meta(3, 2))])
+    durable.confirm([StorageWrite(None, (), meta(3, 2))])
     assert durable.entries == entries(1, 1, 2, 2), "what follows that entry stays"
 
 
 def test_a_log_must_not_rest_on_a_snapshot_that_is_not_durable() -> None:
     durable = DurableState(entries(1, 1, 1))
-    write = Write(None, (), meta(2))
+    write = StorageWrite(None, (), meta(2))
     assert not durable.is_backed(write)
     durable.add_snapshot(meta(2))
     assert durable.is_backed(write)

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from raftkv.state_machine.commands import cost
-from raftkv.state_machine.commands.results import GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.state_machine.commands.results import (
+    GetResult,
+    RangeResult,
+    RejectedResult,
+    RejectionCode,
+    TxnResult,
+)
 from raftkv.state_machine.store import history
 from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import (
@@ -34,12 +40,12 @@ def test_a_transaction_that_reads_too_much_changes_nothing(driven: Driven) -> No
     gets = [encode_get(key) for key in (b"a", b"b", b"c")]
     put = encode_put(b"new", b"")
     refused = driven.do(encode_txn([], [put, *gets], []))
-    assert isinstance(refused, Rejected)
-    assert refused.reason is Reason.ANSWER_TOO_LARGE
+    assert isinstance(refused, RejectedResult)
+    assert refused.reason is RejectionCode.ANSWER_TOO_LARGE
     assert driven.machine.store.get(b"new") is None
     assert isinstance(driven.do(encode_txn([], [put, *gets[:2]], [])), TxnResult)
     nested = encode_txn([], [gets[0], encode_txn([], gets[1:], [])], [])
-    assert isinstance(driven.do(nested), Rejected)
+    assert isinstance(driven.do(nested), RejectedResult)
 
 
 def test_a_range_ends_early(driven: Driven) -> None:
@@ -53,7 +59,7 @@ def test_the_operations_of_a_batch_share_it(driven: Driven) -> None:
     gets = [encode_get(key) for key in (b"a", b"none", b"b", b"c")]
     result = driven.do(encode_batch_of([*gets, encode_put(b"new", b"")]))
     kinds = [type(each) for each in result.results[:4]]
-    assert kinds == [GetResult, GetResult, GetResult, Rejected]
+    assert kinds == [GetResult, GetResult, GetResult, RejectedResult]
     assert driven.machine.store.get(b"new") is not None
     assert isinstance(driven.do(encode_batch_of(gets[:3])).results[2], GetResult), "each command anew"
 
@@ -62,7 +68,7 @@ def test_the_operations_of_a_batch_share_it(driven: Driven) -> None:
 def test_a_key_that_changed_often_is_known_at_each_revision(
     monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
-    monkeypatch.setattr(history, "_MAX_STEPS", steps)
+    monkeypatch.setattr(history, "_MAX_LOOKBACK_STEPS", steps)
     driven = Driven()
     store = driven.machine.store
     expected: list[bytes | None] = [None]

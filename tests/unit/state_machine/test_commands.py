@@ -18,7 +18,7 @@ from raftkv.state_machine.commands.commands import (
 from raftkv.state_machine.commands.etcd import EtcdCommand, ImportPart
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import Result
-from raftkv.state_machine.commands.steps import Step
+from raftkv.state_machine.commands.steps import ShardingStep
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
 GOLDEN = {
@@ -89,7 +89,7 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
             "BeginImport=1 ImportLeases=2 ImportChanges=3 CompactImport=4 FollowImport=5 FinishImport=6",
         ),
         (
-            Step,
+            ShardingStep,
             "Begin=1 Join=2 Prepare=3 Import=4 Freeze=5 Activate=6 Refuse=7 Thaw=8 Drop=9 Sweep=10 "
             "Confirm=11 Follow=12 Leave=13 Fence=14 TakeOver=15",
         ),

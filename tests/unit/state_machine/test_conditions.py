@@ -71,4 +71,4 @@ def test_delete(condition: Condition, at: int, expected: bool) -> None:
 
 @pytest.mark.parametrize(("condition", "at", "expected"), CASES)
 def test_a_read(condition: Condition, at: int, expected: bool) -> None:
-    assert condition.holds(at) is expected
+    assert condition.is_met(at) is expected

@@ -8,8 +8,12 @@ import msgpack
 import pytest
 
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.results import CustomResult, Malformed, PutResult
-from raftkv.state_machine.engine.custom_machine import CustomMachineError, Guest, HostMachine
+from raftkv.state_machine.commands.results import CustomResult, MalformedResult, PutResult
+from raftkv.state_machine.engine.custom_machine import (
+    CompositeMachine,
+    CustomMachineError,
+    CustomStateMachine,
+)
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.state_machine.encoded import encode_batch_of, encode_custom, encode_once, encode_put
 from tests.support.state_machine.words import Words
@@ -18,8 +22,8 @@ from tests.support.state_machine.words import Words
 class Host:
     """A machine with a log of its own."""
 
-    def __init__(self, guest: Guest) -> None:
-        self.machine = HostMachine(guest)
+    def __init__(self, guest: CustomStateMachine) -> None:
+        self.machine = CompositeMachine(guest)
         self.seq = 0
 
     def do(self, command: bytes, time_ms: int = 5) -> object:
@@ -31,9 +35,9 @@ class Host:
         return applied.results[0]
 
 
-def copy(source: HostMachine, guest: Guest) -> HostMachine:
-    other = HostMachine(guest)
-    restoring = other.restorer()
+def copy(source: CompositeMachine, guest: CustomStateMachine) -> CompositeMachine:
+    other = CompositeMachine(guest)
+    restoring = other.create_restorer()
     for chunk in source.export():
         restoring.feed(chunk)
     assert restoring.finish() is other
@@ -54,7 +58,7 @@ def test_a_refusal_is_the_answer_and_changes_nothing() -> None:
     words = Words()
     host = Host(words)
     host.do(encode_custom(b"one"))
-    assert host.do(encode_custom(b"one")) == Malformed("'one' is there already")
+    assert host.do(encode_custom(b"one")) == MalformedResult("'one' is there already")
     assert words.words == ["one"]
 
 
@@ -64,7 +68,7 @@ def test_under_an_idempotency_key_a_command_is_applied_once() -> None:
     once = encode_once("payment", b"fingerprint", encode_custom(b"one"))
     assert host.do(once) == host.do(once) == CustomResult(1)
     refused = encode_once("another", b"fingerprint", encode_custom(b"one"))
-    assert host.do(refused) == host.do(refused) == Malformed("'one' is there already")
+    assert host.do(refused) == host.do(refused) == MalformedResult("'one' is there already")
     batch = host.do(encode_batch_of([encode_custom(b"two"), encode_put(b"k", b"v")]))
     assert getattr(batch, "results", None) == (CustomResult(2), PutResult(1, 1))
 
@@ -100,7 +104,7 @@ def test_what_is_applied_while_a_snapshot_is_read_is_not_in_it() -> None:
     export = host.machine.export()
     host.do(encode_custom(b"two"))
     other = Words()
-    restoring = HostMachine(other).restorer()
+    restoring = CompositeMachine(other).create_restorer()
     for chunk in export:
         restoring.feed(chunk)
     restoring.finish()
@@ -111,9 +115,9 @@ def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
     host, plain = Host(Words()), KvMachine()
     host.do(encode_put(b"k", b"v"))
     with pytest.raises(ValueError, match="no custom state machine"):
-        HostMachine(Words()).restorer().feed(next(plain.export()))
+        CompositeMachine(Words()).create_restorer().feed(next(plain.export()))
     with pytest.raises(ValueError, match="this node has none"):
-        plain.restorer().feed(next(host.machine.export()))
+        plain.create_restorer().feed(next(host.machine.export()))
 
 
 @pytest.mark.parametrize(
@@ -130,7 +134,7 @@ def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
 def test_a_guest_that_is_not_whole_is_refused(chunks: list[object]) -> None:
     words = Words()
     words.words = ["before"]
-    restoring = HostMachine(words).restorer()
+    restoring = CompositeMachine(words).create_restorer()
     *before, last = map(msgpack.packb, chunks)
     for chunk in before:
         restoring.feed(chunk)
@@ -141,7 +145,7 @@ def test_a_guest_that_is_not_whole_is_refused(chunks: list[object]) -> None:
 
 def test_text_snapshot_of_earlier_release_is_restored_as_utf8() -> None:
     words = Words()
-    restoring = HostMachine(words).restorer()
+    restoring = CompositeMachine(words).create_restorer()
     restoring.feed(msgpack.packb(["guest", 5, 3, "café "]))
     restoring.feed(msgpack.packb(["guest", 5, 0, "thé"]))
     for chunk in KvMachine().export():
@@ -157,7 +161,7 @@ def test_restore_that_returns_new_instance_is_an_error() -> None:
             return cls()
 
     with pytest.raises(CustomMachineError, match="must change self in place"):
-        copy(HostMachine(Words()), Factory())
+        copy(CompositeMachine(Words()), Factory())
 
 
 def test_nothing_is_restored_from_half_a_snapshot() -> None:
@@ -165,10 +169,10 @@ def test_nothing_is_restored_from_half_a_snapshot() -> None:
     words.words = ["before"]
     host.do(encode_custom(b"one"))
     chunks = list(host.machine.export())
-    restoring = HostMachine(words).restorer()
+    restoring = CompositeMachine(words).create_restorer()
     restoring.feed(chunks[0])
     with pytest.raises(ValueError, match="no chunk was fed"):
         restoring.finish()
     with pytest.raises(ValueError, match="incomplete"):
-        HostMachine(words).restorer().finish()
+        CompositeMachine(words).create_restorer().finish()
     assert words.words == ["before"]

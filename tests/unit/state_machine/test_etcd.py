@@ -26,17 +26,17 @@ from raftkv.state_machine.commands.etcd import (
     ImportChanges,
     ImportLeases,
     ImportPart,
-    Order,
-    SortBy,
+    SortOrder,
+    SortTarget,
 )
-from raftkv.state_machine.commands.operations import Compare, Relation, Target
-from raftkv.state_machine.commands.results import Reason, Rejected
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
+from raftkv.state_machine.commands.results import RejectedResult, RejectionCode
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
 from raftkv.state_machine.store.row import pack_row
-from raftkv.state_machine.store.watch import Hub
+from raftkv.state_machine.store.watch import WatchHub
 from tests.support.state_machine.driven import Driven, chunks_of, restored
 from tests.support.state_machine.encoded import (
     encode_delete_range,
@@ -55,7 +55,7 @@ def encoded(command: EtcdCommand) -> bytes:
 
 
 def part(driven: Driven, content: ImportPart) -> EtcdImport:
-    return EtcdImport(5, driven.machine.etcd.last_import.number + 1, content)
+    return EtcdImport(5, driven.machine.etcd.last_import.last_part_number + 1, content)
 
 
 def change(revision: int, key: bytes, lease: int = 0) -> tuple[int, bytes, bytes]:
@@ -81,13 +81,13 @@ def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
             driven.machine.store.revision,
         )
         put, delete = EtcdPut(key, b"v", lease, with_previous=True), EtcdDelete(key, None, with_previous=True)
-        query = EtcdRange(b"a", None, 1, now - 1, Order.DESCEND, SortBy.MOD)
+        query = EtcdRange(b"a", None, 1, now - 1, SortOrder.DESCEND, SortTarget.MOD)
         parts = [
             ImportChanges([change(now + 1, key, lease), (now + 1, b"b", None)]),
             ImportLeases([(lease, 500)]),
         ] * 3
         parts += [CompactImport(now - 1), BeginImport(), FollowImport(), FinishImport()]
-        is_absent = Compare(key, Target.VERSION, Relation.EQUAL, 0)
+        is_absent = Compare(key, CompareTarget.VERSION, CompareOperator.EQUAL, 0)
         operations = [put, delete, EtcdTxn([is_absent], [delete, put, query], [query])]
         operations += [
             EtcdGrant(lease, 500),
@@ -112,9 +112,9 @@ def test_an_import_excludes_writes_of_the_same_batch() -> None:
     driven = Driven()
     commands = [encoded(part(driven, BeginImport())), encode_put(b"k", b"")]
     applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
-    assert applied.results[1].reason == Reason.IMPORTING
+    assert applied.results[1].reason == RejectionCode.IMPORTING
     assert isinstance(
-        driven.do(encoded(EtcdImport(ANY_IMPORT, 1, FinishImport()))), Rejected
+        driven.do(encoded(EtcdImport(ANY_IMPORT, 1, FinishImport()))), RejectedResult
     )  # it is incomplete
 
 
@@ -158,20 +158,20 @@ def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.Monke
         driven.do(encode_put(b"k", b""))
         lengths.append(len(driven.machine.store.history))
     assert (lengths[15], max(lengths) < 230, lengths[-1] < 30) == (216, True, True)
-    founded = KvMachine().restorer()
-    for chunk in initial_chunks(chunks_of(driven.machine), driven.machine.store.revision + 10):
+    founded = KvMachine().create_restorer()
+    for chunk in convert_for_new_cluster(chunks_of(driven.machine), driven.machine.store.revision + 10):
         founded.feed(chunk)
-    assert not founded.finish().etcd.values()
+    assert not founded.finish().etcd.export_values()
 
 
 def test_watchers_learn_that_a_revision_came_in_parts() -> None:
     driven = Driven()
     driven.do(encoded(part(driven, BeginImport())))
-    watcher = Hub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
+    watcher = WatchHub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
     driven.do(encoded(part(driven, ImportChanges([change(2, b"a"), change(3, b"b")]))))
     assert [len(watcher.pull(until).changes) for until in (2, 2, 3)] == [1, 0, 1]
     driven.do(encoded(part(driven, ImportChanges([change(3, b"c")]))))
-    with pytest.raises(history.Compacted):
+    with pytest.raises(history.CompactedError):
         watcher.pull()
 
 
@@ -199,7 +199,7 @@ def test_the_documented_numbers_of_keys_are_deleted_at_once(
     driven.machine.work_limit //= 100
     for number in range(keys + 100):
         driven.do(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
-    assert driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).reason == Reason.TOO_COSTLY
+    assert driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).reason == RejectionCode.TOO_COSTLY
     assert driven.do(encoded(EtcdDelete(b"session/00100", b"t", with_previous))).count == keys
 
 
@@ -208,20 +208,20 @@ def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
     driven.do(encoded(part(driven, BeginImport())))
     driven.do(encoded(part(driven, ImportChanges([change(2, b"a")]))))
     lagging, noted = restored(driven.machine), []
-    hub = Hub(lagging.store, lambda work: None)
-    hub.note(counter, lambda: noted.append(lagging.store.get(user)))
+    hub = WatchHub(lagging.store, lambda work: None)
+    hub.subscribe_key(counter, lambda: noted.append(lagging.store.get(user)))
     for value in (b"1", b"2", b"3"):
         assert driven.do(
             encode_txn([], [encode_put(user, value), encode_increment(counter, 1)], [])
         ).succeeded
     for other in (encode_put(b"a", b""), encode_delete_range(user, b"b"), encode_put(user, b"", ttl_ms=500)):
         for then, otherwise in (([encode_put(user, b""), other], []), ([encode_put(user, b"")], [other])):
-            assert driven.do(encode_txn([], then, otherwise)).reason == Reason.IMPORTING
+            assert driven.do(encode_txn([], then, otherwise)).reason == RejectionCode.IMPORTING
     store = driven.machine.store
     assert (store.revision, len(store.history), store.get(counter).value) == (2, 1, b"3")
-    restoring = lagging.restorer()  # a follower that gets them in a snapshot notices them, too
+    restoring = lagging.create_restorer()  # a follower that gets them in a snapshot notices them, too
     for chunk in chunks_of(driven.machine):
         restoring.feed(chunk)
     restoring.finish()
-    hub.look()
+    hub.poll_changes()
     assert [item.value for item in noted] == [b"3"]

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from raftkv.state_machine.commands import etcd
 from raftkv.state_machine.commands.commands import Etcd, encode
-from raftkv.state_machine.commands.results import BatchResult, Malformed, Rejected
+from raftkv.state_machine.commands.results import BatchResult, MalformedResult, RejectedResult
 from raftkv.state_machine.engine import txn
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.idempotency import keys as idempotency_keys
-from raftkv.state_machine.idempotency import numbers as idempotency_numbers
-from raftkv.state_machine.idempotency.numbers import numbered_key
-from raftkv.state_machine.store.fair_share import NO_USER, FairShares
+from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 from tests.support.state_machine.driven import Driven, chunks_of, restored
 from tests.support.state_machine.encoded import (
     encode_as_user,
@@ -38,14 +38,16 @@ COUNT = encode_increment(b"n", 1)
 ROOM = 40
 WAYS: dict[str, Callable[[int], bytes]] = {
     "keys": lambda number: encode_once(f"{number:05}", b"print", COUNT),
-    "clients": lambda number: encode_once(numbered_key(f"{number:032x}", 1, 1), b"print", COUNT),
-    "writes of a client": lambda number: encode_once(numbered_key("0" * 32, number, 1), b"print", COUNT),
+    "clients": lambda number: encode_once(format_numbered_key(f"{number:032x}", 1, 1), b"print", COUNT),
+    "writes of a client": lambda number: encode_once(
+        format_numbered_key("0" * 32, number, 1), b"print", COUNT
+    ),
     "leases": lambda number: encode_grant(1000),
     "leases of etcd": lambda number: encode(Etcd(etcd.EtcdGrant(-number, 1000))),
     "TTLs": lambda number: encode_put(b"%d" % number, b"", ttl_ms=1000),
     "TTLs in batches": lambda number: encode_batch_of([encode_put(b"%d" % number, b"", ttl_ms=1000)]),
     "TTLs with keys": lambda number: encode_once(
-        numbered_key("0" * 32, number, number),
+        format_numbered_key("0" * 32, number, number),
         b"",
         encode_txn([], [encode_put(b"%d" % number, b"", ttl_ms=1000)], []),
     ),
@@ -68,14 +70,14 @@ def taken(driven: Driven, user: str, way: str) -> int:
     """How much more the user gets."""
     for count in range(2 * ROOM):
         result = do(driven, user, WAYS[way](driven.seq))
-        if isinstance(result.results[0] if isinstance(result, BatchResult) else result, Rejected):
+        if isinstance(result.results[0] if isinstance(result, BatchResult) else result, RejectedResult):
             return count
     raise AssertionError("there is no limit")
 
 
 def founded(machine: KvMachine) -> KvMachine:
-    restoring = KvMachine().restorer()
-    for chunk in initial_chunks(chunks_of(machine), 10**6):
+    restoring = KvMachine().create_restorer()
+    for chunk in convert_for_new_cluster(chunks_of(machine), 10**6):
         restoring.feed(chunk)
     return restoring.finish()
 
@@ -89,7 +91,7 @@ def test_each_user_leaves_half_of_the_rest(way: str, past: Callable[[KvMachine],
     assert taken(driven, "greedy", way) == 0
     assert taken(driven, "second", way) == pytest.approx(ROOM / 4, abs=1)
     assert taken(driven, "third", way) > 0
-    driven.time_ms += idempotency_keys.KEPT_MS
+    driven.time_ms += idempotency_keys.RETENTION_MS
     driven.do(encode_tick())
     assert taken(driven, "greedy", way) == pytest.approx(ROOM / 2, abs=1), "all of it has expired"
 
@@ -102,7 +104,10 @@ def test_without_credentials_the_whole_table_is_used(way: str) -> None:
 def test_settled_writes_are_given_back_to_their_user() -> None:
     driven = Driven()
     for seq in range(1, 2 * ROOM):
-        assert do(driven, "ada", encode_once(numbered_key("0" * 32, seq, seq), b"print", COUNT)).value == seq
+        assert (
+            do(driven, "ada", encode_once(format_numbered_key("0" * 32, seq, seq), b"print", COUNT)).value
+            == seq
+        )
     assert taken(driven, "bob", "writes of a client") == pytest.approx(ROOM / 2, abs=1)
 
 
@@ -125,7 +130,7 @@ def test_a_lease_counts_for_its_user_until_it_ends() -> None:
         encode_txn([], [encode_put(b"undone", b"", ttl_ms=1000), COUNT, encode_increment(b"k", 1)], []),
     )
     do(driven, "bob", encode_keep_alive(lease))
-    driven.machine.leases.hold_all()
+    driven.machine.leases.pause_all()
     shares = driven.machine.leases.shares
     assert (shares["ada"], shares.total) == (2, 2)
     do(driven, "bob", encode_revoke(lease))
@@ -133,7 +138,7 @@ def test_a_lease_counts_for_its_user_until_it_ends() -> None:
     assert (shares.users(), shares.total) == ([], 0)
 
 
-@pytest.mark.parametrize("key", ["payment", numbered_key("0" * 32, 1, 1)])
+@pytest.mark.parametrize("key", ["payment", format_numbered_key("0" * 32, 1, 1)])
 def test_users_have_keys_of_their_own(key: str) -> None:
     driven = Driven()
     for _ in range(2):
@@ -141,16 +146,16 @@ def test_users_have_keys_of_their_own(key: str) -> None:
         assert do(driven, "bob", encode_once(key, b"print", COUNT)).value == 2, "not her result"
         assert do(driven, "eve", encode_once(key, b"other", COUNT)).value == 3, "not a reused key"
         driven.machine = restored(driven.machine)
-    assert [driven.machine.knows(user, key) for user in ("ada", "joe")] == [True, False]
+    assert [driven.machine.has_stored_result(user, key) for user in ("ada", "joe")] == [True, False]
 
 
 def test_a_user_can_not_release_the_writes_of_another() -> None:
     driven = Driven()
-    do(driven, "eve", encode_once(numbered_key("0" * 32, 9, 9), b"print", COUNT))
-    assert do(driven, "ada", encode_once(numbered_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
+    do(driven, "eve", encode_once(format_numbered_key("0" * 32, 9, 9), b"print", COUNT))
+    assert do(driven, "ada", encode_once(format_numbered_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
 
 
-@pytest.mark.parametrize("key", ["payment", numbered_key("0" * 32, 1, 1)])
+@pytest.mark.parametrize("key", ["payment", format_numbered_key("0" * 32, 1, 1)])
 @pytest.mark.parametrize("users", [(NO_USER, "ada"), ("ada", NO_USER)])
 def test_a_retry_is_known_after_credentials_were_turned_on_or_off(key: str, users: tuple[str, str]) -> None:
     driven = Driven()
@@ -159,14 +164,14 @@ def test_a_retry_is_known_after_credentials_were_turned_on_or_off(key: str, user
 
 def test_a_user_is_named_once_and_first() -> None:
     driven, inner = Driven(), encode_as_user("ada", COUNT)
-    assert isinstance(do(driven, "bob", inner), Malformed)
-    assert isinstance(driven.do(encode_once("key", b"", inner)), Malformed)
-    assert isinstance(driven.do(encode_batch_of([inner])), Malformed)
+    assert isinstance(do(driven, "bob", inner), MalformedResult)
+    assert isinstance(driven.do(encode_once("key", b"", inner)), MalformedResult)
+    assert isinstance(driven.do(encode_batch_of([inner])), MalformedResult)
 
 
 @given(st.integers(2, 1000), st.integers(0, 5000))
 def test_however_much_moves_bring_for_one_user_others_have_room(capacity: int, brought: int) -> None:
-    shares = FairShares()
+    shares = FairShareQuota()
     shares.add("greedy", brought)
-    assert shares.admits("other", capacity)
-    assert shares.admits("greedy", capacity) == (brought < capacity / 2)
+    assert shares.has_capacity("other", capacity)
+    assert shares.has_capacity("greedy", capacity) == (brought < capacity / 2)

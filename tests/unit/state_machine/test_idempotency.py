@@ -9,10 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.state_machine.commands import results
-from raftkv.state_machine.commands.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.state_machine.commands.results import (
+    EmptyResult,
+    GetResult,
+    RangeResult,
+    RejectedResult,
+    RejectionCode,
+    TxnResult,
+)
 from raftkv.state_machine.idempotency import keys as idempotency_keys
-from raftkv.state_machine.idempotency import numbers as idempotency_numbers
-from raftkv.state_machine.idempotency.numbers import numbered_key, parse_numbered_key
+from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key, parse_numbered_key
 from raftkv.state_machine.store.row import Item
 from tests.support.scale import examples
 from tests.support.state_machine.driven import Driven, chunks_of, restored
@@ -39,8 +46,8 @@ def counted(driven: Driven) -> int:
     return 0 if item is None else int(item.value)
 
 
-def reason_of(result: Any) -> Reason | None:
-    return result.reason if isinstance(result, Rejected) else None
+def reason_of(result: Any) -> RejectionCode | None:
+    return result.reason if isinstance(result, RejectedResult) else None
 
 
 def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,13 +59,13 @@ def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch
         driven.time_ms += 1_000
         results.append(reason_of(once(driven, f"other {number}")))
     assert results[0] is None
-    assert results[-1] is Reason.TOO_MANY_KEYS
+    assert results[-1] is RejectionCode.TOO_MANY_KEYS
     done = results.count(None)
-    assert results == [None] * done + [Reason.TOO_MANY_KEYS] * (100 - done)
-    driven.time_ms = idempotency_keys.KEPT_MS - 1
+    assert results == [None] * done + [RejectionCode.TOO_MANY_KEYS] * (100 - done)
+    driven.time_ms = idempotency_keys.RETENTION_MS - 1
     assert once(driven, "payment") == first
     assert counted(driven) == 1 + done, "what is rejected isn't done"
-    driven.time_ms = idempotency_keys.KEPT_MS
+    driven.time_ms = idempotency_keys.RETENTION_MS
     assert reason_of(once(driven, "late")) is None, "there is room again"
 
 
@@ -77,22 +84,22 @@ def test_a_large_result_is_kept_as_done() -> None:
 
 def test_a_clients_keys_are_released_by_its_next_write() -> None:
     driven = Driven()
-    first = once(driven, numbered_key(ONE, 1, 1))
-    assert once(driven, numbered_key(ONE, 1, 1)) == first
-    assert reason_of(once(driven, numbered_key(ONE, 2, 1))) is None  # both are on their way
-    assert once(driven, numbered_key(ONE, 1, 1)) == first
+    first = once(driven, format_numbered_key(ONE, 1, 1))
+    assert once(driven, format_numbered_key(ONE, 1, 1)) == first
+    assert reason_of(once(driven, format_numbered_key(ONE, 2, 1))) is None  # both are on their way
+    assert once(driven, format_numbered_key(ONE, 1, 1)) == first
     driven.machine = restored(driven.machine)
-    assert reason_of(once(driven, numbered_key(ONE, 3, 3))) is None
-    assert [len(row.outcomes) for row in driven.machine.numbered_keys.rows()] == [1]
+    assert reason_of(once(driven, format_numbered_key(ONE, 3, 3))) is None
+    assert [len(row.results) for row in driven.machine.numbered_keys.export_rows()] == [1]
     for late in (1, 2):  # a copy that was held up, or a write that the client has given up
-        assert reason_of(once(driven, numbered_key(ONE, late, 1))) is Reason.KEY_RELEASED
+        assert reason_of(once(driven, format_numbered_key(ONE, late, 1))) is RejectionCode.KEY_RELEASED
     assert counted(driven) == 3
 
 
 def test_a_write_that_was_given_up_before_it_arrived_is_never_applied() -> None:
     driven = Driven()
-    once(driven, numbered_key(ONE, 6, 6))
-    assert reason_of(once(driven, numbered_key(ONE, 5, 5))) is Reason.KEY_RELEASED
+    once(driven, format_numbered_key(ONE, 6, 6))
+    assert reason_of(once(driven, format_numbered_key(ONE, 5, 5))) is RejectionCode.KEY_RELEASED
     assert counted(driven) == 1
 
 
@@ -101,21 +108,21 @@ def test_clients_and_users_have_room_of_their_own(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
     driven = Driven()
     assert reason_of(once(driven, "a user's")) is None
-    assert reason_of(once(driven, "another user's")) is Reason.TOO_MANY_KEYS
+    assert reason_of(once(driven, "another user's")) is RejectionCode.TOO_MANY_KEYS
     for number in range(1, 1_000):  # however many one client writes
-        assert reason_of(once(driven, numbered_key(ONE, number, number))) is None
-    assert reason_of(once(driven, numbered_key(OTHER, 1, 1))) is Reason.TOO_MANY_CLIENTS
-    driven.time_ms = idempotency_numbers.KEPT_MS  # it died without a word
-    assert reason_of(once(driven, numbered_key(OTHER, 1, 1))) is None
+        assert reason_of(once(driven, format_numbered_key(ONE, number, number))) is None
+    assert reason_of(once(driven, format_numbered_key(OTHER, 1, 1))) is RejectionCode.TOO_MANY_CLIENTS
+    driven.time_ms = idempotency_numbers.RETENTION_MS  # it died without a word
+    assert reason_of(once(driven, format_numbered_key(OTHER, 1, 1))) is None
 
 
 def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
     driven = Driven()
-    results = [reason_of(once(driven, numbered_key(ONE, number, 1))) for number in range(1, 50)]
+    results = [reason_of(once(driven, format_numbered_key(ONE, number, 1))) for number in range(1, 50)]
     assert results[0] is None
-    assert results[-1] is Reason.TOO_MANY_CLIENTS
-    assert reason_of(once(driven, numbered_key(ONE, 50, 50))) is None, "it has released them"
+    assert results[-1] is RejectionCode.TOO_MANY_CLIENTS
+    assert reason_of(once(driven, format_numbered_key(ONE, 50, 50))) is None, "it has released them"
 
 
 @pytest.mark.parametrize(
@@ -129,7 +136,7 @@ def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest
         f"client:{ONE}:1:2",
         f"client:{ONE}:x:1",
         f"client:{ONE}:{10**15}:{10**15}",
-        f"client:{ONE}:{idempotency_numbers.MAX_SPAN + 1}:1",
+        f"client:{ONE}:{idempotency_numbers.MAX_SEQ_WINDOW + 1}:1",
     ],
 )
 def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
@@ -142,10 +149,12 @@ def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
 
 
 def test_a_result_is_stored_in_full_if_it_fits() -> None:
-    for size_bytes in range(results.MAX_KEPT_BYTES - 30, results.MAX_KEPT_BYTES + 2):
+    for size_bytes in range(results.MAX_STORED_RESULT_BYTES - 30, results.MAX_STORED_RESULT_BYTES + 2):
         result = GetResult(Item(bytes(size_bytes), 1, 1, 1, None), 1)
-        fits = len(results.pack_result(result)) <= results.MAX_KEPT_BYTES
-        assert results.unpack_result(results.pack_for_retry(result, 1)) == (result if fits else Done(1))
+        fits = len(results.pack_result(result)) <= results.MAX_STORED_RESULT_BYTES
+        assert results.unpack_result(results.pack_for_retry(result, 1)) == (
+            result if fits else EmptyResult(1)
+        )
 
 
 @pytest.mark.parametrize(("rows", "size_bytes"), [(2_000, 0), (1, 1 << 20)])
@@ -160,7 +169,7 @@ def test_a_large_result_is_not_packed_in_vain(
 
 
 def numbered_write(user: str, client: str, seq: int, behind: int, command: bytes) -> bytes:
-    encoded = encode_once(numbered_key(client, seq, max(1, seq - behind)), command[-4:], command)
+    encoded = encode_once(format_numbered_key(client, seq, max(1, seq - behind)), command[-4:], command)
     return encode_as_user(user, encoded) if user else encoded
 
 
@@ -183,11 +192,13 @@ def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], i
             patch.setattr(idempotency_numbers, "MAX_BYTES", 1_500)
         found = together.do_all(commands)
         with pytest.MonkeyPatch.context() as other_patch:
-            other_patch.setattr("raftkv.state_machine.engine.machine.write_new_once", lambda *_: [])
+            other_patch.setattr(
+                "raftkv.state_machine.engine.machine.execute_new_numbered_writes", lambda *_: []
+            )
             assert found == [apart.do(each) for each in commands]
     one, other = together.machine, apart.machine
-    assert one.numbered_keys.rows() == other.numbered_keys.rows()
-    assert one.numbered_keys._bytes.total == other.numbered_keys._bytes.total
+    assert one.numbered_keys.export_rows() == other.numbered_keys.export_rows()
+    assert one.numbered_keys._bytes_by_user.total == other.numbered_keys._bytes_by_user.total
     assert list(one.store.changes_since(0)) == list(other.store.changes_since(0))
 
 
@@ -202,5 +213,5 @@ def test_a_write_that_a_later_one_of_its_entry_gives_up_is_released() -> None:
     driven, put = Driven(), encode_put(b"k", b"v")
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
     found = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
-    assert list(map(reason_of, found)) == [None, None, None, Reason.KEY_RELEASED]
-    assert [list(dict(row.outcomes)) for row in driven.machine.numbered_keys.rows()] == [[4]]
+    assert list(map(reason_of, found)) == [None, None, None, RejectionCode.KEY_RELEASED]
+    assert [list(dict(row.results)) for row in driven.machine.numbered_keys.export_rows()] == [[4]]

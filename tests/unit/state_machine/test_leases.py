@@ -6,13 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.state_machine.store.lease import (
-    HELD_MS,
-    HELD_WITHOUT_SHARD_MS,
     MAX_ID,
     MIN_ID,
     NO_SHARD,
+    PAUSED_MS,
+    PAUSED_WITHOUT_SHARD_MS,
     Lease,
-    Leases,
+    LeaseTable,
 )
 
 FIRST_SHARDED = 256
@@ -21,22 +21,22 @@ OWN = {1, 257, 769}  # each was created for one key
 _STEPS = [*["grant", "resume"] * 2, "renew", "remove", "remove own", "hold", "restart", "restore", "wait"]
 
 
-def _restarted(rows: dict[int, Lease]) -> Leases:
-    restarted = Leases()
+def _restarted(rows: dict[int, Lease]) -> LeaseTable:
+    restarted = LeaseTable()
     for lease, row in rows.items():
         restarted.add(lease, row)
-    restarted.first_sharded = FIRST_SHARDED
+    restarted.first_sharded_id = FIRST_SHARDED
     return restarted
 
 
 def _held(lease: int, ttl_ms: int) -> Lease:
     """With its whole TTL."""
-    expires_ms = HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS + ttl_ms
+    expires_ms = PAUSED_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else PAUSED_MS + ttl_ms
     return Lease(ttl_ms, expires_ms, lease in OWN)
 
 
 def _later(row: Lease, by_ms: int) -> Lease:
-    expires_ms = HELD_MS + row.ttl_ms if row.expires_ms == HELD_WITHOUT_SHARD_MS else row.expires_ms
+    expires_ms = PAUSED_MS + row.ttl_ms if row.expires_ms == PAUSED_WITHOUT_SHARD_MS else row.expires_ms
     return row._replace(expires_ms=expires_ms + by_ms)
 
 
@@ -57,7 +57,7 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             leases.add(lease, _held(lease, ttl_ms))
             expected[lease] = _held(lease, ttl_ms)
         elif step == "grant" and lease not in expected:
-            leases.grant(ttl_ms, now_ms, own=lease in OWN, lease=lease)
+            leases.grant(ttl_ms, now_ms, is_implicit=lease in OWN, lease=lease)
             expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in OWN)
         elif step == "renew" and shard not in held and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_ms=now_ms + expected[lease].ttl_ms)
@@ -65,45 +65,45 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             leases.remove(lease)
             expected.pop(lease, None)
         elif step == "remove own":
-            leases.remove_own([each for each in SHARD_OF if each >= lease])
-            expected = {each: row for each, row in expected.items() if each < lease or not row.own}
+            leases.remove_implicit([each for each in SHARD_OF if each >= lease])
+            expected = {each: row for each, row in expected.items() if each < lease or not row.is_implicit}
         elif step == "hold" and shard != NO_SHARD:
-            leases.hold(shard, now_ms)
+            leases.pause(shard, now_ms)
             if shard not in held:
-                expected |= {each: _later(row, HELD_MS - now_ms) for each, row in of_shard.items()}
+                expected |= {each: _later(row, PAUSED_MS - now_ms) for each, row in of_shard.items()}
             held.add(shard)
         elif step == "resume":
             leases.resume(shard, now_ms)
             if shard in held:
-                expected |= {each: _later(row, now_ms - HELD_MS) for each, row in of_shard.items()}
+                expected |= {each: _later(row, now_ms - PAUSED_MS) for each, row in of_shard.items()}
             held.discard(shard)
         elif step == "restart":
             leases = _restarted(dict(leases.rows()))
         elif step == "restore":
-            leases.hold_all()
+            leases.pause_all()
             held |= {SHARD_OF[each] for each in expected}
             expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
         assert list(leases.rows()) == sorted(expected.items())
         assert leases.get(lease) == expected.get(lease)
-        assert leases.without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
-        assert leases.page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
+        assert leases.list_without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
+        assert leases.list_page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
         ends = [(row.expires_ms, each) for each, row in expected.items() if SHARD_OF[each] not in held]
         first_ms, first = min(ends, default=(float("inf"), 0))
-        assert leases.due_ms <= first_ms
-        assert leases.first_ended(now_ms) == (first if first_ms <= now_ms else None)
+        assert leases.next_expiry_ms <= first_ms
+        assert leases.find_first_expired(now_ms) == (first if first_ms <= now_ms else None)
 
 
 def test_rows_are_those_of_the_moment() -> None:
-    leases = Leases()
+    leases = LeaseTable()
     first, second = leases.grant(100, 0), leases.grant(100, 0)
     rows = leases.rows()
     leases.remove(first)
     leases.keep_alive(second, 50)
-    leases.hold_all()
-    assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, own=False))
+    leases.pause_all()
+    assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, is_implicit=False))
 
 
 def test_there_is_no_lease_beyond_64_bits() -> None:
-    leases = Leases()
+    leases = LeaseTable()
     assert leases.get(MAX_ID + 1) is leases.get(MIN_ID - 1) is None
-    assert leases.page(MAX_ID + 1, 1) == leases.page(MIN_ID - 2, 1) == []
+    assert leases.list_page(MAX_ID + 1, 1) == leases.list_page(MIN_ID - 2, 1) == []

@@ -10,8 +10,8 @@ from raftkv.state_machine.store.locks import (
     SHARED,
     LockEntry,
     LockId,
-    blocking,
     count_holders,
+    find_blockers,
 )
 
 
@@ -26,12 +26,12 @@ def may_hold_together(limits: list[int]) -> bool:
 def test_the_holders_are_the_first_entries_and_a_waiter_watches_what_keeps_it_out() -> None:
     for limits in product((EXCLUSIVE, SHARED, 1, 2, 4), repeat=4):
         *earlier, last = (
-            LockEntry(LockId(LOCK, b"name").key(b"%d" % token, limit), token, token, token, b"")
+            LockEntry(LockId(LOCK, b"name").entry_key(b"%d" % token, limit), token, token, token, b"")
             for token, limit in enumerate(limits)
         )
         holds = may_hold_together(list(limits))
         assert (count_holders([*earlier, last]) == len(limits)) == holds
         for order in (earlier, earlier[::-1]):
-            watched = sorted(blocking(last.limit, order), key=lambda each: each.token)
+            watched = sorted(find_blockers(last.limit, order), key=lambda each: each.token)
             assert bool(watched) != holds
             assert may_hold_together([each.limit for each in (*watched, last)]) == holds

@@ -5,12 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
-from raftkv.state_machine.store.row import item_of, pack_row
+from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
+from raftkv.state_machine.store.row import pack_row, unpack_item
 from raftkv.state_machine.store.store import Store
 
 _LOCKS = [LockId(LOCK, name) for name in (b"a", b"a\xff", b"b")]
-_KEYS = st.builds(LockId.key, st.sampled_from(_LOCKS), st.sampled_from([b"1", b"2", b"3", b"\xff"]))
+_KEYS = st.builds(LockId.entry_key, st.sampled_from(_LOCKS), st.sampled_from([b"1", b"2", b"3", b"\xff"]))
 _STEPS = st.sampled_from(["put", "put", "delete", "move in", "restart"])
 
 
@@ -19,7 +19,7 @@ def _restarted(store: Store) -> Store:
     read.revision = store.revision
     for key, row in store.rows(b"", None):
         read.extend([key], [row])
-    restarted.become(read)
+    restarted.replace_contents(read)
     return restarted
 
 
@@ -30,22 +30,22 @@ def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes
         revision, former = store.revision + 1, store.get(key)
         if step == "put":
             created = former.create_revision if former else revision
-            store.take({key: pack_row(value, created, revision, 1, None, lease)})
+            store.commit({key: pack_row(value, created, revision, 1, None, lease)})
         elif step == "move in":  # it was deleted and created again in another group
             store.revision = revision
-            store.adopt([(key, pack_row(value, revision, revision, 1, None, lease))])
+            store.import_rows([(key, pack_row(value, revision, revision, 1, None, lease))])
         elif step == "delete":
             store.delete(key)
         else:
             store = _restarted(store)
         for lock in _LOCKS:
-            rows = sorted(store.rows(lock.prefix, lock.end), key=lambda each: item_of(each[1])[1])
-            entries = LockEntries(store, lock)
+            rows = sorted(store.rows(lock.prefix, lock.range_end), key=lambda each: unpack_item(each[1])[1])
+            entries = LockQueue(store, lock)
             found = list(entries)
             assert [each.key for each in found] == [key for key, _ in rows]
             assert (len(entries), entries.first) == (len(rows), next(iter(found), None))
             assert entries.size_bytes == sum(len(key) + len(row) for key, row in rows)
-            assert [list(entries.before(each)) for each in found] == [
+            assert [list(entries.entries_before(each)) for each in found] == [
                 found[:at][::-1] for at in range(len(found))
             ]
             assert entries.find(lease=lease) == next((each for each in found if each.lease == lease), None)

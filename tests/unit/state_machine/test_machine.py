@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BATCH_VERSION, BatchId, encode_batch
 from raftkv.state_machine.commands.cost import MAX_WORK
-from raftkv.state_machine.commands.interface import Applied
-from raftkv.state_machine.commands.results import Malformed, PutResult
+from raftkv.state_machine.commands.interface import ApplyResult
+from raftkv.state_machine.commands.results import MalformedResult, PutResult
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.state_machine.dump import seen
 from tests.support.state_machine.encoded import encode_put, encode_step
@@ -85,7 +85,7 @@ def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[
         assert applied is not None
         assert applied.results is not None
         result, sound = applied.results
-        if isinstance(result, Malformed):
+        if isinstance(result, MalformedResult):
             assert sound == PutResult(before[0] + 1, sound.version)
         assert isinstance(sound, PutResult)
 
@@ -148,7 +148,7 @@ def test_malformed(command: Any) -> None:
     machine = started()
     before = seen(machine)
     (result,) = apply(machine, 2, msgpack.packb(command))
-    assert isinstance(result, Malformed)
+    assert isinstance(result, MalformedResult)
     assert seen(machine) == before
 
 
@@ -157,7 +157,7 @@ def test_malformed_in_a_store_with_several_groups(command: Any) -> None:
     machine = started()
     begin = encode_step("home", steps.Begin, "g1", [])
     *_, result = apply(machine, 2, begin, msgpack.packb(command))
-    assert isinstance(result, Malformed)
+    assert isinstance(result, MalformedResult)
 
 
 def test_numbers_of_any_size_are_revisions_that_no_key_has() -> None:
@@ -184,7 +184,7 @@ def test_transactions_of_any_depth_are_rejected(txn: bytes) -> None:
     for depth in (40, 500, 5_000, 100_000):
         nested = (txn + b"\x90\x90\x91") * depth + txn + b"\x90\x90\x90"
         (result,) = apply(started(), 2, nested if txn == b"\x94\x09" else b"\x92\x12" + nested)
-        assert isinstance(result, Malformed)
+        assert isinstance(result, MalformedResult)
         assert "nested" in result.reason
 
 
@@ -205,6 +205,6 @@ def test_lengths_that_promise_what_is_not_there_take_no_memory() -> None:
 def test_a_batch_that_comes_again_is_named_but_not_applied() -> None:
     machine = started()
     data = machine.encode_batch(BatchId("n1", 1, 2, 1), [encode_put(b"k", b"second")])
-    assert machine.apply(0, data) == Applied(BatchId("n1", 1, 2, 1), [PutResult(2, 2)])
-    assert machine.apply(5, data) == Applied(BatchId("n1", 1, 2, 1), None)
+    assert machine.apply(0, data) == ApplyResult(BatchId("n1", 1, 2, 1), [PutResult(2, 2)])
+    assert machine.apply(5, data) == ApplyResult(BatchId("n1", 1, 2, 1), None)
     assert machine.store.revision == 2

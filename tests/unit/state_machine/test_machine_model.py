@@ -14,19 +14,19 @@ from raftkv.state_machine.commands.results import (
     DeleteResult,
     IncrementResult,
     LeaseResult,
-    Malformed,
+    MalformedResult,
     PutResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     pack_result,
     unpack_result,
 )
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store import history
-from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_ID
 from raftkv.state_machine.store.range_reader import RangeReader
-from raftkv.state_machine.store.row import item_of
+from raftkv.state_machine.store.row import unpack_item
 from tests.support.scale import scaled
 from tests.support.state_machine.driven import Driven, chunks_of, restored
 from tests.support.state_machine.encoded import (
@@ -118,22 +118,22 @@ def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915
 def compare(machine: KvMachine, model: Model, random: Random) -> None:
     store = machine.store
     assert store.revision == model.revision
-    assert {key: _row(item) for key, item in store.page(b"", None, 100).items} == model.now
+    assert {key: _row(item) for key, item in store.read_page(b"", None, 100).items} == model.now
     assert {lease: row[:3] for lease, row in machine.leases.rows()} == model.leases
     assert store.history is not None
     oldest = store.history.compacted
     after = random.randint(oldest, model.revision)
     found = [
-        (revision, key, old and _row(item_of(old)), new and _row(item_of(new)))
-        for revision, key, old, new in store.history.since(after)
+        (revision, key, old and _row(unpack_item(old)), new and _row(unpack_item(new)))
+        for revision, key, old, new in store.history.changes_since(after)
     ]
     assert sorted(found, key=lambda change: change[:2]) == model.events(after)
     everything, part = RangeReader(store, after, b"", None), RangeReader(store, after, b"a", b"b")
     assert everything.catch_up()
     assert part.catch_up()
-    past = {key: _row(item) for key, item in everything.page(100).items}
+    past = {key: _row(item) for key, item in everything.read_page(100).items}
     assert past == model.past[after]
-    backwards = part.page(100, reverse=True).items
+    backwards = part.read_page(100, reverse=True).items
     assert [key for key, _ in backwards] == sorted((k for k in past if b"a" <= k < b"b"), reverse=True)
     for key in KEYS:
         item = store.get_at(key, after)
@@ -144,20 +144,24 @@ def derived(machine: KvMachine) -> Any:
     """What isn't in a snapshot, and follows from what is."""
     store, history = machine.store, machine.store.history
     assert history is not None
-    while history._gone:  # it gives memory back in small steps
-        history.free_some()
+    while history._blocks_to_free:  # it gives memory back in small steps
+        history.free_compacted()
     return (
         (
             len(store),
             store.size_bytes,
             store.emptied_leases,
             len(machine.idempotency_keys),
-            machine.idempotency_keys._bytes.total,
+            machine.idempotency_keys._bytes_by_user.total,
         ),
-        {lease: store.leased(lease) for lease in dict(machine.leases.rows())},
+        {lease: store.list_leased_keys(lease) for lease in dict(machine.leases.rows())},
         (len(history), history.size_bytes, history.last_revision, history.checksum, history.time_ms),
-        [history.compactable(keep, before_ms) for keep in (0, 5, 50) for before_ms in (0, 100, 1 << 40)],
-        (history._deleted, history._deleted_before),
+        [
+            history.compactable_revision(keep, before_ms)
+            for keep in (0, 5, 50)
+            for before_ms in (0, 100, 1 << 40)
+        ],
+        (history._last_deletions, history._earlier_deletions),
     )
 
 
@@ -185,7 +189,10 @@ def test_the_machine_does_what_the_model_does(seed: int, monkeypatch: pytest.Mon
             copy = restored(driven.machine)
             assert chunks_of(copy) == chunks_of(driven.machine)
             assert derived(copy) == derived(driven.machine)
-            assert copy.store.history.mark in {None, driven.machine.store.history.mark}  # type: ignore[union-attr]
+            assert copy.store.history.checksum_checkpoint in {
+                None,
+                driven.machine.store.history.checksum_checkpoint,
+            }  # type: ignore[union-attr]
             driven.machine = copy
     # What the log alone leads to is the same, byte for byte.
     alone = KvMachine()
@@ -200,7 +207,7 @@ def test_a_level_that_this_release_lacks_stops_the_machine() -> None:
     with pytest.raises(StartError, match="features of a newer release") as raised:
         driven.do(encode_level(FEATURE_LEVEL + 1))
     assert raised.value.exit_code == 78
-    assert driven.machine.level == FEATURE_LEVEL
+    assert driven.machine.feature_level == FEATURE_LEVEL
 
 
 def test_a_lease_never_gets_the_id_of_another() -> None:
@@ -210,7 +217,7 @@ def test_a_lease_never_gets_the_id_of_another() -> None:
 
 def test_a_lease_that_somebody_names_leaves_names_for_all_to_come() -> None:
     driven = Driven()
-    assert isinstance(driven.do(encode_grant(500, MAX_CHOSEN_ID + 1)), Malformed)
+    assert isinstance(driven.do(encode_grant(500, MAX_CHOSEN_ID + 1)), MalformedResult)
     assert driven.do(encode_grant(500, MAX_CHOSEN_ID)).lease == MAX_CHOSEN_ID
     assert driven.do(encode_grant(500)).lease == MAX_CHOSEN_ID + 1
     assert MAX_ID - MAX_CHOSEN_ID > 1 << 51
@@ -223,8 +230,8 @@ def test_once_is_once() -> None:
     driven.machine = restored(driven.machine)
     assert driven.do(encode_once("payment", b"print", command)) == first
     other = driven.do(encode_once("payment", b"other", command))
-    assert isinstance(other, Rejected)
-    assert other.reason is Reason.KEY_REUSED
+    assert isinstance(other, RejectedResult)
+    assert other.reason is RejectionCode.KEY_REUSED
     driven.time_ms += 3_600_000
     assert driven.do(encode_once("payment", b"other", command)).results[0] == IncrementResult(4, 3, 2)
 
@@ -237,7 +244,7 @@ def test_results_are_packed_and_unpacked() -> None:
     )
     result = driven.do(nested)
     assert result.results[2].results == (DeleteResult(1, 2),)
-    for each in (result, Rejected(Reason.COMPACTED, "gone", 7), LeaseResult(1, 2, 3)):
+    for each in (result, RejectedResult(RejectionCode.COMPACTED, "gone", 7), LeaseResult(1, 2, 3)):
         assert unpack_result(pack_result(each)) == each
         assert type(unpack_result(pack_result(each))) is type(each)
 
@@ -251,6 +258,6 @@ def test_what_is_compacted_is_refused() -> None:
     item = store.get_at(b"k", 3)
     assert item is not None
     assert item.value == b"2"
-    with pytest.raises(Compacted, match="before 3"):
+    with pytest.raises(CompactedError, match="before 3"):
         store.get_at(b"k", 2)
-    assert driven.do(encode_compact(9)).reason is Reason.FUTURE_REVISION
+    assert driven.do(encode_compact(9)).reason is RejectionCode.FUTURE_REVISION

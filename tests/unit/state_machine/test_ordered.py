@@ -33,7 +33,7 @@ class AgainstADict(RuleBasedStateMachine):
     @rule(key=KEYS, row=st.binary(max_size=2))
     def put(self, key: bytes, row: bytes) -> None:
         if key in self.known:
-            self.rows.bucket(key)[key] = row
+            self.rows.find_bucket(key)[key] = row
         else:
             self.rows.add(key, row)
         self.known[key] = row
@@ -57,14 +57,14 @@ class AgainstADict(RuleBasedStateMachine):
 
     @rule(start=KEYS, end=st.none() | KEYS, reverse=st.booleans())
     def read(self, start: bytes, end: bytes | None, reverse: bool) -> None:
-        found = self.rows.descending(end, start) if reverse else self.rows.ascending(start, end)
+        found = self.rows.iter_descending(end, start) if reverse else self.rows.iter_ascending(start, end)
         expected = [pair for pair in self.known.items() if start <= pair[0] and (not end or pair[0] < end)]
         assert list(found) == ([] if end == b"" else sorted(expected, reverse=reverse))
 
     @invariant()
     def agree(self) -> None:
         assert len(self.rows) == len(self.known)
-        assert all(self.rows.bucket(key).get(key) == row for key, row in self.known.items())
+        assert all(self.rows.find_bucket(key).get(key) == row for key, row in self.known.items())
 
     @invariant()
     def buckets_are_neither_large_nor_many(self) -> None:
@@ -79,7 +79,7 @@ TestOrderedRows = AgainstADict.TestCase
 
 
 def sizes_of(rows: OrderedRows) -> list[int]:
-    return [len(bucket) for bucket in rows.pieces()]
+    return [len(bucket) for bucket in rows.list_buckets()]
 
 
 @pytest.mark.parametrize("order", ["ascending", "descending", "random", "appended"])
@@ -138,7 +138,11 @@ def test_buckets_put_together_are_in_order() -> None:
     for number in (8, 9, 10, *range(8)):
         rows.remove(b"%02d" % number)
     assert sizes_of(rows) == [8]
-    assert [key for key, _ in rows.ascending(b"")] == [b"0000", b"001", *(b"%d" % n for n in range(11, 17))]
+    assert [key for key, _ in rows.iter_ascending(b"")] == [
+        b"0000",
+        b"001",
+        *(b"%d" % n for n in range(11, 17)),
+    ]
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="Not applicable: CPython 3.14 tracks every dict")
@@ -147,10 +151,10 @@ def test_the_garbage_collector_looks_at_no_row() -> None:
     rows = OrderedRows()
     for number in rng.sample(range(100_000), 5 * MAX_BUCKET_KEYS):
         rows.add(b"%06d" % number, b"row")
-    rows.remove(next(rows.ascending(b""))[0])
-    assert not [bucket for bucket in rows.pieces() if gc.is_tracked(bucket)]
-    assert len(list(rows.ascending(b""))) == len(rows)
-    assert not [bucket for bucket in rows.pieces() if gc.is_tracked(bucket)], "put in order, too"
+    rows.remove(next(rows.iter_ascending(b""))[0])
+    assert not [bucket for bucket in rows.list_buckets() if gc.is_tracked(bucket)]
+    assert len(list(rows.iter_ascending(b""))) == len(rows)
+    assert not [bucket for bucket in rows.list_buckets() if gc.is_tracked(bucket)], "put in order, too"
 
 
 def test_a_walk_that_ends_early_puts_nothing_behind_it_in_order() -> None:
@@ -159,10 +163,10 @@ def test_a_walk_that_ends_early_puts_nothing_behind_it_in_order() -> None:
     for number in reversed(range(10 * MAX_BUCKET_KEYS)):
         rows.add(b"%06d" % number, b"")
     before = sorted_buckets(rows)
-    page = list(takewhile(lambda pair: pair[0] < b"000010", rows.ascending(b"000005")))
+    page = list(takewhile(lambda pair: pair[0] < b"000010", rows.iter_ascending(b"000005")))
     assert len(page) == 5
     assert sorted_buckets(rows) == before + 1
 
 
 def sorted_buckets(rows: OrderedRows) -> int:
-    return sum(list(bucket) == sorted(bucket) for bucket in rows.pieces())
+    return sum(list(bucket) == sorted(bucket) for bucket in rows.list_buckets())

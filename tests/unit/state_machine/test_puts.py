@@ -12,11 +12,17 @@ from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.cost import SHORT_WORK
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
-from raftkv.state_machine.commands.results import BatchResult, Malformed, Postponed, PutResult, Rejected
+from raftkv.state_machine.commands.results import (
+    BatchResult,
+    MalformedResult,
+    PostponedResult,
+    PutResult,
+    RejectedResult,
+)
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.idempotency.numbers import numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
 from raftkv.state_machine.store import history
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.scale import scaled
 from tests.support.state_machine.driven import Driven, chunks_of
 from tests.support.state_machine.encoded import (
@@ -84,7 +90,7 @@ def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
 
 def put_of(key: bytes, seq: int, *, is_numbered: bool = True) -> bytes:
     put = encode_put(key, b"v")
-    return encode_once(numbered_key(CLIENT, seq, 1), b"print", put) if is_numbered else put
+    return encode_once(format_numbered_key(CLIENT, seq, 1), b"print", put) if is_numbered else put
 
 
 @pytest.mark.parametrize("is_numbered", [False, True])
@@ -103,7 +109,7 @@ def test_a_run_ends_where_the_user_changes(is_numbered: bool, monkeypatch: pytes
 def test_a_run_ends_where_the_client_changes() -> None:
     driven = Driven()
     driven.do(put_of(b"a", 1))
-    of_another = encode_once(numbered_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
+    of_another = encode_once(format_numbered_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
     results = driven.do_all([put_of(b"a", 2), of_another])
     assert driven.do(of_another) == results[1]
 
@@ -112,10 +118,10 @@ def test_a_run_ends_where_the_client_changes() -> None:
 def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> None:
     driven = Driven()
     driven.do(encode_step("home", steps.Begin, "g1", []))
-    driven.do(encode_step("home", steps.Freeze, shard_of(b"b"), 9))
+    driven.do(encode_step("home", steps.Freeze, shard_of_key(b"b"), 9))
     driven.do(put_of(b"a", 1))
     puts = [put_of(key, seq, is_numbered=is_numbered) for seq, key in enumerate([b"a", b"b", b"c"], 2)]
-    assert list(map(type, driven.do_all(puts))) == [PutResult, Rejected, PutResult]
+    assert list(map(type, driven.do_all(puts))) == [PutResult, RejectedResult, PutResult]
     assert driven.machine.store.get(b"b") is None
 
 
@@ -126,14 +132,14 @@ def test_after_a_costly_command_only_writes_without_an_idempotency_key_go_on() -
     costly = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
     conditional = encode_as_user("ada", encode_put(b"a", b"w", None, Condition(ConditionKind.EXISTS)))
     results = driven.do_all([costly, put_of(b"a", 2), encode_put(b"a", b"v"), conditional])
-    assert list(map(type, results[1:])) == [Postponed, PutResult, PutResult]
+    assert list(map(type, results[1:])) == [PostponedResult, PutResult, PutResult]
 
 
 def test_what_stands_in_a_batch_must_be_a_command() -> None:
     driven = Driven()
     strange = [None, [], [[1]], [{}], [1.0, b"k", b"v", None, None], [True, b"k", b"v", None, None], b"put"]
     for member in [*strange, [10, []], [3, 1]]:
-        assert isinstance(driven.do(msgpack.packb([10, [[1, b"k", b"v"], member]])), Malformed)
+        assert isinstance(driven.do(msgpack.packb([10, [[1, b"k", b"v"], member]])), MalformedResult)
     assert driven.do(msgpack.packb([10, [[1, b"k", b"v"]]])).results == (PutResult(1, 1),)
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.state_machine.store import range_reader
-from raftkv.state_machine.store.history import History
+from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.range_reader import RangeReader
 from raftkv.state_machine.store.store import Store, prefix_end
 from tests.support.scale import examples
@@ -41,7 +41,7 @@ def test_pages_and_counts(
     skipped: int,
 ) -> None:
     store = Store()
-    store.history = History(0)
+    store.history = ChangeHistory(0)
     states: list[dict[bytes, bytes]] = [{}]
     for key, value in changes:
         before = store.revision
@@ -64,19 +64,19 @@ def test_pages_and_counts(
         view = RangeReader(store, revision, start, end)
         assert view.catch_up()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(range_reader, "_SKIPPED", skipped)
-            listing = view.page(
+            patch.setattr(range_reader, "_MAX_SKIPPED_KEYS", skipped)
+            listing = view.read_page(
                 limit, reverse=reverse, delimiter=delimiter, prefix=prefix, max_bytes=max_bytes
             )
         page = [
             *((key, item.value) for key, item in listing.items),
             *((each, None) for each in listing.folders),
         ]
-        assert 0 < len(page) <= limit or listing.rest is None or listing.is_paused
+        assert 0 < len(page) <= limit or listing.next_bound is None or listing.is_paused
         seen += sorted(page, key=lambda pair: pair[0], reverse=reverse)
-        if listing.rest is None:
+        if listing.next_bound is None:
             break
-        start, end = (start, listing.rest) if reverse else (listing.rest, end)
+        start, end = (start, listing.next_bound) if reverse else (listing.next_bound, end)
     assert seen == sorted(expected(there, prefix, delimiter), key=lambda pair: pair[0], reverse=reverse)
 
 

@@ -10,7 +10,7 @@ from itertools import product
 from pathlib import Path
 
 from raftkv.playground.stories import compare_ring_with_modulo
-from raftkv.state_machine.store.ring import SHARDS, shard_of, spread, tag_of
+from raftkv.state_machine.store.ring import SHARDS, balance_shards, extract_hash_tag, shard_of_key
 
 VECTORS = Path(__file__).resolve().parents[3] / "docs/reference/shard-vectors.json"
 
@@ -24,15 +24,15 @@ def test_published_vectors() -> None:
     vectors = json.loads(VECTORS.read_text(encoding="utf-8"))["vectors"]
     for vector in vectors:
         key = b64decode(vector["key_base64"]) if "key_base64" in vector else vector["key"].encode()
-        assert shard_of(key) == vector["shard"], vector
+        assert shard_of_key(key) == vector["shard"], vector
     assert len(vectors) >= 16
 
 
 def test_any_number_of_arcs() -> None:
     keys = [b"%d" % number for number in range(2_000)]
-    assert all(shard_of(key) == zlib.crc32(key) >> 24 for key in keys)
-    assert {shard_of(key, 1) for key in keys} == {0}
-    counts = Counter(shard_of(key, 10) for key in keys)
+    assert all(shard_of_key(key) == zlib.crc32(key) >> 24 for key in keys)
+    assert {shard_of_key(key, 1) for key in keys} == {0}
+    counts = Counter(shard_of_key(key, 10) for key in keys)
     assert sorted(counts) == list(range(10))
 
 
@@ -46,16 +46,16 @@ def test_the_tag_is_between_the_first_braces() -> None:
         b"a}b{c}": b"c",
         b"": b"",
     }
-    assert {key: tag_of(key) for key in tags} == tags
+    assert {key: extract_hash_tag(key) for key in tags} == tags
 
 
 def test_a_fifth_group_takes_a_fifth_of_the_shards() -> None:
-    four = spread([""] * SHARDS, ["a", "b", "c", "d"])
+    four = balance_shards([""] * SHARDS, ["a", "b", "c", "d"])
     assert set(Counter(four).values()) == {64}
-    five = spread(four, ["a", "b", "c", "d", "e"])
+    five = balance_shards(four, ["a", "b", "c", "d", "e"])
     assert moved(four, five) == 51  # 0.20 of 256
     assert max(Counter(five).values()) / (SHARDS / 5) <= 1.03
-    assert moved(five, spread(five, ["a", "b", "c", "d"])) == 51  # and they return
+    assert moved(five, balance_shards(five, ["a", "b", "c", "d"])) == 51  # and they return
 
 
 def test_every_division_is_even_with_the_fewest_moves() -> None:
@@ -63,10 +63,10 @@ def test_every_division_is_even_with_the_fewest_moves() -> None:
     for groups in (["a"], ["b", "a"], ["c", "a", "b"], ["a", "b", "c", "d", "e"]):
         divisions = [each for each in product(groups, repeat=4) if is_even(each, groups)]
         for former in product(["", "a", "b", "c", "gone"], repeat=4):
-            after = spread(former, groups)
+            after = balance_shards(former, groups)
             assert is_even(after, groups)
             assert moved(list(former), after) == min(moved(list(former), list(each)) for each in divisions)
-            assert spread(after, groups) == after == spread(former, sorted(groups))
+            assert balance_shards(after, groups) == after == balance_shards(former, sorted(groups))
 
 
 def is_even(owners: list[str] | tuple[str, ...], groups: list[str]) -> bool:
@@ -75,7 +75,7 @@ def is_even(owners: list[str] | tuple[str, ...], groups: list[str]) -> bool:
 
 
 def test_without_groups_no_shard_has_an_owner() -> None:
-    assert spread(["a", "", "b"], []) == ["", "", ""]
+    assert balance_shards(["a", "", "b"], []) == ["", "", ""]
 
 
 def test_story_compares_ring_with_modulo() -> None:

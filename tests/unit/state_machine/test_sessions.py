@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.state_machine.commands.commands import BatchId, Sessions
+from raftkv.state_machine.commands.commands import AppliedBatches, BatchId
 
 BATCHES = st.builds(
     BatchId,
@@ -29,7 +29,7 @@ class Known:
         life = (batch.node, batch.incarnation)
         newest = max((b.incarnation for b in self.seen if b.node == batch.node), default=batch.incarnation)
         admitted = [b for b in self.seen if (b.node, b.incarnation) == life and self._is_applied(b)]
-        low = max((b.low for b in admitted), default=1)
+        low = max((b.low_watermark for b in admitted), default=1)
         self.seen.append(batch)
         if batch.incarnation < newest or batch.seq < max(low, 1) or (*life, batch.seq) in self.applied:
             return False
@@ -42,12 +42,12 @@ class Known:
 
 @given(st.lists(BATCHES, max_size=40))
 def test_against_the_naive_model(batches: list[BatchId]) -> None:
-    sessions, known = Sessions(), Known()
+    sessions, known = AppliedBatches(), Known()
     names: dict[tuple[str, int, int], BatchId] = {}  # one name, one batch: its low never changes
     for given_batch in batches:
         name = (given_batch.node, given_batch.incarnation, given_batch.seq)
         batch = names.setdefault(name, given_batch)
-        assert sessions.admit(batch) == known.admit(batch), batch
+        assert sessions.record_if_new(batch) == known.admit(batch), batch
 
 
 class Node:
@@ -66,7 +66,7 @@ class Node:
 
 @given(rng=st.randoms(use_true_random=False), given_up=st.booleans())
 def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, given_up: bool) -> None:
-    sessions, node = Sessions(), Node(rng)
+    sessions, node = AppliedBatches(), Node(rng)
     in_flight: list[BatchId] = []  # copies, as leaders may hold them
     applied: list[int] = []
     abandoned: set[int] = set()
@@ -79,13 +79,13 @@ def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, give
         elif in_flight:
             batch = in_flight.pop(rng.randrange(len(in_flight)))
             is_open = batch.seq in node.open
-            admitted = sessions.admit(batch)
+            admitted = sessions.record_if_new(batch)
             if admitted:
                 applied.append(batch.seq)
                 node.open.pop(batch.seq, None)
             assert admitted or not is_open, "an open batch that was not applied before was dropped"
     for batch in in_flight:
-        if sessions.admit(batch):
+        if sessions.record_if_new(batch):
             applied.append(batch.seq)
     assert len(applied) == len(set(applied)), "applied twice"
     assert set(range(1, node.next_seq)) - abandoned <= set(applied), "lost"
@@ -94,40 +94,40 @@ def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, give
 @given(st.randoms(use_true_random=False))
 def test_memory_is_bounded_by_what_is_above_the_low_mark(rng: random.Random) -> None:
     """One row a node; in a row, nothing below the newest low mark."""
-    sessions, node = Sessions(), Node(rng)
+    sessions, node = AppliedBatches(), Node(rng)
     for _ in range(300):
         if len(node.open) < 4:
             node.encode_batch()
         seq = rng.choice(sorted(node.open))
         batch = node.open.pop(seq)
-        sessions.admit(batch)
-        sessions.admit(batch)
-        (row,) = sessions._rows.values()
-        assert len(row.applied) <= node.next_seq - row.low
-        assert all(seq >= row.low for seq in row.applied)
+        sessions.record_if_new(batch)
+        sessions.record_if_new(batch)
+        (row,) = sessions._sessions.values()
+        assert len(row.applied_seqs) <= node.next_seq - row.low_watermark
+        assert all(seq >= row.low_watermark for seq in row.applied_seqs)
 
 
 def test_batches_settled_in_order_leave_one_number_behind() -> None:
-    sessions = Sessions()
+    sessions = AppliedBatches()
     for incarnation in (1, 2):
         for seq in range(1, 1001):
-            assert sessions.admit(BatchId("n1", incarnation, seq, seq))
-    (row,) = sessions._rows.values()
-    assert (row.incarnation, row.low, row.applied) == (2, 1000, {1000})
+            assert sessions.record_if_new(BatchId("n1", incarnation, seq, seq))
+    (row,) = sessions._sessions.values()
+    assert (row.incarnation, row.low_watermark, row.applied_seqs) == (2, 1000, {1000})
 
 
 def test_a_new_life_ends_the_old_one() -> None:
-    sessions = Sessions()
-    assert sessions.admit(BatchId("n1", 1, 1, 1))
-    assert sessions.admit(BatchId("n1", 3, 1, 1))
-    assert not sessions.admit(BatchId("n1", 1, 2, 1))
-    assert not sessions.admit(BatchId("n1", 2, 1, 1)), "older, though it was never seen"
-    assert not sessions.admit(BatchId("n1", 3, 1, 1))
-    assert sessions.admit(BatchId("n2", 1, 1, 1)), "lives are each node's own"
+    sessions = AppliedBatches()
+    assert sessions.record_if_new(BatchId("n1", 1, 1, 1))
+    assert sessions.record_if_new(BatchId("n1", 3, 1, 1))
+    assert not sessions.record_if_new(BatchId("n1", 1, 2, 1))
+    assert not sessions.record_if_new(BatchId("n1", 2, 1, 1)), "older, though it was never seen"
+    assert not sessions.record_if_new(BatchId("n1", 3, 1, 1))
+    assert sessions.record_if_new(BatchId("n2", 1, 1, 1)), "lives are each node's own"
 
 
 def test_a_batch_given_up_before_it_came_is_dropped() -> None:
-    sessions = Sessions()
-    assert sessions.admit(BatchId("n1", 1, 5, 4))
-    assert not sessions.admit(BatchId("n1", 1, 3, 1))
-    assert sessions.admit(BatchId("n1", 1, 4, 3))
+    sessions = AppliedBatches()
+    assert sessions.record_if_new(BatchId("n1", 1, 5, 4))
+    assert not sessions.record_if_new(BatchId("n1", 1, 3, 1))
+    assert sessions.record_if_new(BatchId("n1", 1, 4, 3))

@@ -14,10 +14,15 @@ from typing import NamedTuple
 import pytest
 
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.commands.steps import Step
+from raftkv.state_machine.commands.steps import ShardingStep
 from raftkv.state_machine.engine.sharding import owners
-from raftkv.state_machine.engine.sharding.owners import Owner, Send, confirmation, next_action
-from raftkv.state_machine.engine.shards import Holding, Stage, advance
+from raftkv.state_machine.engine.sharding.owners import (
+    SendStepAction,
+    ShardOwner,
+    next_action,
+    plan_confirmation,
+)
+from raftkv.state_machine.engine.shards import LocalShard, ShardStage, apply_move_step
 
 MAX_WRITES = 2
 NAMES = "abc"
@@ -25,17 +30,17 @@ NAMES = "abc"
 
 class Message(NamedTuple):
     group: str
-    step: Step
+    step: ShardingStep
     epoch: int
     writes: int = 0  # that ACTIVATE takes along
-    stage: Stage = Stage.NONE  # that CONFIRM sets
+    stage: ShardStage = ShardStage.NONE  # that CONFIRM sets
 
 
 class Backup(NamedTuple):
     """``is_restored``: the group has this state again, and must not serve before it is confirmed."""
 
     group: str
-    held: Holding
+    held: LocalShard
     writes: int
     is_restored: bool = False
 
@@ -43,18 +48,18 @@ class Backup(NamedTuple):
 class World(NamedTuple):
     """One shard. ``groups``: what each has of it, and how many writes that includes."""
 
-    groups: tuple[tuple[Holding, int], ...]
-    owner: Owner
+    groups: tuple[tuple[LocalShard, int], ...]
+    owner: ShardOwner
     acknowledged: int = 0
     sent: frozenset[Message] = frozenset()
     backup: Backup | None = None  # one in each run
     was_restored: bool = False  # so writes after the backup are lost
 
-    def with_group(self, name: str, held: Holding, writes: int) -> World:
+    def with_group(self, name: str, held: LocalShard, writes: int) -> World:
         at = NAMES.index(name)
         return self._replace(groups=(*self.groups[:at], (held, writes), *self.groups[at + 1 :]))
 
-    def held(self, name: str) -> Holding:
+    def held(self, name: str) -> LocalShard:
         return self.groups[NAMES.index(name)][0]
 
     def writes(self, name: str) -> int:
@@ -64,15 +69,15 @@ class World(NamedTuple):
         return self.backup is None or not self.backup.is_restored or self.backup.group != name
 
     def serves(self, name: str) -> bool:
-        return self.held(name).stage is Stage.SERVING and self.is_confirmed(name)
+        return self.held(name).stage is ShardStage.SERVING and self.is_confirmed(name)
 
 
-Advance = Callable[[Holding, Step, int], Holding | None]
+Advance = Callable[[LocalShard, ShardingStep, int], LocalShard | None]
 
 
 def begin(groups: int) -> World:
-    held = [(Holding(Stage.SERVING, 1, has_rows=True), 0), *[(Holding(), 0)] * (groups - 1)]
-    return World(tuple(held), Owner("a"))
+    held = [(LocalShard(ShardStage.SERVING, 1, has_rows=True), 0), *[(LocalShard(), 0)] * (groups - 1)]
+    return World(tuple(held), ShardOwner("a"))
 
 
 def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str, World]]:
@@ -82,14 +87,14 @@ def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str,
         if world.serves(name) and world.acknowledged < MAX_WRITES:
             written = world.with_group(name, held, writes + 1)
             yield f"write in {name}", written._replace(acknowledged=world.acknowledged + 1)
-        if not owner.target and not owner.former and name != owner.group and owner.epoch <= moves:
-            yield f"move to {name}", world._replace(owner=Owner(owner.group, owner.epoch + 1, name))
-    if owner.target and not owner.gives_up:
-        yield "give up", world._replace(owner=owner._replace(gives_up=True))
+        if not owner.target and not owner.former_group and name != owner.group and owner.epoch <= moves:
+            yield f"move to {name}", world._replace(owner=ShardOwner(owner.group, owner.epoch + 1, name))
+    if owner.target and not owner.is_aborting:
+        yield "give up", world._replace(owner=owner._replace(is_aborting=True))
     action = next_action(owner, world.held)
-    if isinstance(action, Owner):
+    if isinstance(action, ShardOwner):
         yield f"{action}", world._replace(owner=action)
-    elif isinstance(action, Send):
+    elif isinstance(action, SendStepAction):
         copied = world.writes(owner.group) if action.step is steps.Activate else 0
         sent = Message(action.group, action.step, owner.epoch, copied)
         yield f"send {sent}", world._replace(sent=world.sent | {sent})
@@ -115,7 +120,7 @@ def after_backups(world: World) -> Iterator[tuple[str, World]]:
             restored._replace(backup=backup._replace(is_restored=True), was_restored=True),
         )
     elif is_restored:
-        stage, owner = confirmation(world.owner, name, held)
+        stage, owner = plan_confirmation(world.owner, name, held)
         if owner != world.owner:
             yield f"{owner}", world._replace(owner=owner)
         else:
@@ -129,11 +134,15 @@ def arrive(world: World, message: Message, advance: Advance) -> World | None:
     if step is steps.Confirm:
         if world.is_confirmed(name):
             return None
-        return world.with_group(name, Holding(stage, epoch, has_rows=True), writes)._replace(backup=None)
+        return world.with_group(name, LocalShard(stage, epoch, has_rows=True), writes)._replace(backup=None)
     if not world.is_confirmed(name):
         return None
     if step is steps.Sweep:
-        is_left = held.has_rows and held.epoch == epoch and held.stage not in (Stage.SERVING, Stage.FROZEN)
+        is_left = (
+            held.has_rows
+            and held.epoch == epoch
+            and held.stage not in (ShardStage.SERVING, ShardStage.FROZEN)
+        )
         return world.with_group(name, held._replace(has_rows=False), 0) if is_left else None
     after = advance(held, step, epoch)
     if after is None:
@@ -149,7 +158,7 @@ def fault(world: World) -> str | None:
         return None
     if serving and serving[0] != world.acknowledged:
         return "a write is lost"
-    kept = [writes for held, writes in world.groups if held.stage in (Stage.SERVING, Stage.FROZEN)]
+    kept = [writes for held, writes in world.groups if held.stage in (ShardStage.SERVING, ShardStage.FROZEN)]
     return None if world.acknowledged in kept else "no group has all writes"
 
 
@@ -159,11 +168,11 @@ class Found(NamedTuple):
     stuck: int  # states from which the shard can't be served again
 
 
-def search(groups: int, moves: int, advance: Advance = advance, restored: str = "") -> Found:
+def search(groups: int, moves: int, advance: Advance = apply_move_step, restored: str = "") -> Found:
     """``restored``: a group that may be restored from a backup, once."""
     first = begin(groups)
     if restored:
-        first = first._replace(backup=Backup(restored, Holding(), 0))
+        first = first._replace(backup=Backup(restored, LocalShard(), 0))
     before: dict[World, list[World]] = {first: []}
     queue = deque([first])
     while queue:
@@ -212,8 +221,8 @@ def test_a_restored_group_must_be_confirmed(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_epochs_are_needed() -> None:
-    def careless(held: Holding, step: Step, epoch: int) -> Holding | None:
-        return advance(held, step, held.epoch if step is steps.Activate else epoch)
+    def careless(held: LocalShard, step: ShardingStep, epoch: int) -> LocalShard | None:
+        return apply_move_step(held, step, held.epoch if step is steps.Activate else epoch)
 
     assert search(2, 3, careless).fault
 
@@ -221,10 +230,10 @@ def test_epochs_are_needed() -> None:
 def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The source must not continue because someone gave up the move: the target may be activated later."""
 
-    def careless(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | None:
+    def careless(owner: ShardOwner, held: Callable[[str], LocalShard]) -> SendStepAction | ShardOwner | None:
         here = held(owner.group)
-        if owner.gives_up and here.stage is Stage.FROZEN:
-            return Send(owner.group, steps.Thaw)
+        if owner.is_aborting and here.stage is ShardStage.FROZEN:
+            return SendStepAction(owner.group, steps.Thaw)
         return owners.next_action(owner, held)
 
     monkeypatch.setattr(f"{__name__}.next_action", careless)

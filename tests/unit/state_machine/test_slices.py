@@ -20,18 +20,18 @@ from raftkv.state_machine.commands.commands import (
     Tick,
     encode,
 )
-from raftkv.state_machine.commands.cost import PLAIN
+from raftkv.state_machine.commands.cost import PLAIN_COST
 from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
 from raftkv.state_machine.commands.operations import (
     Compare,
+    CompareOperator,
+    CompareTarget,
     DeleteRange,
     GetRange,
     Put,
-    Relation,
-    Target,
     Txn,
 )
-from raftkv.state_machine.commands.results import EtcdResult, Rejected, TxnResult
+from raftkv.state_machine.commands.results import EtcdResult, RejectedResult, TxnResult
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.locks import LOCK, LockId
@@ -40,7 +40,7 @@ from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 from tests.support.state_machine.driven import Driven, chunks_of, restored
 
 LEASE, TTL_MS, QUEUE = 1_000_000, 1_000, LockId(LOCK, b"lock")
-UNCHANGED = Compare(b"k", Target.VERSION, Relation.EQUAL, 1, b"l")
+UNCHANGED = Compare(b"k", CompareTarget.VERSION, CompareOperator.EQUAL, 1, b"l")
 COMMANDS: dict[str, Command] = {
     "deletion": DeleteRange(b"k", b"l"),
     "revocation": Revoke(LEASE),
@@ -82,7 +82,7 @@ def filled(keys: int, slice_rows: int = SLICE_ROWS) -> Driven:
         Put(b"k%06d" % n, b"v", lease=LEASE * (n % 3 == 1), ttl_ms=10**6 * (n % 3 == 2)) for n in range(keys)
     ]
     Random(1).shuffle(puts)
-    for some in batched([*puts, Put(QUEUE.key(b"1"), b"", lease=LEASE)], 300):
+    for some in batched([*puts, Put(QUEUE.entry_key(b"1"), b"", lease=LEASE)], 300):
         assert isinstance(driven.do(encode(Txn([], some, []))), TxnResult)
     driven.machine.store.slice_rows = slice_rows
     return driven
@@ -118,7 +118,11 @@ def visible(machine: KvMachine) -> Any:
         list(store.rows(b"", None)),
         list(store.changes_since(0)),
         [store.get_at(b"k%06d" % number, 2) for number in range(9)],
-        {lease: store.leased(lease) for lease, row in machine.leases.rows() if machine.shows(lease, row)},
+        {
+            lease: store.list_leased_keys(lease)
+            for lease, row in machine.leases.rows()
+            if machine.is_lease_visible(lease, row)
+        },
     )
 
 
@@ -129,7 +133,7 @@ def test_readers_see_all_of_it_or_nothing_wherever_the_slices_end(name: str) -> 
     result = apply(sliced, name, lambda: seen.append(visible(sliced)))
     assert content(result) == content(apply(whole, name, pytest.fail))
     assert chunks_of(sliced) == chunks_of(whole)
-    assert isinstance(result, Rejected) == (name == "failure")
+    assert isinstance(result, RejectedResult) == (name == "failure")
     assert sliced.store.revision == revision + (name != "failure")
     after = visible(restored(whole))
     assert visible(sliced) == after
@@ -147,11 +151,11 @@ def test_a_snapshot_of_the_store_may_begin_and_be_read_between_any_slices(first:
         if (number := next(numbers)) == first:
             snapshots.append(store.snapshot())
             expected.extend(part for pair in store.rows(b"", None) for part in pair)
-        if number >= first and number % 6 == 0 and not snapshots[1].is_read:
-            rows.extend(snapshots[1].step())
+        if number >= first and number % 6 == 0 and not snapshots[1].is_exhausted:
+            rows.extend(snapshots[1].read_chunk())
 
     apply(machine, "deletion", between)
-    while len(snapshots) < 2 or not snapshots[1].is_read:
+    while len(snapshots) < 2 or not snapshots[1].is_exhausted:
         between()
     assert rows == expected
 
@@ -178,7 +182,7 @@ def test_a_page_from_before_a_large_revision_catches_up_in_steps() -> None:
     reader = RangeReader(machine.store, machine.store.revision, b"k", b"l")
     apply(machine, "deletion")
     assert [reader.catch_up() for _ in range(3)] == [False, False, True]
-    assert reader.count() == len(reader.page(10_000).items) == 5_000
+    assert reader.count() == len(reader.read_page(10_000).items) == 5_000
 
 
 def test_the_next_write_does_not_push_a_large_revision_out_of_the_history(
@@ -197,7 +201,7 @@ def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
     machine = filled(3_000, 100).machine
     machine.work_limit = 30_000
     data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(Batch([DeleteRange(b"k", b"l")] * 60))])
-    assert len(list(machine.apply_in_slices(0, data))) <= machine.work_limit // (PLAIN * 100)
+    assert len(list(machine.apply_in_slices(0, data))) <= machine.work_limit // (PLAIN_COST * 100)
     assert machine.store.count(b"k", b"l") == 3_000
 
 
@@ -205,5 +209,5 @@ def test_a_snapshot_leaves_nothing_of_the_command_that_it_overtakes() -> None:
     machine, other = filled(900, 100).machine, filled(9).machine
     data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS["deletion"])])
     assert any(machine.store.emptied_leases for _ in machine.apply_in_slices(0, data))
-    machine.store.become(other.store)
+    machine.store.replace_contents(other.store)
     assert not machine.store.emptied_leases

@@ -14,7 +14,7 @@ from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.snapshot import Export
+from raftkv.state_machine.engine.snapshot import StateExporter
 from raftkv.state_machine.store import row as row_module
 from raftkv.state_machine.store import store_snapshot
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
@@ -56,7 +56,7 @@ def test_a_machine_restored_goes_on_as_the_one_exported(
     machine, still = KvMachine(), KvMachine()
     assert apply(machine, before) == apply(still, before)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(store_snapshot, "MAX_PIECE_ROWS", 2)
+        patch.setattr(store_snapshot, "MAX_CHUNK_ROWS", 2)
         patch.setattr(store_snapshot, "MAX_STEP_ROWS", 3)
         export = machine.export()
         chunks = []
@@ -129,9 +129,9 @@ def test_each_step_looks_at_few_rows_however_many_came_later(
 
     def mod_revision_of(row: bytes) -> int:
         looked_at.append(row)
-        return row_module.mod_revision_of(row)
+        return row_module.unpack_mod_revision(row)
 
-    monkeypatch.setattr(store_snapshot, "mod_revision_of", mod_revision_of)
+    monkeypatch.setattr(store_snapshot, "unpack_mod_revision", mod_revision_of)
     chunks = [next(export) for _ in before[:-1]]
     for _ in range(5):
         assert next(export) == b""
@@ -168,7 +168,7 @@ def test_an_export_keeps_only_what_changes_and_is_not_read_yet() -> None:
     machine = filled(3_000)
     names = [name for name, _ in seen(machine)[1]]
     past = machine.store.snapshot()
-    assert past.step()
+    assert past.read_chunk()
     for _ in range(3):
         for name in [names[0], names[-1], names[-2]]:
             machine.store.put(name, b"again", None)
@@ -177,12 +177,12 @@ def test_an_export_keeps_only_what_changes_and_is_not_read_yet() -> None:
         machine.store.put(b"~new", b"again", None)
         machine.store.delete(b"~new")
         machine.store.put(names[-3], b"anew", None)
-    assert sorted(key for key, _ in past._kept) == names[-3:]
-    assert past.kept_bytes == sum(len(key) + len(row) for key, row in past._kept)
-    while not past.is_read:
-        past.step()
-    assert not past._kept
-    assert past.kept_bytes == 0
+    assert sorted(key for key, _ in past._retained_rows) == names[-3:]
+    assert past.retained_bytes == sum(len(key) + len(row) for key, row in past._retained_rows)
+    while not past.is_exhausted:
+        past.read_chunk()
+    assert not past._retained_rows
+    assert past.retained_bytes == 0
 
 
 def test_few_exports_at_a_time() -> None:
@@ -208,7 +208,7 @@ def test_exports_of_several_moments_at_once() -> None:
     rng = random.Random(3)
     machine = filled(3_000)
     names = [name for name, _ in seen(machine)[1]]
-    begun: list[tuple[Export, list[bytes], list[bytes]]] = []
+    begun: list[tuple[StateExporter, list[bytes], list[bytes]]] = []
     for _ in range(MAX_OPEN_SNAPSHOTS - 1):
         begun.append((machine.export(), [], chunks_of(machine)))
         for export, read, _ in begun:
@@ -224,12 +224,12 @@ def test_exports_of_several_moments_at_once() -> None:
 def test_an_export_that_ended_keeps_nothing() -> None:
     machine = filled(2_000)
     last = seen(machine)[1][-1][0]
-    for end in (Export.close, list):
+    for end in (StateExporter.close, list):
         export = machine.export()
         next(export)
         end(export)
         machine.store.put(last, b"changed", None)
-        assert not export._snapshot._kept
+        assert not export._snapshot._retained_rows
 
 
 def test_a_machine_is_itself_until_its_restore_is_finished() -> None:
@@ -237,7 +237,7 @@ def test_a_machine_is_itself_until_its_restore_is_finished() -> None:
     store, state = machine.store, seen(machine)
     going_on = machine.export()
     expected = chunks_of(filled(2_000, seed=5))
-    restore = machine.restorer()
+    restore = machine.create_restorer()
     chunks = [next(going_on)]
     for chunk in chunks_of(source):
         assert seen(machine) == state
@@ -272,7 +272,7 @@ def test_a_session_lasts() -> None:
 
 def test_the_former_store_is_freed_bit_by_bit() -> None:
     machine = filled(20_000)
-    restore = machine.restorer()
+    restore = machine.create_restorer()
     for chunk in chunks_of(KvMachine()):
         restore.feed(chunk)
     restore.finish()

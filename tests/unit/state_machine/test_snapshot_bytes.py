@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.snapshot import VERSION, UnknownVersion
+from raftkv.state_machine.engine.snapshot import VERSION, UnknownSnapshotVersion
 from tests.support.scale import examples
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
@@ -63,7 +63,7 @@ ROWS = [b"a", row(1, 2, 2), b"b", row(3, 3, 1, 11, b"text/plainz")]
 
 
 def feed(*chunks: Any) -> KvMachine:
-    restore = KvMachine().restorer()
+    restore = KvMachine().create_restorer()
     for chunk in chunks:
         restore.feed(chunk if isinstance(chunk, bytes) else msgpack.packb(chunk))
     return restore.finish()
@@ -138,16 +138,16 @@ def test_what_no_machine_wrote_is_refused(name: str) -> None:
 
 
 def test_an_unknown_version_is_no_damage() -> None:
-    with pytest.raises(UnknownVersion):
+    with pytest.raises(UnknownSnapshotVersion):
         feed([VERSION + 1, 3, 2, 1])
     with pytest.raises(ValueError, match="numbers") as damage:
         feed(HEAD[:3])
-    assert not isinstance(damage.value, UnknownVersion)
+    assert not isinstance(damage.value, UnknownSnapshotVersion)
 
 
 def test_after_an_error_and_after_the_end_there_is_no_way_on() -> None:
     machine = KvMachine()
-    spoilt, finished = machine.restorer(), machine.restorer()
+    spoilt, finished = machine.create_restorer(), machine.create_restorer()
     with pytest.raises(ValueError, match="can't be decoded"):
         spoilt.feed(b"\xc1")
     for chunk in sample().export():

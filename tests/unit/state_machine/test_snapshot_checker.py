@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgpack
 import pytest
 
-from raftkv.state_machine.engine.snapshot import VERSION, SnapshotChecker, UnknownVersion
+from raftkv.state_machine.engine.snapshot import VERSION, SnapshotChecker, UnknownSnapshotVersion
 from tests.support.state_machine.snapshots import chunks_of, newer, sample
 
 
@@ -37,7 +37,7 @@ def without_a_row(chunks: list[bytes]) -> list[bytes]:
         (lambda chunks: chunks[:2], ValueError, "only 1 of 2 sessions"),
         (lambda chunks: [*chunks, chunks[-1]], ValueError, "more than 3001 keys"),
         (lambda chunks: [*chunks[:-2], chunks[-1], chunks[-2]], ValueError, "keys are out of order"),
-        (newer, UnknownVersion, f"version {VERSION + 1}"),
+        (newer, UnknownSnapshotVersion, f"version {VERSION + 1}"),
     ],
 )
 def test_it_refuses_what_no_machine_can_be_restored_from(

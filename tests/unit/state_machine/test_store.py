@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from raftkv.state_machine.store.store import Item, Page, Store, prefix_end
+from raftkv.state_machine.store.store import Item, ItemPage, Store, prefix_end
 from tests.support.scale import examples
 
 # Few bytes, short keys: collisions, prefixes of one another, and both ends of the order.
@@ -63,8 +63,8 @@ class StoreAgainstModel(RuleBasedStateMachine):
         if reverse:
             keys.reverse()
         items = [(key, self.known[key].item) for key in keys[:limit]]
-        expected = Page(items, more=len(keys) > limit)
-        assert self.store.page(start, end, limit, reverse=reverse) == expected
+        expected = ItemPage(items, more=len(keys) > limit)
+        assert self.store.read_page(start, end, limit, reverse=reverse) == expected
 
     @invariant()
     def agree(self) -> None:
@@ -95,9 +95,9 @@ def test_a_page_ends_early_at_its_bound_in_bytes_but_never_empty() -> None:
     store = Store()
     for key in (b"a", b"b", b"c"):
         store.put(key, b"x" * 100, None)
-    page = store.page(b"", None, 10, max_bytes=202)
+    page = store.read_page(b"", None, 10, max_bytes=202)
     assert ([key for key, _ in page.items], page.more) == ([b"a", b"b"], True)
-    page = store.page(b"", None, 10, max_bytes=10)
+    page = store.read_page(b"", None, 10, max_bytes=10)
     assert ([key for key, _ in page.items], page.more) == ([b"a"], True)
-    page = store.page(b"", None, 10, max_bytes=303)
+    page = store.read_page(b"", None, 10, max_bytes=303)
     assert (len(page.items), page.more) == (3, False)

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.state_machine.commands.commands import Compact, Purge, Tick, encode
 from raftkv.state_machine.commands.operations import Put
-from raftkv.state_machine.engine.restore import initial_chunks
-from raftkv.state_machine.engine.timeline import MAX_SETBACKS, Setback, Timeline
+from raftkv.state_machine.engine.restore import convert_for_new_cluster
+from raftkv.state_machine.engine.timeline import MAX_REWINDS, ClockRewind, Timeline
 from tests.support.state_machine.driven import Driven, chunks_of, restored
 
 START = 1_800_000_000_000
@@ -34,10 +34,10 @@ class Clocks:
         return self.timeline.now_ms
 
     def age(self, age_ms: int) -> tuple[int, int]:
-        return self.timeline.period_of(self.wall_ms - age_ms, self.wall_ms, self.true_ms, is_age=True)
+        return self.timeline.resolve_wall_time(self.wall_ms - age_ms, self.wall_ms, self.true_ms, is_age=True)
 
     def time(self, wall_ms: int) -> tuple[int, int]:
-        return self.timeline.period_of(wall_ms, self.wall_ms, self.true_ms, is_age=False)
+        return self.timeline.resolve_wall_time(wall_ms, self.wall_ms, self.true_ms, is_age=False)
 
 
 def test_a_late_batch_is_no_setback() -> None:
@@ -51,8 +51,8 @@ def test_a_late_batch_is_no_setback() -> None:
         (START - 60_000, 20_003, START + 20_001),
     ]:
         timeline.advance(stamp_ms, cluster_ms)
-        assert (timeline.now_ms, timeline.setbacks) == (expected_ms, ())
-    assert timeline.needs_stamp(START + 20_001, 20_003)
+        assert (timeline.now_ms, timeline.rewinds) == (expected_ms, ())
+    assert timeline.needs_timestamp(START + 20_001, 20_003)
 
 
 @pytest.mark.parametrize("seconds_since", [1, 3, 4, 60])
@@ -64,8 +64,8 @@ def test_an_age_is_exact_across_a_setback(step_ms: int, seconds_since: int) -> N
     clocks.error_ms = 0
     now_ms = clocks.run(seconds_since)
     assert clocks.age((5 + seconds_since) * 1000) == (then_ms, then_ms)
-    assert clocks.timeline.wall_ms(then_ms) == START + 5000 + step_ms
-    assert (clocks.timeline.wall_ms(now_ms) == clocks.wall_ms) == (seconds_since > 3)
+    assert clocks.timeline.to_wall_ms(then_ms) == START + 5000 + step_ms
+    assert (clocks.timeline.to_wall_ms(now_ms) == clocks.wall_ms) == (seconds_since > 3)
 
 
 def test_a_time_before_a_setback_may_be_of_either_clock() -> None:
@@ -97,21 +97,21 @@ def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
     clocks.error_ms = 0
     for _ in range(60):
         clocks.true_ms += 1000
-        if clocks.timeline.needs_stamp(clocks.wall_ms, clocks.true_ms):
+        if clocks.timeline.needs_timestamp(clocks.wall_ms, clocks.true_ms):
             clocks.timeline.advance(clocks.wall_ms, clocks.true_ms)
             stamped.append(clocks.true_ms)
     assert stamped == [2000, 5000]
-    assert clocks.timeline.setbacks == (Setback(START + 35_000, 30_000, START + 31_000),)
+    assert clocks.timeline.rewinds == (ClockRewind(START + 35_000, 30_000, START + 31_000),)
 
 
 def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
     random, clocks, node = Random(1), Clocks(), Driven()
     times = []
-    for _ in range(4 * MAX_SETBACKS):
+    for _ in range(4 * MAX_REWINDS):
         clocks.error_ms += random.choice((-60_000, -5_000, 9_000))
         times.append(clocks.run(12))
-        assert clocks.timeline.wall_ms(times[-1]) == clocks.wall_ms
-    assert (times, len(clocks.timeline.setbacks)) == (sorted(times), MAX_SETBACKS)
+        assert clocks.timeline.to_wall_ms(times[-1]) == clocks.wall_ms
+    assert (times, len(clocks.timeline.rewinds)) == (sorted(times), MAX_REWINDS)
     node.machine.timeline = clocks.timeline
     for command in (Put(b"k", b"1"), Compact(1), Purge(b"k")):
         node.do(encode(command))
@@ -123,14 +123,22 @@ def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.Monk
     old, new = Driven(), Driven()
     monkeypatch.setattr(old.machine, "wall_clock", lambda: START + YEAR)
     old.do(encode(Put(b"k", b"1")))
-    restore = new.machine.restorer()
-    for chunk in initial_chunks(chunks_of(old.machine), 1000):
+    restore = new.machine.create_restorer()
+    for chunk in convert_for_new_cluster(chunks_of(old.machine), 1000):
         restore.feed(chunk)
     restore.finish()
     new.machine.wall_clock, timeline = lambda: START, new.machine.timeline
-    assert (timeline.begins_after, timeline.has(START), timeline.needs_stamp(START, 0)) == (1000, False, True)
+    assert (timeline.begins_after, timeline.covers_time(START), timeline.needs_timestamp(START, 0)) == (
+        1000,
+        False,
+        True,
+    )
     new.do(encode(Tick()))
-    assert (timeline.has(START - 1), timeline.has(START), timeline.needs_stamp(START, 0)) == (
+    assert (
+        timeline.covers_time(START - 1),
+        timeline.covers_time(START),
+        timeline.needs_timestamp(START, 0),
+    ) == (
         False,
         True,
         False,

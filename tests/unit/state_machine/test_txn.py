@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.state_machine.commands.operations import Compare, Condition, ConditionKind, Relation, Target
+from raftkv.state_machine.commands.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    Condition,
+    ConditionKind,
+)
 from raftkv.state_machine.commands.results import (
     ConditionNotMet,
     GetResult,
     IncrementResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     TxnResult,
 )
 from tests.support.state_machine.driven import Driven, chunks_of
@@ -32,8 +38,8 @@ def test_a_transaction_that_fails_leaves_nothing() -> None:
     driven.do(encode_put(b"text", b"x"))
     before = chunks_of(driven.machine)[-1], dict(driven.machine.leases.rows())
     result = driven.do(encode_txn([], [encode_put(b"k", b"v", ttl_ms=500), encode_increment(b"text", 1)], []))
-    assert isinstance(result, Rejected)
-    assert result.reason is Reason.NOT_A_NUMBER
+    assert isinstance(result, RejectedResult)
+    assert result.reason is RejectionCode.NOT_A_NUMBER
     assert (chunks_of(driven.machine)[-1], dict(driven.machine.leases.rows())) == before
     assert driven.machine.store.revision == 1
 
@@ -44,7 +50,7 @@ def test_an_operation_sees_what_those_before_it_did() -> None:
     driven.do(encode_put(b"a", b"old"))
 
     def there(start: bytes, end: bytes) -> bytes:
-        return encode_txn([Compare(start, Target.EXISTS, Relation.EQUAL, 1, end)], [], [])
+        return encode_txn([Compare(start, CompareTarget.EXISTS, CompareOperator.EQUAL, 1, end)], [], [])
 
     result = driven.do(
         encode_txn(
@@ -69,7 +75,7 @@ def test_an_operation_sees_what_those_before_it_did() -> None:
 def test_all_compares_must_hold() -> None:
     driven = Driven()
     for exists in ((1, 0), (0, 1), (0, 0)):
-        compares = [Compare(b"none", Target.EXISTS, Relation.EQUAL, each) for each in exists]
+        compares = [Compare(b"none", CompareTarget.EXISTS, CompareOperator.EQUAL, each) for each in exists]
         assert driven.do(encode_txn(compares, [], [])).succeeded == (exists == (0, 0))
     assert driven.do(encode_txn([], [], [])).succeeded
 
@@ -103,7 +109,7 @@ def test_what_a_transaction_makes_and_deletes_was_never_there(delete: bytes) -> 
     again = [encode_put(b"k", b"v"), delete, encode_delete(b"other"), encode_put(b"k", b"w")]
     assert driven.do(encode_txn([], again, [])).revision == 2
     assert driven.machine.store.history is not None
-    changes = [(key, new is None) for _, key, _, new in driven.machine.store.history.since(1)]
+    changes = [(key, new is None) for _, key, _, new in driven.machine.store.history.changes_since(1)]
     assert changes == [(b"other", True), (b"k", False)]
 
 
@@ -122,16 +128,16 @@ def test_a_time_to_live_of_what_a_transaction_puts_again_or_deletes_leaves_no_le
 @pytest.mark.parametrize(
     ("compare", "holds"),
     [
-        (Compare(b"n", Target.VALUE, Relation.EQUAL, b"5"), True),
-        (Compare(b"n", Target.VALUE, Relation.LESS, b"5"), False),
-        (Compare(b"n", Target.VERSION, Relation.GREATER, 0), True),
-        (Compare(b"n", Target.MOD_REVISION, Relation.NOT_EQUAL, 1), False),
-        (Compare(b"n", Target.EXISTS, Relation.EQUAL, 1), True),
-        (Compare(b"none", Target.EXISTS, Relation.EQUAL, 0), True),
-        (Compare(b"none", Target.VALUE, Relation.NOT_EQUAL, b"x"), False),
-        (Compare(b"none", Target.VERSION, Relation.EQUAL, 0), True),
-        (Compare(b"", Target.LEASE, Relation.EQUAL, 0, b""), True),
-        (Compare(b"", Target.VALUE, Relation.EQUAL, b"5", b""), False),
+        (Compare(b"n", CompareTarget.VALUE, CompareOperator.EQUAL, b"5"), True),
+        (Compare(b"n", CompareTarget.VALUE, CompareOperator.LESS, b"5"), False),
+        (Compare(b"n", CompareTarget.VERSION, CompareOperator.GREATER, 0), True),
+        (Compare(b"n", CompareTarget.MOD_REVISION, CompareOperator.NOT_EQUAL, 1), False),
+        (Compare(b"n", CompareTarget.EXISTS, CompareOperator.EQUAL, 1), True),
+        (Compare(b"none", CompareTarget.EXISTS, CompareOperator.EQUAL, 0), True),
+        (Compare(b"none", CompareTarget.VALUE, CompareOperator.NOT_EQUAL, b"x"), False),
+        (Compare(b"none", CompareTarget.VERSION, CompareOperator.EQUAL, 0), True),
+        (Compare(b"", CompareTarget.LEASE, CompareOperator.EQUAL, 0, b""), True),
+        (Compare(b"", CompareTarget.VALUE, CompareOperator.EQUAL, b"5", b""), False),
     ],
 )
 def test_compares(compare: Compare, holds: bool) -> None:
@@ -166,7 +172,7 @@ def test_each_key_is_claimed_once_until_its_claim_ends() -> None:
     assert driven.machine.store.get(b"a/claim").lease == 7
     assert driven.machine.store.get(b"a").content_type == "text/plain"
     driven.do(encode_revoke(7))
-    assert driven.do(encode_claim(b"a", b"b", 7)).reason is Reason.NO_SUCH_LEASE
+    assert driven.do(encode_claim(b"a", b"b", 7)).reason is RejectionCode.NO_SUCH_LEASE
     assert claim(8) == (b"a", 3)
 
 
@@ -198,9 +204,9 @@ def test_a_new_key_is_handed_to_the_first_waiter() -> None:
         else:
             assert (claim.claimed[0], claim.claimed[1].value, claim.claimed[1].version) == (key, b"", 2)
             receipt = b"q/handed/%d" % lease
-            assert set(driven.machine.store.leased(lease)) == {key + b"/claim", receipt}
+            assert set(driven.machine.store.list_leased_keys(lease)) == {key + b"/claim", receipt}
             assert driven.machine.store.get(receipt).value == b"3:%bjob" % key
-    restorer = Driven().machine.restorer()
+    restorer = Driven().machine.create_restorer()
     for chunk in driven.machine.export():
         restorer.feed(chunk)
     assert restorer.finish().store.get(b"q/a").version == 2
@@ -219,7 +225,7 @@ def test_a_key_that_was_claimed_before_only_goes_to_a_waiter_that_asks() -> None
     driven.do(encode_revoke(7))
     assert driven.do(encode_claim(b"q/", b"q0")).claimed is None
     assert driven.do(encode_claim(b"q/", b"q0", 8, b"1")).claimed[1].version == 3
-    assert list(driven.machine.store.leased(8)) == [b"q/a/claim"]
+    assert list(driven.machine.store.list_leased_keys(8)) == [b"q/a/claim"]
 
 
 @pytest.mark.parametrize("end", [None, b"r"])

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from raftkv.state_machine.store import watch
-from raftkv.state_machine.store.history import Compacted, History
-from raftkv.state_machine.store.row import mod_revision_of, pack_row
+from raftkv.state_machine.store.history import ChangeHistory, CompactedError
+from raftkv.state_machine.store.row import pack_row, unpack_mod_revision
 from raftkv.state_machine.store.store import Store, prefix_end
-from raftkv.state_machine.store.watch import Hub, Watcher
+from raftkv.state_machine.store.watch import Watcher, WatchHub
 from tests.support.scale import examples
 
 KEYS = [b"a", b"ab", b"abc", b"b", b"ba", b"c", b"a\xff", b"\xff"]
@@ -26,7 +26,7 @@ Event = tuple[int, bytes, bool]  # revision, key, whether it was put
 def make(store: Store, changes: dict[bytes, bytes | None]) -> None:
     """At one revision."""
     revision = store.revision + 1
-    store.take(
+    store.commit(
         {
             key: None if value is None else pack_row(value, revision, revision, 1, None)
             for key, value in changes.items()
@@ -50,9 +50,9 @@ class HubAgainstList(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.store = Store()
-        self.store.history = History(0)
+        self.store.history = ChangeHistory(0)
         self.soon: list[Callable[[], None]] = []
-        self.hub = Hub(self.store, self.soon.append)
+        self.hub = WatchHub(self.store, self.soon.append)
         self.made: list[dict[bytes, bytes | None]] = []
         self.events: list[Event] = []
         self.seers: list[Seer] = []
@@ -62,7 +62,7 @@ class HubAgainstList(RuleBasedStateMachine):
     @rule(changes=CHANGES, times=st.integers(1, 6), looks=st.booleans())
     def write(self, changes: dict[bytes, bytes | None], times: int, looks: bool) -> None:
         for _ in range(times):
-            there = {key for key in KEYS if self.store.row(key) is not None}
+            there = {key for key in KEYS if self.store.get_row(key) is not None}
             self.made.append(changes)
             make(self.store, changes)
             revision = self.store.revision
@@ -72,7 +72,7 @@ class HubAgainstList(RuleBasedStateMachine):
                 if value is not None or key in there
             ]
         if looks:
-            self.hub.look()
+            self.hub.poll_changes()
 
     @rule(back=st.integers(0, 8))
     def compact(self, back: int) -> None:
@@ -83,7 +83,7 @@ class HubAgainstList(RuleBasedStateMachine):
     def install_a_snapshot(self, more: list[dict[bytes, bytes | None]], back: int) -> None:
         """The store of another node that is further, and may have forgotten more."""
         other = Store()
-        other.history = History(0)
+        other.history = ChangeHistory(0)
         for changes in self.made:
             make(other, changes)
         mine, self.store = self.store, other
@@ -91,8 +91,8 @@ class HubAgainstList(RuleBasedStateMachine):
             self.write(changes, 1, looks=False)
         self.store = mine
         other.history.compact(other.revision - back)
-        mine.become(other)
-        self.hub.look()
+        mine.replace_contents(other)
+        self.hub.poll_changes()
 
     # -- who watches ---------------------------------------------------------------------------------------
 
@@ -136,7 +136,7 @@ class HubAgainstList(RuleBasedStateMachine):
 
     @rule()
     def beat(self) -> None:
-        self.hub.beat()
+        self.hub.send_heartbeat()
 
     @precondition(lambda self: any(seer.is_awake for seer in self.seers))
     @rule(number=st.integers(0, 100))
@@ -149,7 +149,7 @@ class HubAgainstList(RuleBasedStateMachine):
         seer.was_woken = False
         try:
             pulled = seer.watcher.pull()
-        except Compacted:
+        except CompactedError:
             assert seer.watcher.position < self.store.history.compacted, "what it needs next is gone"
             self._check(seer)
             self.hub.remove(seer.watcher)
@@ -158,7 +158,7 @@ class HubAgainstList(RuleBasedStateMachine):
         seer.is_awake = pulled.more
         seer.events += [(revision, key, new is not None) for revision, key, _, new in pulled.changes]
         for revision, _, _, new in pulled.changes:
-            assert new is None or mod_revision_of(new) == revision
+            assert new is None or unpack_mod_revision(new) == revision
         self._check(seer)
 
     def _check(self, seer: Seer) -> None:
@@ -170,7 +170,7 @@ class HubAgainstList(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """When nothing happens any more, those who are woken get the rest, and the others have it."""
-        self.hub.look()
+        self.hub.poll_changes()
         while self.soon or any(seer.is_awake for seer in self.seers):
             self.others_had_their_turns()
             for seer in [each for each in self.seers if each.is_awake]:
@@ -189,8 +189,8 @@ def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that a few changes are cut into several."""
     monkeypatch.setattr(watch, "_MAX_EXAMINED", 5)
     monkeypatch.setattr(watch, "_SCANNED_PER_PULL", 2)
-    monkeypatch.setattr(watch, "_PULLED_BYTES", 60)
-    monkeypatch.setattr(watch, "_WOKEN_AT_ONCE", 2)
+    monkeypatch.setattr(watch, "_MAX_PULL_BYTES", 60)
+    monkeypatch.setattr(watch, "_WAKE_BATCH_SIZE", 2)
 
 
 HubAgainstList.TestCase.settings = examples(40, stateful_step_count=40)
@@ -199,47 +199,47 @@ HubAgainstList.TestCase.settings = examples(40, stateful_step_count=40)
 TestHub = HubAgainstList.TestCase
 
 
-class Counted(Hub):
+class Counted(WatchHub):
     """Counts what a look touches."""
 
     touched = 0
 
-    def _touch(self, group: dict[Watcher, None], first: int, last: int) -> None:
+    def _notify_group(self, group: dict[Watcher, None], first: int, last: int) -> None:
         self.touched += len(group)
-        super()._touch(group, first, last)
+        super()._notify_group(group, first, last)
 
 
 def test_a_write_costs_nothing_for_others() -> None:
     """However many watch other keys."""
     store = Store()
-    store.history = History(0)
+    store.history = ChangeHistory(0)
     hub = Counted(store, lambda work: None)
     for number in range(1000):
         hub.watch_key(b"k%d" % number, None, lambda: None)
         hub.watch_prefix(b"p%d" % number, prefix_end(b"p%d" % number), None, lambda: None)
     make(store, {b"other": b"v"})
-    hub.look()
+    hub.poll_changes()
     assert hub.touched == 0
     make(store, {b"k7": b"v", b"p8": b"v"})
-    hub.look()
+    hub.poll_changes()
     assert hub.touched == 2
 
 
 def test_a_watcher_costs_the_same_however_many_of_its_keys_change() -> None:
     store = Store()
-    store.history = History(0)
+    store.history = ChangeHistory(0)
     hub = Counted(store, lambda work: None)
     for _ in range(10):
         hub.watch_prefix(b"p", b"q", None, lambda: None)
     for number in range(3):
         make(store, {b"p%d" % number: b"v"})
-    hub.look()
+    hub.poll_changes()
     assert hub.touched == 10
 
 
 def test_closing_wakes_all_and_whoever_comes_later() -> None:
     store, soon, woken = Store(), list[Callable[[], None]](), list[int]()
-    hub = Hub(store, soon.append)
+    hub = WatchHub(store, soon.append)
     for number in range(3):
         hub.watch_key(b"k", None, lambda number=number: woken.append(number))  # type: ignore[misc]
     hub.close()
@@ -251,11 +251,11 @@ def test_closing_wakes_all_and_whoever_comes_later() -> None:
 
 def test_who_skips_is_in_step() -> None:
     store = Store()
-    store.history = History(0)
-    hub = Hub(store, lambda work: None)
+    store.history = ChangeHistory(0)
+    hub = WatchHub(store, lambda work: None)
     watcher = hub.watch_key(b"k", None, lambda: None)
     make(store, {b"k": b"v"})
-    watcher.skip()
+    watcher.skip_to_latest()
     assert (watcher.position, watcher.pull().changes) == (1, [])
     make(store, {b"k": b"w"})
     assert [change[0] for change in watcher.pull().changes] == [2]
@@ -263,10 +263,10 @@ def test_who_skips_is_in_step() -> None:
 
 def test_few_are_woken_at_a_time() -> None:
     store, soon, woken = Store(), list[Callable[[], None]](), list[int]()
-    hub = Hub(store, soon.append)
+    hub = WatchHub(store, soon.append)
     for number in range(5):
         hub.watch_key(b"k", None, lambda number=number: woken.append(number))  # type: ignore[misc]
-    hub.beat()
+    hub.send_heartbeat()
     counts = []
     while soon:
         soon.pop()()
@@ -276,7 +276,7 @@ def test_few_are_woken_at_a_time() -> None:
 
 def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
     store = Store()
-    hub = Hub(store, lambda work: None)
+    hub = WatchHub(store, lambda work: None)
     first, other, interrupted = (
         hub.watch_range(start, None, None, lambda: None) for start in (b"k1", b"x", b"k")
     )
@@ -296,4 +296,4 @@ def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
     store.history.compact(store.revision)
     assert not interrupted.is_behind
     assert pulls(interrupted)[-1] == keys
-    assert hub.large is None
+    assert hub.cached_large_revision is None

@@ -6,16 +6,22 @@ import pytest
 
 from raftkv.state_machine.commands import etcd
 from raftkv.state_machine.commands.commands import BatchId, Etcd, encode
-from raftkv.state_machine.commands.cost import MAX_DELETED, OPERATION, RANGE, SHORT_WORK, most_leased
-from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.commands.cost import (
+    DELETE_PAGE_KEYS,
+    OPERATION_COST,
+    RANGE_COST,
+    SHORT_WORK,
+    max_keys_per_lease,
+)
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.commands.results import (
     BatchResult,
     DeleteResult,
     LeaseResult,
-    Postponed,
+    PostponedResult,
     PutResult,
-    Reason,
-    Rejected,
+    RejectedResult,
+    RejectionCode,
     TxnResult,
 )
 from raftkv.state_machine.engine.machine import KvMachine
@@ -39,7 +45,7 @@ from tests.support.state_machine.encoded import (
 )
 
 KEYS = 30_000
-ALL = Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"l")
+ALL = Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"l")
 
 
 class Costed(Driven):
@@ -64,9 +70,9 @@ class Costed(Driven):
         """Then nothing has changed, and no more than the budget was spent."""
         before = self.machine.store.revision, self.machine.checksum, len(self.machine.store)
         result = self.do(command)
-        if not isinstance(result, Rejected):
+        if not isinstance(result, RejectedResult):
             return False
-        assert result.reason is Reason.TOO_COSTLY
+        assert result.reason is RejectionCode.TOO_COSTLY
         assert before == (self.machine.store.revision, self.machine.checksum, len(self.machine.store))
         assert self.work <= limit
         return True
@@ -99,7 +105,7 @@ def large() -> Costed:
         pytest.param(encode_delete_range(b"", None, KEYS), id="a page that is too large"),
         pytest.param(encode_txn([], [encode_range(b"k", None, 10_000)] * 3, []), id="reads of many rows"),
         pytest.param(
-            encode_txn([Compare(b"big", Target.VALUE, Relation.NOT_EQUAL, b"")] * 100, [], []),
+            encode_txn([Compare(b"big", CompareTarget.VALUE, CompareOperator.NOT_EQUAL, b"")] * 100, [], []),
             id="compares of a large value",
         ),
         pytest.param(
@@ -116,16 +122,18 @@ def test_what_costs_too_much_changes_nothing(large: Costed, command: bytes) -> N
 
 def test_a_compare_stops_at_the_first_row_that_decides_it(large: Costed) -> None:
     for compare in (
-        Compare(b"k", Target.VERSION, Relation.GREATER, 1, b"l"),
-        Compare(b"k", Target.VALUE, Relation.EQUAL, b"y", b"l"),
-        Compare(b"k", Target.EXISTS, Relation.EQUAL, 1, b"l"),
-        Compare(b"k", Target.EXISTS, Relation.EQUAL, 0, b""),
+        Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 1, b"l"),
+        Compare(b"k", CompareTarget.VALUE, CompareOperator.EQUAL, b"y", b"l"),
+        Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 1, b"l"),
+        Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 0, b""),
     ):
         result = large.do(encode_txn([compare] * 50, [], []))
         assert isinstance(result, TxnResult)
-        assert result.succeeded == (compare.target is Target.EXISTS and compare.operand == 1)
-        assert large.work < 50 * (OPERATION + RANGE + 3), compare
-    undecided = encode_txn([Compare(b"k", Target.VERSION, Relation.EQUAL, 7, b"l"), ALL], [], [])
+        assert result.succeeded == (compare.target is CompareTarget.EXISTS and compare.operand == 1)
+        assert large.work < 50 * (OPERATION_COST + RANGE_COST + 3), compare
+    undecided = encode_txn(
+        [Compare(b"k", CompareTarget.VERSION, CompareOperator.EQUAL, 7, b"l"), ALL], [], []
+    )
     assert isinstance(large.do(undecided), TxnResult), "those behind one that fails aren't looked at"
 
 
@@ -134,7 +142,7 @@ def test_in_a_batch_only_what_costs_too_much_is_rejected(large: Costed) -> None:
     result = large.do(encode_batch_of(commands))
     assert isinstance(result, BatchResult)
     assert result.results is not None
-    rejected = [at for at, each in enumerate(result.results) if isinstance(each, Rejected)]
+    rejected = [at for at, each in enumerate(result.results) if isinstance(each, RejectedResult)]
     assert rejected == [1]
     assert large.work <= SHORT_WORK
 
@@ -144,12 +152,12 @@ def test_a_large_range_is_deleted_in_pages() -> None:
     fill(driven, KEYS)
     pages = []
     while not pages or pages[-1].more:
-        page = driven.do(encode_delete_range(b"k", b"l", MAX_DELETED))
+        page = driven.do(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
         assert isinstance(page, DeleteResult)
         assert driven.work <= SHORT_WORK
         pages.append(page)
     assert sum(page.deleted for page in pages) == KEYS
-    assert len(pages) == -(-KEYS // MAX_DELETED)
+    assert len(pages) == -(-KEYS // DELETE_PAGE_KEYS)
     assert not len(driven.machine.store)
     assert driven.do(encode_delete_range(b"k", b"l", 5)) == DeleteResult(0, driven.machine.store.revision)
 
@@ -159,8 +167,8 @@ def test_long_keys_shorten_a_page() -> None:
     for start in (0, 1_000):
         driven.do(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
     assert driven.is_too_costly(encode_delete_range(b"", None))
-    page = driven.do(encode_delete_range(b"", None, MAX_DELETED))
-    assert page == DeleteResult(MAX_DELETED // 2, driven.machine.store.revision, more=True)
+    page = driven.do(encode_delete_range(b"", None, DELETE_PAGE_KEYS))
+    assert page == DeleteResult(DELETE_PAGE_KEYS // 2, driven.machine.store.revision, more=True)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +187,7 @@ def test_etcds_operations_cost_as_much(own: bytes, of_etcd: etcd.EtcdOperation) 
         driven = Costed()
         fill(driven, 500)
         assert isinstance(driven.do(txn), TxnResult)
-        steps.append(driven.work - OPERATION * (not steps))  # etcd's transaction itself is free
+        steps.append(driven.work - OPERATION_COST * (not steps))  # etcd's transaction itself is free
     assert steps[0] <= steps[1] <= 1.1 * steps[0]
 
 
@@ -187,7 +195,7 @@ def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
     driven = Costed()
     granted = driven.do(encode_grant(1_000, 7))
     assert isinstance(granted, LeaseResult)
-    for start in range(0, most_leased(SHORT_WORK), 250):
+    for start in range(0, max_keys_per_lease(SHORT_WORK), 250):
         puts = [encode_put(b"k%06d" % number, b"", lease=7) for number in range(start, start + 250)]
         assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
     assert isinstance(driven.do(encode_put(b"k000000", b"again", lease=7)), PutResult)
@@ -219,7 +227,7 @@ def test_many_leases_that_end_at_once_take_several_entries() -> None:
     driven.time_ms = 1_000
     left = [leases]
     while left[-1]:
-        assert driven.machine.due_ms <= driven.time_ms, "somebody must go on"
+        assert driven.machine.next_expiry_ms <= driven.time_ms, "somebody must go on"
         driven.do(encode_tick())
         assert driven.work <= SHORT_WORK
         left.append(len(driven.machine.leases))
@@ -243,27 +251,27 @@ def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[objec
 
 
 def test_costly_commands_of_one_batch_wait_for_each_other(large: Costed) -> None:
-    costly = encode_txn([Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"k02")], [], [])
+    costly = encode_txn([Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"k02")], [], [])
     commands = [encode_put(b"same", b""), *[costly] * 5, encode_put(b"same", b"")]
     rounds = 0
     while commands:
         results = apply_all(large.machine, commands, rounds := rounds + 1)
         assert len(results) == len(commands)
-        assert not isinstance(results[0], Postponed), "there is always progress"
-        assert not isinstance(results[-1], Postponed) or rounds > 1, "plain puts never wait"
-        commands = [encode(result.command) for result in results if isinstance(result, Postponed)]
+        assert not isinstance(results[0], PostponedResult), "there is always progress"
+        assert not isinstance(results[-1], PostponedResult) or rounds > 1, "plain puts never wait"
+        commands = [encode(result.command) for result in results if isinstance(result, PostponedResult)]
     assert rounds == 5
 
 
 def test_the_limit_comes_with_the_batch(large: Costed) -> None:
     """So a node of a release with other limits comes to the same verdict."""
-    ten = encode_txn([Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"k00001")], [], [])
+    ten = encode_txn([Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"k00001")], [], [])
     data = [large.machine.encode_batch(BatchId("n3", 1, 1, 1), [ten])]
     large.machine.work_limit = 20
     data.append(large.machine.encode_batch(BatchId("n3", 1, 2, 2), [ten]))
     large.machine.work_limit = SHORT_WORK
     results = [applied.results for each in data if (applied := large.machine.apply(0, each))]
-    assert [type(each[0]) for each in results if each] == [TxnResult, Rejected]
+    assert [type(each[0]) for each in results if each] == [TxnResult, RejectedResult]
 
 
 def test_the_costs_of_writes_stay_what_they_are() -> None:
@@ -288,7 +296,7 @@ def test_keys_with_leases_shorten_a_page() -> None:
     for number in range(1_100):
         driven.do(encode_put(b"k%06d" % number, b"", ttl_ms=1_000))
     assert driven.is_too_costly(encode_delete_range(b"k", b"k000570"))
-    assert driven.do(encode_delete_range(b"k", b"l", MAX_DELETED)).deleted == MAX_DELETED // 2
+    assert driven.do(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS)).deleted == DELETE_PAGE_KEYS // 2
     assert driven.do(encode_delete_range(b"k", b"k001059")).deleted == 559
     assert len(driven.machine.leases) == 1_100 - 1_059
 
@@ -308,7 +316,7 @@ def test_a_compaction_gives_memory_back_in_small_steps() -> None:
     driven = Costed()
     fill(driven, KEYS)
     for _ in range(3):
-        driven.do(encode_delete_range(b"k", b"l", MAX_DELETED))
+        driven.do(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
     store, history = driven.machine.store, driven.machine.store.history
     assert history is not None
     driven.do(encode_put(b"k000000", b"again"))
@@ -316,8 +324,8 @@ def test_a_compaction_gives_memory_back_in_small_steps() -> None:
     driven.do(encode_compact(before))
     assert store.get_at(b"k000000", before) is None
     assert store.get_at(b"k000001", before) is None
-    while left := sum(map(len, history._gone)):
+    while left := sum(map(len, history._blocks_to_free)):
         driven.do(encode_tick())
-        assert 0 < left - sum(map(len, history._gone)) <= 8_192 < KEYS
-    assert not history._deleted
+        assert 0 < left - sum(map(len, history._blocks_to_free)) <= 8_192 < KEYS
+    assert not history._last_deletions
     assert store.get_at(b"k000000", before) is None

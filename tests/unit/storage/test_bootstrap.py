@@ -32,7 +32,7 @@ from tests.support.storage.samples import DIRECTORY, open_wal
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 CLUSTER_ID, OLD_ID = "fedcba9876543210", "0123456789abcdef"
-MEMBERS = encode_membership(Membership.of("n1", "n2", addresses={"n1": "a:1", "n2": "b:2"}))
+MEMBERS = encode_membership(Membership.from_voters("n1", "n2", addresses={"n1": "a:1", "n2": "b:2"}))
 BEGINNING = NewCluster(
     CLUSTER_ID, {N1: "a:1", N2: "b:2"}, ((EntryKind.CONFIG, MEMBERS), (EntryKind.BATCH, b"level"))
 )
@@ -95,7 +95,7 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
     log = opened.recovery.log
     assert (log.boundary, log.hard_state) == (META, HardState(Term(10), None))
     assert [(each.index, each.term) for each in log.entries] == [(4712, 10), (4713, 10)]
-    taking = KvMachine().restorer()
+    taking = KvMachine().create_restorer()
     with opened.snapshots.open(META) as reader:
         for chunk in reader:
             taking.feed(chunk)

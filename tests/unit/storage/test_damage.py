@@ -19,7 +19,7 @@ from random import Random
 import google_crc32c
 import pytest
 
-from raftkv.consensus.types import Entry, Write
+from raftkv.consensus.types import Entry, StorageWrite
 from raftkv.errors import StartError
 from raftkv.storage.record import (
     Commit,
@@ -60,7 +60,7 @@ VALUES = {
 }
 
 
-def small_log(last: Write, segment_bytes: int = 64 << 10, before: int = 2) -> FaultyFiles:
+def small_log(last: StorageWrite, segment_bytes: int = 64 << 10, before: int = 2) -> FaultyFiles:
     """Some committed batches and then ``last``."""
     files = FaultyFiles(seed=3)
     wal, _ = open_wal(files, segment_bytes=segment_bytes)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus.types import Write
+from raftkv.consensus.types import StorageWrite
 from raftkv.errors import StartError
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.inspect import dump, verify
@@ -15,7 +15,7 @@ from raftkv.storage.record import RecordType
 from tests.support.storage.samples import CLUSTER, NODE, entry, open_wal, segments_in, write, written
 
 
-def write_log(directory: Path, *more: Write) -> None:
+def write_log(directory: Path, *more: StorageWrite) -> None:
     wal, _ = open_wal(OsFiles(), directory, segment_bytes=1200)
     wal.commit([write(term=2, vote="n3")])
     wal.commit([write(entry(1, b"one"), entry(2, bytes(600)))])

@@ -122,7 +122,7 @@ class Node:
         assert log.hard_state.current_term >= self.term + self.was_repaired
         if all_of(opened)[: len(self.entries)] != self.entries:
             assert log.is_repairing
-            assert log.lost_end >= LogEnd.at(self.entries[-1])
+            assert log.lost_end >= LogEnd.from_entry(self.entries[-1])
 
 
 def written(*, is_stopped: bool) -> Node:

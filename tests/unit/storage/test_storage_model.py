@@ -15,7 +15,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term, Write
+from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, StorageWrite, Term
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.identity import NodeIdentity, write_identity
@@ -56,7 +56,9 @@ class StorageModel(RuleBasedStateMachine):
         self.files.kill() if tear is None else self.files.crash(tear)
         self.start(under_way)
 
-    def some_entries(self, data: st.DataObject, entries: list[Entry]) -> tuple[HardState, list[Entry], Write]:
+    def some_entries(
+        self, data: st.DataObject, entries: list[Entry]
+    ) -> tuple[HardState, list[Entry], StorageWrite]:
         """A write and what it leads to. A suffix that is replaced is replaced in a later term."""
         first = data.draw(st.integers(max(self.final, len(entries) - 3) + 1, len(entries) + 1), label="first")
         term = Term(self.hard_state.current_term + (first <= len(entries)))
@@ -65,7 +67,7 @@ class StorageModel(RuleBasedStateMachine):
         after = [*entries[: first - 1], *new] if new else entries
         vote = data.draw(st.sampled_from([None, None, NodeId("n2")]), label="vote")
         hard_state = HardState(Term(max(1, term)), vote)
-        return hard_state, after, Write(hard_state, tuple(new))
+        return hard_state, after, StorageWrite(hard_state, tuple(new))
 
     @rule(data=st.data())
     def commit(self, data: st.DataObject) -> None:
@@ -118,7 +120,7 @@ class StorageModel(RuleBasedStateMachine):
         def work() -> None:
             take(self.opened.snapshots, boundary, covered)
             self.opened.snapshots.keep_newest(2)
-            self.wal.commit([Write(hard_state, (), boundary)])
+            self.wal.commit([StorageWrite(hard_state, (), boundary)])
 
         return hard_state, entries, work
 

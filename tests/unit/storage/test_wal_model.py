@@ -10,7 +10,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
 from raftkv.errors import StartError
 from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.inspect import verify
@@ -58,7 +58,7 @@ class WalModel(RuleBasedStateMachine):
         self.acknowledged, self.under_way = recovered.log, None
         self.incarnation = self.wal.incarnation
 
-    def a_write(self, data: st.DataObject, model: RecoveredLog) -> Write:
+    def a_write(self, data: st.DataObject, model: RecoveredLog) -> StorageWrite:
         last = len(model.entries)
         first = data.draw(st.integers(max(1, last - 2), last + 1), label="first index")
         values = data.draw(st.lists(VALUES, max_size=4), label="values")
@@ -66,10 +66,10 @@ class WalModel(RuleBasedStateMachine):
             Entry(Index(first + n), Term(first + n), EntryKind(n % 2), n, value)
             for n, value in enumerate(values)
         )
-        return Write(data.draw(VOTES, label="hard state"), entries)
+        return StorageWrite(data.draw(VOTES, label="hard state"), entries)
 
-    def a_batch(self, data: st.DataObject) -> tuple[list[Write], RecoveredLog]:
-        writes: list[Write] = []
+    def a_batch(self, data: st.DataObject) -> tuple[list[StorageWrite], RecoveredLog]:
+        writes: list[StorageWrite] = []
         model = self.acknowledged
         for _ in range(data.draw(st.integers(1, 3), label="writes")):
             writes.append(self.a_write(data, model))

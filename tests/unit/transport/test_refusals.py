@@ -115,7 +115,7 @@ async def test_the_refused_side_says_why_once(settings: dict[str, Any], reason: 
             one.move_peer(NodeId("n2"), other.address)
             attempts = count_attempts(one)
             await until(lambda: len(attempts) >= 5)
-            assert [view.rejected for view in one.network.views()] == [reason]
+            assert [view.rejection_reason for view in one.network.views()] == [reason]
     refused = [
         line for line in lines if line["event"] == "Rejected by peer, retrying" and line["peer"] == "n2"
     ]

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import NamedTuple
 
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tools.bench.common.groups import change, running_groups, until_settled
 from tools.bench.common.harness import Cluster, finish, say
 from tools.bench.common.process_stats import CpuMeter, load_average
@@ -36,7 +36,7 @@ async def store_of(groups: Sequence[Cluster], options: argparse.Namespace) -> St
         owner_of = await until_settled(groups[0])
     urls = [(await group.leader()).url for group in groups]
     await write_keys("raftkv", urls[0], options.keys, options.value_bytes)
-    owners = [owner_of[shard_of(key_of(number).encode())] for number in range(options.keys)]
+    owners = [owner_of[shard_of_key(key_of(number).encode())] for number in range(options.keys)]
     return Store(groups, urls, "".join(owner.removeprefix("g") for owner in owners))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from raftkv.state_machine.commands.cost import Work
+from raftkv.state_machine.commands.cost import WorkBudget
 from raftkv.state_machine.commands.etcd import (
     EtcdAlarm,
     EtcdCommand,
@@ -17,47 +17,51 @@ from raftkv.state_machine.commands.etcd import (
     EtcdStart,
     EtcdTxn,
 )
-from raftkv.state_machine.commands.results import Done, Reason, Rejected, Result
+from raftkv.state_machine.commands.results import EmptyResult, RejectedResult, RejectionCode, Result
 from raftkv.state_machine.engine.etcd import importing
-from raftkv.state_machine.engine.etcd.txn import OpenEtcdTxn
-from raftkv.state_machine.engine.etcd_state import MAX_ALARMS, MAX_LOGINS, Login
-from raftkv.state_machine.engine.state import State
-from raftkv.state_machine.engine.txn import malformed
+from raftkv.state_machine.engine.etcd.txn import EtcdTxnExecutor
+from raftkv.state_machine.engine.etcd_state import MAX_ALARMS, MAX_LOGINS, EtcdLoginSession
+from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.engine.txn import malformed_error
 from raftkv.state_machine.store.slices import Sliced
 
-SHARDED = "etcd's API needs a store with one group, because etcd has one global revision: this one is sharded"
+SHARDED_STORE_MESSAGE = (
+    "etcd's API needs a store with one group, because etcd has one global revision: this one is sharded"
+)
 
 
-def execute(state: State, command: EtcdCommand, work: Work) -> Sliced[Result]:
+def execute(state: MachineState, command: EtcdCommand, work: WorkBudget) -> Sliced[Result]:
     """Executes ``command``. If it raises ``TxnFailed`` or ``BudgetExceeded``, nothing has changed."""
     store = state.store
     etcd = state.etcd
     if state.shards is not None:
-        return Rejected(Reason.CROSS_SHARD, SHARDED, store.revision)
-    txn = OpenEtcdTxn(store, state.leases, state.time_ms, work, state.user)
+        return RejectedResult(RejectionCode.CROSS_SHARD, SHARDED_STORE_MESSAGE, store.revision)
+    txn = EtcdTxnExecutor(store, state.leases, state.time_ms, work, state.user)
     match command:
         case EtcdTxn() | EtcdPut() | EtcdDelete() | EtcdRange():
-            result = yield from txn.run((yield from txn.choose(command)))
+            result = yield from txn.execute_resolved((yield from txn.resolve_branches(command)))
             yield from txn.commit()
             return result
         case EtcdStart():
             store.revision = max(1, store.revision)
         case EtcdGrant():
             if not command.lease:
-                raise malformed("0 isn't the id of a lease")
-            return txn.grant(command.ttl_ms, command.lease)
+                raise malformed_error("0 isn't the id of a lease")
+            return txn.grant_lease(command.ttl_ms, command.lease)
         case EtcdAlarm():
             if not command.alarm:
-                raise malformed("0 isn't a type of alarm")
+                raise malformed_error("0 isn't a type of alarm")
             alarm = command.member, command.alarm
             others = [each for each in etcd.alarms if each != alarm]
             etcd.alarms = [*others, alarm][-MAX_ALARMS:] if command.is_raised else others
         case EtcdLogin():
-            etcd.logins[command.token_digest] = Login(command.user, command.password_digest, state.time_ms)
+            etcd.logins[command.token_digest] = EtcdLoginSession(
+                command.user, command.password_digest, state.time_ms
+            )
             if len(etcd.logins) > MAX_LOGINS:
                 etcd.logins.popitem(last=False)
         case EtcdImport():
             return importing.execute(state, command, work)
         case _:
             assert_never(command)
-    return Done(store.revision)
+    return EmptyResult(store.revision)

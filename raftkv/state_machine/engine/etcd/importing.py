@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import assert_never
 
-from raftkv.state_machine.commands.cost import VISITED, Work
+from raftkv.state_machine.commands.cost import ROW_VISIT_COST, WorkBudget
 from raftkv.state_machine.commands.etcd import (
     ANY_IMPORT,
     BeginImport,
@@ -22,28 +22,28 @@ from raftkv.state_machine.commands.etcd import (
     ImportChanges,
     ImportLeases,
 )
-from raftkv.state_machine.commands.results import EtcdResult, Reason, Rejected, Result
-from raftkv.state_machine.engine.etcd_state import Import, Phase
-from raftkv.state_machine.engine.state import State
-from raftkv.state_machine.engine.txn import TxnFailed, malformed
-from raftkv.state_machine.store.history import Allowance, History
+from raftkv.state_machine.commands.results import EtcdResult, RejectedResult, RejectionCode, Result
+from raftkv.state_machine.engine.etcd_state import ImportPhase, ImportState
+from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.engine.txn import TxnFailed, malformed_error
+from raftkv.state_machine.store.history import ChangeHistory, ExtraRetention
 from raftkv.state_machine.store.lease import (
-    HELD_WITHOUT_SHARD_MS,
     MAX_LEASES,
     MIN_ID,
     MIN_TTL_MS,
     NO_SHARD,
+    PAUSED_WITHOUT_SHARD_MS,
     Lease,
 )
-from raftkv.state_machine.store.row import FIRST_KEY, check_row, lease_of, mod_revision_of
+from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id, unpack_mod_revision
 
 # This stands in for a lease that old rows refer to, but that etcd no longer has.
-_ENDED = Lease(MIN_TTL_MS, HELD_WITHOUT_SHARD_MS, own=False)
+_EXPIRED_LEASE = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_implicit=False)
 # One ``BeginImport`` removes at most this many keys or leases of an earlier attempt.
-_CLEARED = 2_000
+_CLEAR_BATCH_SIZE = 2_000
 
 
-def execute(state: State, command: EtcdImport, work: Work) -> Result:
+def execute(state: MachineState, command: EtcdImport, work: WorkBudget) -> Result:
     """Executes a part of an import. If it raises ``TxnFailed`` or ``BudgetExceeded``, nothing has changed."""
     current = state.etcd.last_import
     store = state.store
@@ -52,86 +52,92 @@ def execute(state: State, command: EtcdImport, work: Work) -> Result:
     part = command.part
     is_last = isinstance(part, FinishImport)
     if import_id == ANY_IMPORT and is_last:
-        if current.phase in (Phase.NONE, Phase.LOADING):
-            raise _rejected(state, current.advice if current.is_running else "there is no import")
+        if current.phase in (ImportPhase.NONE, ImportPhase.LOADING):
+            raise _rejection_error(
+                state, current.rejection_message if current.is_running else "there is no import"
+            )
         import_id = current.id
-        number = current.number + current.is_running
-    if import_id == current.id and (is_last or current.is_running) and number <= current.number:
+        number = current.last_part_number + current.is_running
+    if import_id == current.id and (is_last or current.is_running) and number <= current.last_part_number:
         # This part was already applied, and has been sent again.
         return EtcdResult(store.revision)
     if isinstance(part, BeginImport):
-        return _begin(state, import_id, number)
-    if (import_id, number) != (current.id, current.number + 1) or not current.is_running:
-        raise _rejected(state, "this import has ended, or another one has replaced it")
+        return _begin_import(state, import_id, number)
+    if (import_id, number) != (current.id, current.last_part_number + 1) or not current.is_running:
+        raise _rejection_error(state, "this import has ended, or another one has replaced it")
     history = store.history
     match part:
         case ImportLeases():
-            work.spend(2 * VISITED * len(part.leases))
+            work.spend(2 * ROW_VISIT_COST * len(part.leases))
             _add_leases(state, dict(part.leases))
         case ImportChanges():
-            work.spend(VISITED * len(part.changes))
+            work.spend(ROW_VISIT_COST * len(part.changes))
             _add_changes(state, part.changes)
         case CompactImport():
             store.revision = max(store.revision, part.revision)
             history.compact(part.revision)
             # The changes of that revision may not have arrived yet.
-            history.last_compacted = None
+            history.last_compacted_changes = None
         case FollowImport():
-            current.phase = Phase.FOLLOWING
+            current.phase = ImportPhase.FOLLOWING
         case FinishImport():
-            if current.phase != Phase.FOLLOWING:
-                raise malformed("the import is incomplete")
-            current.phase = Phase.FINISHED
+            if current.phase != ImportPhase.FOLLOWING:
+                raise malformed_error("the import is incomplete")
+            current.phase = ImportPhase.FINISHED
         case _:
             assert_never(part)
-    current.number, current.time_ms = number, state.time_ms
+    current.last_part_number, current.time_ms = number, state.time_ms
     current.revision, current.changes, current.size_bytes = store.revision, len(history), history.size_bytes
-    state.timeline.begin(store.revision)
-    load(state)
+    state.timeline.start_history_at(store.revision)
+    apply_import_state(state)
     return EtcdResult(store.revision)
 
 
-def load(state: State) -> None:
+def apply_import_state(state: MachineState) -> None:
     """Tell the history and the leases about the import, also after a snapshot was installed."""
     current = state.etcd.last_import
-    if state.shards is None and not current.is_running and state.leases.is_held(NO_SHARD):
+    if state.shards is None and not current.is_running and state.leases.is_paused(NO_SHARD):
         # The import has finished, or a backup from during the import was restored.
         state.leases.resume(NO_SHARD, state.time_ms)
-    state.store.history.allowance = Allowance(current.revision, current.changes, current.size_bytes)
+    state.store.history.extra_retention = ExtraRetention(
+        current.revision, current.changes, current.size_bytes
+    )
 
 
-def _begin(state: State, import_id: int, number: int) -> Result:
+def _begin_import(state: MachineState, import_id: int, number: int) -> Result:
     store = state.store
     leases = state.leases
-    keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEARED)]
+    keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEAR_BATCH_SIZE)]
     has_more = bool(keys or len(leases))
     if (has_more and not state.etcd.last_import.is_running) or store.restored_revision:
-        raise _rejected(state, "this cluster is in use: import into a new one, without keys and leases")
-    store.adopt([(key, None) for key in keys])
-    for lease, _ in [] if keys else leases.page(MIN_ID - 1, _CLEARED):
+        raise _rejection_error(
+            state, "this cluster is in use: import into a new one, without keys and leases"
+        )
+    store.import_rows([(key, None) for key in keys])
+    for lease, _ in [] if keys else leases.list_page(MIN_ID - 1, _CLEAR_BATCH_SIZE):
         leases.remove(lease)
     store.revision = max(1, store.revision)
-    store.history = History(store.revision if has_more else 0, store.history.checksum)
+    store.history = ChangeHistory(store.revision if has_more else 0, store.history.checksum)
     store.history.time_ms = state.time_ms
-    state.etcd.last_import = Import(import_id, Phase.LOADING, -1 if has_more else number)
-    state.timeline.begin(store.revision)
-    load(state)
+    state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, -1 if has_more else number)
+    state.timeline.start_history_at(store.revision)
+    apply_import_state(state)
     return EtcdResult(store.revision, more=has_more)
 
 
-def _add_leases(state: State, ttls_ms: dict[int, int]) -> None:
+def _add_leases(state: MachineState, ttls_ms: dict[int, int]) -> None:
     leases = state.leases
     if 0 in ttls_ms:
-        raise malformed("0 isn't the id of a lease")
+        raise malformed_error("0 isn't the id of a lease")
     if len(leases) + sum(leases.get(lease) is None for lease in ttls_ms) > MAX_LEASES:
-        raise _rejected(state, f"etcd has more than {MAX_LEASES} leases")
+        raise _rejection_error(state, f"etcd has more than {MAX_LEASES} leases")
     for lease, ttl_ms in ttls_ms.items():
-        leases.add(lease, Lease(ttl_ms, HELD_WITHOUT_SHARD_MS, own=False))
+        leases.add(lease, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
         state.store.emptied_leases.append(lease)
-    _forget_ended(state)
+    _remove_expired_leases(state)
 
 
-def _add_changes(state: State, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
+def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
     store = state.store
     leases = state.leases
     history = state.store.history
@@ -143,33 +149,33 @@ def _add_changes(state: State, changes: Sequence[tuple[int, bytes, bytes | None]
             last = revision
             if row is not None:
                 check_row(row, revision)
-                if mod_revision_of(row) != revision:
+                if unpack_mod_revision(row) != revision:
                     raise ValueError("its row has another revision")
     except ValueError as error:
-        raise malformed(f"not a change: {error}") from None
-    store.late_changes += bool(changes and changes[0][0] <= store.revision)
+        raise malformed_error(f"not a change: {error}") from None
+    store.late_change_count += bool(changes and changes[0][0] <= store.revision)
     store.revision = max(store.revision, last)
-    former = store.adopt([(key, row) for _, key, row in changes])
-    history.adopt(
+    former = store.import_rows([(key, row) for _, key, row in changes])
+    history.import_changes(
         [
             (revision, key, old, new)
             for (revision, key, new), old in zip(changes, former, strict=True)
             if revision > history.compacted and (old or new)
         ]
     )
-    for lease in [lease_of(row) for _, _, row in changes if row]:
+    for lease in [unpack_lease_id(row) for _, _, row in changes if row]:
         if lease and leases.get(lease) is None:
-            leases.add(lease, _ENDED)
-    _forget_ended(state)
+            leases.add(lease, _EXPIRED_LEASE)
+    _remove_expired_leases(state)
 
 
-def _forget_ended(state: State) -> None:
+def _remove_expired_leases(state: MachineState) -> None:
     store = state.store
     leases = state.leases
     for lease in store.emptied_leases:
-        if leases.get(lease) == _ENDED and not store.lease_size(lease):
+        if leases.get(lease) == _EXPIRED_LEASE and not store.count_leased_keys(lease):
             leases.remove(lease)
 
 
-def _rejected(state: State, detail: str) -> TxnFailed:
-    return TxnFailed(Rejected(Reason.IMPORTING, detail, state.store.revision))
+def _rejection_error(state: MachineState, detail: str) -> TxnFailed:
+    return TxnFailed(RejectedResult(RejectionCode.IMPORTING, detail, state.store.revision))

@@ -12,179 +12,183 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple, assert_never
 
 from raftkv.state_machine.commands.cost import (
-    CHANGED,
-    OPERATION,
-    RANGE,
+    CHANGE_COST,
+    OPERATION_COST,
+    RANGE_COST,
+    ROW_FETCH_COST,
+    ROW_VISIT_COST,
     SCAN_ROWS,
-    TAKEN,
-    VISITED,
-    overlay_steps,
-    steps_of,
-    write_steps,
+    overlay_cost,
+    read_cost,
+    write_cost,
 )
 from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn
-from raftkv.state_machine.commands.results import EtcdResult, Pairs, Reason, TxnResult
-from raftkv.state_machine.engine.etcd.ranges import Selection, in_pages
-from raftkv.state_machine.engine.overlay import Page, Rows
-from raftkv.state_machine.engine.txn import OpenTxn, TxnFailed
-from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.commands.results import EtcdResult, KeyItemPairs, RejectionCode, TxnResult
+from raftkv.state_machine.engine.etcd.ranges import RangeCollector, paginate_rows
+from raftkv.state_machine.engine.overlay import RowsByKey, ScanPage
+from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed
+from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.range_reader import CATCH_UP_CHANGES, RangeReader
-from raftkv.state_machine.store.row import item_of
+from raftkv.state_machine.store.row import unpack_item
 from raftkv.state_machine.store.slices import Sliced
 
 # A result up to this size is copied. A larger result refers to the store's rows, so it needs no limit.
-_COPIED_BYTES = 4 << 10
-_ALL = EtcdRange(b"", None)
+_MAX_COPIED_BYTES = 4 << 10
+_ALL_KEYS = EtcdRange(b"", None)
 
 
-class Branch(NamedTuple):
+class ResolvedBranch(NamedTuple):
     """A transaction whose comparisons are decided."""
 
     succeeded: bool
-    operations: Sequence[Chosen]
+    operations: Sequence[ResolvedOperation]
 
 
-Chosen = EtcdPut | EtcdDelete | EtcdRange | Branch
+ResolvedOperation = EtcdPut | EtcdDelete | EtcdRange | ResolvedBranch
 
 
-class OpenEtcdTxn(OpenTxn):
-    """A transaction by etcd's rules. Call ``run`` with the result of ``choose``, and then ``commit``."""
+class EtcdTxnExecutor(TxnExecutor):
+    """A transaction by etcd's rules. Call ``execute_resolved`` with the result of ``resolve_branches``, and then ``commit``."""
 
-    def choose(self, operation: EtcdOperation, *, is_nested: bool = False) -> Sliced[Chosen]:
+    def resolve_branches(
+        self, operation: EtcdOperation, *, is_nested: bool = False
+    ) -> Sliced[ResolvedOperation]:
         """Decides all comparisons of ``operation``, and returns the branches that they choose."""
         match operation:
             case EtcdTxn():
-                self._work.spend(OPERATION * len(operation.compares))
-                succeeded = yield from self._all_hold(operation.compares)
+                self._budget.spend(OPERATION_COST * len(operation.compares))
+                succeeded = yield from self._evaluate_compares(operation.compares)
                 chosen = operation.then if succeeded else operation.otherwise
-                self._work.spend(OPERATION * len(chosen))
+                self._budget.spend(OPERATION_COST * len(chosen))
                 decided = []
                 for each in chosen:
-                    decided.append((yield from self.choose(each, is_nested=True)))
-                return Branch(succeeded, decided)
+                    decided.append((yield from self.resolve_branches(each, is_nested=True)))
+                return ResolvedBranch(succeeded, decided)
             case EtcdPut():
                 key = operation.key
                 value = operation.value
                 lease = operation.lease
 
                 # If several errors apply, report the same error as etcd does.
-                is_missing = (value is None or lease is None) and self._changes.row(key) is None
+                is_missing = (value is None or lease is None) and self._overlay.get_row(key) is None
                 if lease and not (is_missing and is_nested):
                     self._require_lease(lease)
                 if is_missing:
-                    raise self._no_such_key()
+                    raise self._no_such_key_error()
                 return operation
             case EtcdDelete() | EtcdRange():
                 return operation
             case _:
                 assert_never(operation)
 
-    def run(self, chosen: Chosen) -> Sliced[EtcdResult | TxnResult]:
+    def execute_resolved(self, chosen: ResolvedOperation) -> Sliced[EtcdResult | TxnResult]:
         match chosen:
             case EtcdPut():
-                return (yield from self._set(chosen.key, chosen.value, chosen.lease, chosen.with_previous))
+                return (
+                    yield from self._put_key(chosen.key, chosen.value, chosen.lease, chosen.with_previous)
+                )
             case EtcdDelete():
                 return (yield from self._delete(chosen.start, chosen.end, chosen.with_previous))
             case EtcdRange():
-                return (yield from self._select(chosen))
-            case Branch():
+                return (yield from self._query_range(chosen))
+            case ResolvedBranch():
                 results = []
                 for each in chosen.operations:
-                    results.append((yield from self.run(each)))
-                    yield from self._work.pause()
+                    results.append((yield from self.execute_resolved(each)))
+                    yield from self._budget.maybe_yield()
                 return TxnResult(chosen.succeeded, tuple(results), self.revision)
             case _:
                 assert_never(chosen)
 
-    def _set(
+    def _put_key(
         self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool
     ) -> Sliced[EtcdResult]:
-        previous = (yield from self._returned(self._rows_of(key))) if with_previous else ()
+        previous = (yield from self._collect_previous_items(self._get_key_rows(key))) if with_previous else ()
         content_type = None
         if value is None or lease is None:
             if (row := self._read(key)) is None:
-                raise self._no_such_key()
-            item = item_of(row)
+                raise self._no_such_key_error()
+            item = unpack_item(row)
             lease = item.lease if lease is None else lease
             if value is None:
                 # The kept value counts as read, because every node copies it.
-                self._take_room(len(item.value))
+                self._charge_read_bytes(len(item.value))
                 value = item.value
                 content_type = item.content_type
-        sub_revision = len(self._changes.rows)
+        sub_revision = len(self._overlay.rows)
         if lease:
-            self._join_lease(lease)
-        self._work.spend(write_steps(value))
+            self._attach_to_lease(lease)
+        self._budget.spend(write_cost(value))
         self._write(key, value, content_type, lease, sub_revision)
         return EtcdResult(self.revision, previous)
 
-    def _no_such_key(self) -> TxnFailed:
-        return TxnFailed(self._rejected(Reason.NO_SUCH_KEY, "there is no such key"))
+    def _no_such_key_error(self) -> TxnFailed:
+        return TxnFailed(self._reject(RejectionCode.NO_SUCH_KEY, "there is no such key"))
 
     def _delete(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
         if end == start + b"\0":
-            self._work.spend(CHANGED)
-            self._changes.remove(rows := self._rows_of(start))
+            self._budget.spend(CHANGE_COST)
+            self._overlay.remove(rows := self._get_key_rows(start))
         else:
-            self._work.spend(RANGE)
+            self._budget.spend(RANGE_COST)
             rows, _ = yield from self._delete_range(start, end)
-        previous = (yield from self._returned(rows)) if with_previous else ()
+        previous = (yield from self._collect_previous_items(rows)) if with_previous else ()
         return EtcdResult(self.revision, previous, len(rows))
 
-    def _rows_of(self, key: bytes) -> Rows:
-        return {} if (row := self._changes.row(key)) is None else {key: row}
+    def _get_key_rows(self, key: bytes) -> RowsByKey:
+        return {} if (row := self._overlay.get_row(key)) is None else {key: row}
 
-    def _returned(self, rows: Rows) -> Sliced[Pairs]:
-        return self._fill(Selection(_ALL), in_pages(rows.items()))
+    def _collect_previous_items(self, rows: RowsByKey) -> Sliced[KeyItemPairs]:
+        return self._collect_items(RangeCollector(_ALL_KEYS), paginate_rows(rows.items()))
 
-    def _select(self, query: EtcdRange) -> Sliced[EtcdResult]:
-        selection = Selection(query)
+    def _query_range(self, query: EtcdRange) -> Sliced[EtcdResult]:
+        selection = RangeCollector(query)
         start = query.start
         end = query.end
-        self._work.spend(OPERATION if end == start + b"\0" else OPERATION + RANGE)
+        self._budget.spend(OPERATION_COST if end == start + b"\0" else OPERATION_COST + RANGE_COST)
         if query.revision > 0:
-            reader = yield from self._reader_at(query)
+            reader = yield from self._open_reader_at_revision(query)
             count = reader.count()
-            pages = _pages_of(reader, reverse=selection.is_reversed)
+            pages = _iter_pages(reader, reverse=selection.is_reversed)
         elif end == start + b"\0":
-            count = len(rows := self._rows_of(start))
-            pages = in_pages(rows.items())
+            count = len(rows := self._get_key_rows(start))
+            pages = paginate_rows(rows.items())
         else:
-            pages = self._pages(start, end, reverse=selection.is_reversed)
-            count = yield from self._changes.count(start, end)
-        items = yield from self._fill(selection, pages)
+            pages = self._iter_pages(start, end, reverse=selection.is_reversed)
+            count = yield from self._overlay.count(start, end)
+        items = yield from self._collect_items(selection, pages)
         return EtcdResult(self.revision, items, count, selection.has_more)
 
-    def _fill(self, selection: Selection, pages: Iterator[Page]) -> Sliced[Pairs]:
+    def _collect_items(self, selection: RangeCollector, pages: Iterator[ScanPage]) -> Sliced[KeyItemPairs]:
         size_bytes = 0
-        while (wanted := selection.wanted) and (page := next(pages, None)) is not None:
-            for rows in in_pages(page[:wanted]):
-                page_bytes = selection.size_of(selection.add(rows))
-                self._work.spend((VISITED + TAKEN) * len(rows) + steps_of(page_bytes))
+        while (wanted := selection.rows_needed) and (page := next(pages, None)) is not None:
+            for rows in paginate_rows(page[:wanted]):
+                page_bytes = selection.page_size_bytes(selection.add(rows))
+                self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(page_bytes))
                 size_bytes += page_bytes
-            yield from self._work.pause(SCAN_ROWS)
-        return tuple(selection) if size_bytes <= _COPIED_BYTES else selection
+            yield from self._budget.maybe_yield(SCAN_ROWS)
+        return tuple(selection) if size_bytes <= _MAX_COPIED_BYTES else selection
 
-    def _reader_at(self, query: EtcdRange) -> Sliced[RangeReader]:
+    def _open_reader_at_revision(self, query: EtcdRange) -> Sliced[RangeReader]:
         if query.revision > self._store.revision:
-            raise TxnFailed(self._rejected(Reason.FUTURE_REVISION, "the revision doesn't exist yet"))
+            raise TxnFailed(self._reject(RejectionCode.FUTURE_REVISION, "the revision doesn't exist yet"))
         reader = RangeReader(self._store, query.revision, query.start, query.end)
         is_ready = False
         while not is_ready:
-            self._work.spend(overlay_steps(CATCH_UP_CHANGES))
-            known = reader.changed_keys
+            self._budget.spend(overlay_cost(CATCH_UP_CHANGES))
+            known = reader.changed_key_count
             try:
                 is_ready = reader.catch_up()
-            except Compacted as error:
-                raise TxnFailed(self._rejected(Reason.COMPACTED, str(error))) from None
-            self._work.spend(TAKEN * (reader.changed_keys - known))
-            yield from self._work.pause()
+            except CompactedError as error:
+                raise TxnFailed(self._reject(RejectionCode.COMPACTED, str(error))) from None
+            self._budget.spend(ROW_FETCH_COST * (reader.changed_key_count - known))
+            yield from self._budget.maybe_yield()
         return reader
 
 
-def _pages_of(reader: RangeReader, *, reverse: bool) -> Iterator[Page]:
-    page, rest = reader.rows(SCAN_ROWS, None, reverse=reverse)
+def _iter_pages(reader: RangeReader, *, reverse: bool) -> Iterator[ScanPage]:
+    page, rest = reader.read_rows(SCAN_ROWS, None, reverse=reverse)
     yield page
     while rest is not None:
-        page, rest = reader.rows(SCAN_ROWS, rest, reverse=reverse)
+        page, rest = reader.read_rows(SCAN_ROWS, rest, reverse=reverse)
         yield page

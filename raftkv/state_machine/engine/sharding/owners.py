@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgpack
 
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.engine.shards import Holding, Stage
+from raftkv.state_machine.engine.shards import LocalShard, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 
 # The home cluster stores its table under this key, and the other groups store their copies.
@@ -22,7 +22,7 @@ TABLE_KEY = b"\x00shards/table"
 FIRST_EPOCH = 1
 
 
-class Owner(NamedTuple):
+class ShardOwner(NamedTuple):
     """The group that owns a shard, and the state of the shard's move."""
 
     group: str
@@ -31,13 +31,13 @@ class Owner(NamedTuple):
     # The group that the shard is moving to, or "" if it isn't moving.
     target: str = ""
     # Whether the move is being undone.
-    gives_up: bool = False
+    is_aborting: bool = False
     # A group that may still have rows of the shard.
-    former: str = ""
+    former_group: str = ""
     # The group that the shard should move to next, or "" if it stays.
-    wanted: str = ""
+    desired_group: str = ""
     # Why the last move was refused, in a few words for the operator, or "" if it wasn't.
-    refusal: str = ""
+    rejection_reason: str = ""
 
 
 class GroupIdentity(NamedTuple):
@@ -53,7 +53,7 @@ class GroupIdentity(NamedTuple):
     def __str__(self) -> str:
         return "/".join(self)
 
-    def means(self, cluster: GroupIdentity) -> bool:
+    def matches(self, cluster: GroupIdentity) -> bool:
         """Whether a request for this identity is meant for ``cluster``.
 
         An identity without an incarnation matches every incarnation of this group in this store.
@@ -78,18 +78,18 @@ class GroupEntry(NamedTuple):
     # The last known addresses of the group's nodes.
     urls: tuple[str, ...]
     # Whether the group is to be removed once it owns no shard.
-    leaves: bool = False
+    is_leaving: bool = False
 
 
-class Table(NamedTuple):
+class ShardOwnerTable(NamedTuple):
     """The table of a store's groups and of the shards' owners. ``home`` names the group that keeps it."""
 
     home: str
     groups: Mapping[str, GroupEntry]
     # There is one owner for each shard.
-    owners: Sequence[Owner]
+    owners: Sequence[ShardOwner]
     store_id: str = ""
-    # See ``Affiliation.first_lease``.
+    # See ``GroupMembership.first_lease``.
     first_lease: int = 0
     # The incarnations that were replaced.
     fenced: Sequence[str] = ()
@@ -106,15 +106,15 @@ class Table(NamedTuple):
     lost_history_ms: int = 0
 
     @property
-    def author(self) -> str:
+    def home_incarnation(self) -> str:
         """The incarnation of the home cluster that has written this table."""
         return self.groups[self.home].cluster_id
 
-    def identity(self, name: str) -> GroupIdentity:
+    def group_identity(self, name: str) -> GroupIdentity:
         group = self.groups[name]
         return GroupIdentity(self.store_id, group.id, group.cluster_id)
 
-    def name_of(self, incarnation: str) -> str | None:
+    def find_group_name(self, incarnation: str) -> str | None:
         """The name of the group whose current incarnation this is."""
         return next((name for name, group in self.groups.items() if group.cluster_id == incarnation), None)
 
@@ -129,44 +129,48 @@ class Table(NamedTuple):
         return bytes(msgpack.packb((self.home, groups, owners, *self[3 : None if self.lost_ms else -3])))
 
     @staticmethod
-    def decode(data: bytes) -> Table:
+    def decode(data: bytes) -> ShardOwnerTable:
         home, groups, owners, *rest = msgpack.unpackb(data, use_list=False)
         names: dict[int | None, str] = {at: name for at, (name, *_) in enumerate(groups)} | {None: ""}
-        return Table(
+        return ShardOwnerTable(
             home,
             {name: GroupEntry(*fields) for name, *fields in groups},
             [
-                Owner(names[a], epoch, names[b], gives_up, names[c], names[d], refusal)
+                ShardOwner(names[a], epoch, names[b], gives_up, names[c], names[d], refusal)
                 for a, epoch, b, gives_up, c, d, refusal in owners
             ],
             *rest,
         )
 
-    def involved(self) -> set[str]:
+    def involved_groups(self) -> set[str]:
         """The names of the groups that own a shard, or take part in a move."""
-        return {name for each in self.owners for name in (each.group, each.target, each.former, each.wanted)}
+        return {
+            name
+            for each in self.owners
+            for name in (each.group, each.target, each.former_group, each.desired_group)
+        }
 
-    def located(self, incarnation: str, urls: Sequence[str]) -> Table:
+    def with_group_urls(self, incarnation: str, urls: Sequence[str]) -> ShardOwnerTable:
         """Returns the table with these addresses of a group. It is unchanged without ``urls`` or such a
         group.
         """
-        name = self.name_of(incarnation)
+        name = self.find_group_name(incarnation)
         if name is None or not urls:
             return self
         return self._replace(groups={**self.groups, name: self.groups[name]._replace(urls=tuple(urls))})
 
-    def change(self, changed: Mapping[int, Owner]) -> Table:
+    def with_owners(self, changed: Mapping[int, ShardOwner]) -> ShardOwnerTable:
         return self._replace(owners=[changed.get(shard, self.owners[shard]) for shard in range(SHARDS)])
 
 
-class Send(NamedTuple):
+class SendStepAction(NamedTuple):
     """Send ``step`` of the owner's epoch to ``group``."""
 
     group: str
     step: type[steps.OfMove]
 
 
-def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | None:
+def next_action(owner: ShardOwner, held: Callable[[str], LocalShard]) -> SendStepAction | ShardOwner | None:
     """Returns what to do next for a shard: a step to send, a new owner for the table, or None if all is done.
 
     ``held`` returns what a group has of the shard now. Before ``Freeze`` and ``Activate``, the caller must
@@ -174,61 +178,69 @@ def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | 
     """
     group, epoch, target, gives_up, former, *_ = owner
     if not target:
-        return _next_cleaning(owner, held(former)) if former else None
+        return _next_cleanup_action(owner, held(former)) if former else None
     there = held(target)
     here = held(group)
-    if there.epoch == epoch and there.stage is Stage.SERVING:
-        return Owner(target, epoch, former=group, wanted=owner.wanted)
-    if there.epoch == epoch and there.stage is Stage.REFUSED:
-        has_thawed = here.stage is Stage.SERVING and here.epoch == epoch
-        stays = Owner(group, epoch, former=target, wanted=owner.wanted, refusal=owner.refusal)
-        return stays if has_thawed else Send(group, steps.Thaw)
+    if there.epoch == epoch and there.stage is ShardStage.SERVING:
+        return ShardOwner(target, epoch, former_group=group, desired_group=owner.desired_group)
+    if there.epoch == epoch and there.stage is ShardStage.REFUSED:
+        has_thawed = here.stage is ShardStage.SERVING and here.epoch == epoch
+        stays = ShardOwner(
+            group,
+            epoch,
+            former_group=target,
+            desired_group=owner.desired_group,
+            rejection_reason=owner.rejection_reason,
+        )
+        return stays if has_thawed else SendStepAction(group, steps.Thaw)
     if gives_up:
-        return Send(target, steps.Refuse)
+        return SendStepAction(target, steps.Refuse)
     if there.epoch != epoch:
-        return Send(target, steps.Prepare)
+        return SendStepAction(target, steps.Prepare)
     if there.has_rows:
-        return Send(target, steps.Sweep)
-    is_frozen = here.stage is Stage.FROZEN and here.epoch == epoch
-    return Send(target, steps.Activate) if is_frozen else Send(group, steps.Freeze)
+        return SendStepAction(target, steps.Sweep)
+    is_frozen = here.stage is ShardStage.FROZEN and here.epoch == epoch
+    return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(group, steps.Freeze)
 
 
-def _next_cleaning(owner: Owner, left: Holding) -> Send | Owner:
-    if left.stage is Stage.FROZEN and left.epoch <= owner.epoch:
-        return Send(owner.former, steps.Drop)
+def _next_cleanup_action(owner: ShardOwner, left: LocalShard) -> SendStepAction | ShardOwner:
+    if left.stage is ShardStage.FROZEN and left.epoch <= owner.epoch:
+        return SendStepAction(owner.former_group, steps.Drop)
     # A home cluster that has since been replaced may have left a copy unfinished.
-    if left.stage is Stage.STAGING and left.epoch <= owner.epoch:
-        return Send(owner.former, steps.Refuse)
-    if left.has_rows and left.stage not in (Stage.FROZEN, Stage.SERVING):
-        return Send(owner.former, steps.Sweep)
-    return owner._replace(former="")
+    if left.stage is ShardStage.STAGING and left.epoch <= owner.epoch:
+        return SendStepAction(owner.former_group, steps.Refuse)
+    if left.has_rows and left.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
+        return SendStepAction(owner.former_group, steps.Sweep)
+    return owner._replace(former_group="")
 
 
-def is_left_over(owner: Owner, held: Holding) -> bool:
+def has_leftover_data(owner: ShardOwner, held: LocalShard) -> bool:
     """Whether a group that doesn't own a shard has a part of it that must be deleted, as after a restore."""
     match held.stage:
-        case Stage.FROZEN | Stage.STAGING:
+        case ShardStage.FROZEN | ShardStage.STAGING:
             return held.epoch <= owner.epoch
         case _:
-            return held.has_rows and held.stage is not Stage.SERVING
+            return held.has_rows and held.stage is not ShardStage.SERVING
 
 
-def confirmation(owner: Owner, name: str, held: Holding) -> tuple[Stage, Owner]:
+def plan_confirmation(owner: ShardOwner, name: str, held: LocalShard) -> tuple[ShardStage, ShardOwner]:
     """Returns the shard's stage in the group ``name`` once that is confirmed, and the shard's owner.
 
     The owner must be stored before the group is confirmed. ``held`` is what the group has now, such as from a
     backup.
     """
     if not owner.target:
-        return Stage.SERVING if name == owner.group else Stage.REFUSED, owner
+        return ShardStage.SERVING if name == owner.group else ShardStage.REFUSED, owner
     # Give the move up, because the copy would mix the source's states from before and after.
     if name == owner.group:
-        return Stage.FROZEN, owner._replace(gives_up=True)
-    was_activated = held.stage is Stage.SERVING and held.epoch == owner.epoch
-    return Stage.SERVING if name == owner.target and was_activated else Stage.REFUSED, owner
+        return ShardStage.FROZEN, owner._replace(is_aborting=True)
+    was_activated = held.stage is ShardStage.SERVING and held.epoch == owner.epoch
+    return ShardStage.SERVING if name == owner.target and was_activated else ShardStage.REFUSED, owner
 
 
-def recovered(owner: Owner, home: str, held: Mapping[str, Holding], live: Collection[str]) -> Owner:
+def recover_owner(
+    owner: ShardOwner, home: str, held: Mapping[str, LocalShard], live: Collection[str]
+) -> ShardOwner:
     """Returns the owner of a shard after a restore of the home cluster, judged by what all groups have of it.
 
     ``live`` names the groups that weren't restored. If one of them serves the shard, it keeps the shard.
@@ -236,23 +248,27 @@ def recovered(owner: Owner, home: str, held: Mapping[str, Holding], live: Collec
     """
     epoch = max(owner.epoch, *(each.epoch for each in held.values()))
     having = {
-        (name in live and each.stage is Stage.SERVING, each.epoch, each.stage is Stage.SERVING): name
+        (
+            name in live and each.stage is ShardStage.SERVING,
+            each.epoch,
+            each.stage is ShardStage.SERVING,
+        ): name
         for name, each in held.items()
         if each.is_complete
     }
     if not having:
-        return Owner(owner.group if owner.group in held and owner.group not in live else home, epoch)
+        return ShardOwner(owner.group if owner.group in held and owner.group not in live else home, epoch)
     last = having[max(having)]
     # Give the move up, so that the shard is thawed as after any refused move.
-    if last in live and held[last].stage is Stage.FROZEN:
-        return Owner(last, held[last].epoch, home, gives_up=True)
+    if last in live and held[last].stage is ShardStage.FROZEN:
+        return ShardOwner(last, held[last].epoch, home, is_aborting=True)
     # Keep the highest epoch: a group only takes part in moves that are later than its last move.
-    return Owner(last, epoch)
+    return ShardOwner(last, epoch)
 
 
-def start(owner: Owner) -> Owner:
+def start_move(owner: ShardOwner) -> ShardOwner:
     """Returns ``owner`` with the move to the wanted group begun, or unchanged if that can't begin now."""
     group, epoch, target, _, former, wanted, _ = owner
     if target or former or wanted in ("", group):
         return owner
-    return Owner(group, epoch + 1, wanted, wanted=wanted)
+    return ShardOwner(group, epoch + 1, wanted, desired_group=wanted)

@@ -11,13 +11,13 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     MAX_NUMBER,
     AddLearner,
-    Change,
     ChangeStatus,
     Entry,
     EntryKind,
     Index,
     Learner,
     Membership,
+    MembershipChange,
     Move,
     NodeId,
     Promote,
@@ -62,16 +62,16 @@ def memberships(draw: st.DrawFn, ids: st.SearchStrategy[str] = few_names) -> Mem
 
 
 configs = st.sampled_from([
-    encode_membership(Membership.of("n1")),
+    encode_membership(Membership.from_voters("n1")),
     encode_membership(Membership((NodeId("n1"), NodeId("n4")), (NodeId("n1"), NodeId("n2")))),
 ])  # fmt: skip
 
 
 @st.composite
-def changes(draw: st.DrawFn) -> Change:
+def changes(draw: st.DrawFn) -> MembershipChange:
     node, address = NodeId(draw(few_names)), draw(addresses)
     replaces = draw(st.none() | few_names.map(NodeId))
-    kinds: list[Change] = [
+    kinds: list[MembershipChange] = [
         AddLearner(node, address, draw(st.booleans()), replaces),
         Promote(node),
         Remove(node),

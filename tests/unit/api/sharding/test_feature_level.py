@@ -18,6 +18,6 @@ def test_a_forwarded_operation_needs_the_level_of_its_owner(loop: MemoryLoop, pa
     with next_release(Increment), closing(Groups(loop)) as groups:
         assert groups.ask(groups.home, "POST", path, body).status == 200
         groups.move("g2")
-        groups.other.service.machine.level = NEXT_LEVEL - 1
+        groups.other.service.machine.feature_level = NEXT_LEVEL - 1
         assert b"upgrade_unfinished" in groups.ask(groups.home, "POST", path, body).body
         assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").body == b"1"

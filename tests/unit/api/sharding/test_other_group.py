@@ -11,8 +11,8 @@ from raftkv.database.sharding.sharding import Answer, Sharding
 from raftkv.errors import NoQuorum
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.operations import Put
-from raftkv.state_machine.store.locks import ELECTION, LOCK, LockEntries, LockId
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.locks import ELECTION, LOCK, LockId, LockQueue
+from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import pack_row
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.groups import JSON, KEY, SHARD, Groups
@@ -29,7 +29,7 @@ DOWN = NoQuorum("no leader")
 
 
 def places(node: RestNode, kind: str) -> int:
-    return len(LockEntries(node.store, QUEUES[kind]))
+    return len(LockQueue(node.store, QUEUES[kind]))
 
 
 def batch(groups: Groups, node: RestNode, *operations: Any) -> Reply:
@@ -71,7 +71,7 @@ def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
     with join_queue(groups, node, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
         home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
-        home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
+        home.wait(lambda: home.service.hub.send_heartbeat() or not len(home.service.hub))
         home.wait(lambda: node is home or home.service.histograms.errors["moved"] > 1)  # it asks again
     node.wait(lambda: node.is_idle)
     home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
@@ -99,7 +99,7 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
     holder = groups.ask(home, "POST", path, {"ttl": "1h"}).json["lease"]
     waiting = groups.send(home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
     home.wait(lambda: len(home.service.hub) == 2)
-    token = list(LockEntries(home.store, QUEUES[kind]))[1].token
+    token = list(LockQueue(home.store, QUEUES[kind]))[1].token
     loop.skip(10)
     groups.move("g2")
     groups.ask(home, "DELETE", f"{path}?lease={holder}")
@@ -135,7 +135,7 @@ def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(groups: Groups,
         home.wait(lambda: len(home.service.hub) == 2)
         loop.skip(30)  # more than its timeout
         home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
-        home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
+        home.wait(lambda: home.service.hub.send_heartbeat() or not len(home.service.hub))
         home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
         home.wait(lambda: len(home.service.hub) == 2 or home.is_idle)
         assert (home.is_idle, places(home, "locks")) == (False, 2)
@@ -309,7 +309,7 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
     groups.move("g2")
     keys, service = ["{k}1", "{k}2", "~"], groups.other.service
     batch(groups, groups.home, *({"put": {"key": key, "value": ""}} for key in keys))
-    shard, home = shard_of(b"~"), groups.home.service.cluster_id
+    shard, home = shard_of_key(b"~"), groups.home.service.cluster_id
     rows = [(b"{~}deleted", pack_row(b"", 1, 1, 1, None))]
     unsent = [(steps.Prepare, shard, 9), (steps.Import, shard, 9, 1, 1, rows, [], [], [])]
 

@@ -14,9 +14,9 @@ from raftkv.state_machine.commands.commands import Batch
 from raftkv.state_machine.commands.operations import Increment
 from raftkv.state_machine.engine import txn
 from raftkv.state_machine.idempotency import keys as idempotency_keys
-from raftkv.state_machine.idempotency import numbers as idempotency_numbers
-from raftkv.state_machine.idempotency.numbers import numbered_key
-from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
+from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
+from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.groups import KEY, Groups
 from tests.support.api.node import LIMITS, RestNode
@@ -25,7 +25,7 @@ from tests.support.state_machine.driven import restored
 from tests.support.state_machine.encoded import encode_batch_of, encode_increment
 from tests.support.virtual_time import MemoryLoop
 
-KEYS = ["payment", numbered_key("0" * 32, 1, 1), numbered_key("0" * 32, 5_000, 1)]
+KEYS = ["payment", format_numbered_key("0" * 32, 1, 1), format_numbered_key("0" * 32, 5_000, 1)]
 
 
 def counting(others: int) -> dict[str, Any]:
@@ -50,7 +50,7 @@ def test_a_batch_costs_as_much_as_in_a_single_group(
     costs = []
     for node in (single, groups.home):
         assert groups.ask(node, "POST", "/v1/batch", batch).status == 200
-        rows = node.service.machine.idempotency_keys.rows()
+        rows = node.service.machine.idempotency_keys.export_rows()
         costs.append((len(rows), sum(stored.size_bytes for _, stored in rows)))
     single.close()
     assert costs[1][0] == costs[0][0]
@@ -70,7 +70,7 @@ def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: s
             again = groups.ask(node, "POST", "/v1/batch", counting(others)).json["results"]
             assert again == first or (again is None and others > 100)
             machine = node.service.machine
-            assert restored(machine).idempotency_keys.rows() == machine.idempotency_keys.rows()
+            assert restored(machine).idempotency_keys.export_rows() == machine.idempotency_keys.export_rows()
     assert [value_of(groups, each) for each in (KEY, "0", str(others - 1))] == [b"2", b"1", b"1"]
     assert groups.ask(groups.home, "POST", "/v1/batch", counting(1)).json["code"] == "token_reused"
 
@@ -115,7 +115,7 @@ def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups)
     acquire = node.service.database.locks.acquire
     first, again = (node.run(acquire(queue, candidate, wait_ms=5000, timeout_ms=5000)) for _ in range(2))
     assert (again.lease, again.token) == (first.lease, first.token)
-    assert (len(LockEntries(node.store, queue)), len(node.service.machine.leases)) == (1, 1)
+    assert (len(LockQueue(node.store, queue)), len(node.service.machine.leases)) == (1, 1)
 
 
 def test_shares_and_keys_stay_their_users_in_a_move(
@@ -153,8 +153,8 @@ def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
             assert groups.ask(groups.home, "POST", "/v1/batch", {"ops": ops}).status == 200
         assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
         for node in (groups.home, groups.other):
-            names = [name for name, _ in node.service.machine.idempotency_keys.rows()]
-            assert list(map(idempotency_keys.user_of, names)) == ["everywhere", "root"]
+            names = [name for name, _ in node.service.machine.idempotency_keys.export_rows()]
+            assert list(map(idempotency_keys.parse_user, names)) == ["everywhere", "root"]
         assert groups.other.service.machine.leases.shares.users() == ["root"]
     finally:
         groups.close()

@@ -9,13 +9,13 @@ import pytest
 from raftkv.backup.continuous.copier import Copier
 from raftkv.backup.continuous.replay import restorable_periods
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.node import FakeService
 from tests.support.backup.world import Cluster, World, advised_ms, copy, refusal
 from tests.support.database.sharded import ShardedStore
 from tests.support.logs import capture_logs
 
-SHARD = shard_of(b"k")
+SHARD = shard_of_key(b"k")
 
 
 class Store(World):

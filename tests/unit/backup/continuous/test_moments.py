@@ -257,7 +257,7 @@ def test_another_log_with_the_same_id_is_refused(world: World) -> None:
 
 def test_entries_of_a_later_release_are_not_applied(world: World) -> None:
     copier = world.copier()
-    world.home.level += 100
+    world.home.feature_level += 100
     world.write(1)
     copy(copier)
     assert "later release" in refusal(world, None)

@@ -13,12 +13,12 @@ from raftkv.consensus import messages as m
 from raftkv.consensus.messages import MAX_ARRAY_ITEMS
 from raftkv.consensus.types import (
     AddLearner,
-    Change,
     ChangeStatus,
     Entry,
     EntryKind,
     Index,
     Membership,
+    MembershipChange,
     Move,
     NodeId,
     Promote,
@@ -139,7 +139,7 @@ def test_round_trip(sent: list[m.Envelope]) -> None:
         (RegisterRun(NodeId("n4"), "h:1", Run("d", 1, "a")), [4, "n4", "h:1", RUN]),
     ],
 )
-def test_golden_change(change: Change, sent: list[Any]) -> None:
+def test_golden_change(change: MembershipChange, sent: list[Any]) -> None:
     assert encode_envelopes([envelope(m.ChangeMembers(5, change, False))]) == frame_of([15, 5, sent, False])
 
 
@@ -271,7 +271,7 @@ def test_impossible_message(message: list[Any], says: str) -> None:
 
 
 def test_a_snapshot_is_not_encoded() -> None:
-    message = m.InstallSnapshot(SnapshotMeta(Index(300), Term(6), 1234), Membership.of("n1"))
+    message = m.InstallSnapshot(SnapshotMeta(Index(300), Term(6), 1234), Membership.from_voters("n1"))
     with pytest.raises(WireError, match="can't be sent over a link"):
         encode_envelopes([envelope(message)])
 

@@ -12,10 +12,10 @@ from typing import Protocol
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import RaftkvError
-from raftkv.replica.waiting import Answer
+from raftkv.replica.pending import Completion
 
 
-class Part(Protocol):
+class RequestTracker(Protocol):
     """Tracks the pending requests of one kind. ``applied`` is the last entry that the replica has applied."""
 
     @property
@@ -44,14 +44,14 @@ class Part(Protocol):
 
 
 @dataclass(slots=True)
-class Agenda:
+class TrackerContext:
     """What a replica shares with its parts."""
 
     # The active parts. This is a dict, because the order of a set would differ between simulated runs.
-    parts: dict[Part, None] = field(default_factory=dict)
+    active_trackers: dict[RequestTracker, None] = field(default_factory=dict)
 
     # The answers that are due at the end of this turn.
-    answers: list[Answer] = field(default_factory=list)
+    completions: list[Completion] = field(default_factory=list)
 
     # While a full disk keeps requests from finishing, this sentence says so.
-    lack_of_space: str = ""
+    disk_full_reason: str = ""

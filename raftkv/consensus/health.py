@@ -3,7 +3,7 @@
 A node may fail partially: its disk no longer completes writes, but its network still answers every heartbeat
 ("gray failure", Huang et al., HotOS 2017). Heartbeats alone never replace such a leader. So each node
 measures how long its writes wait for the disk, and the caller can add other reasons. Followers report their
-fitness in each heartbeat reply. ``resignation.py`` has what an unfit leader does.
+fitness in each heartbeat reply. ``step_down.py`` has what an unfit leader does.
 
 There are three degrees:
 
@@ -22,45 +22,45 @@ from collections import deque
 from raftkv.consensus.types import Timing
 
 # A disk counts as slow for this many disk timeouts after its last overdue write.
-_SLOW_FOR_TIMEOUTS = 10
+_SLOW_DISK_COOLDOWN_TIMEOUTS = 10
 
 
-class Fitness:
+class HealthTracker:
     """Tracks the delays of this node's disk, and the other reasons why the node should not lead."""
 
     def __init__(self, timing: Timing) -> None:
         self._disk_timeout_ms = timing.disk_timeout_ms
 
-        # Maps each source that was passed to ``avoid`` to its reason.
-        self._reasons: dict[str, str] = {}
+        # Maps each source that was passed to ``set_unhealthy_reason`` to its reason.
+        self._unhealthy_reasons: dict[str, str] = {}
 
         # The start time of each write that isn't durable yet, oldest first.
-        self.pending_writes: deque[float] = deque()
+        self.write_start_times: deque[float] = deque()
 
         self._slow_until_ms = float("-inf")
 
-    def avoid(self, source: str, reason: str | None) -> None:
+    def set_unhealthy_reason(self, source: str, reason: str | None) -> None:
         """Set why this node should not lead according to ``source``; None removes that reason."""
         if reason is None:
-            self._reasons.pop(source, None)
+            self._unhealthy_reasons.pop(source, None)
         else:
-            self._reasons[source] = reason
+            self._unhealthy_reasons[source] = reason
 
-    def write_was_slow(self, now_ms: float) -> None:
+    def record_slow_write(self, now_ms: float) -> None:
         """Record that a write took longer than the disk timeout."""
-        self._slow_until_ms = now_ms + _SLOW_FOR_TIMEOUTS * self._disk_timeout_ms
+        self._slow_until_ms = now_ms + _SLOW_DISK_COOLDOWN_TIMEOUTS * self._disk_timeout_ms
 
-    def is_stalled(self, now_ms: float) -> bool:
-        return bool(self.pending_writes) and now_ms - self.pending_writes[0] >= self._disk_timeout_ms
+    def is_disk_stalled(self, now_ms: float) -> bool:
+        return bool(self.write_start_times) and now_ms - self.write_start_times[0] >= self._disk_timeout_ms
 
-    def is_slow(self, now_ms: float) -> bool:
-        return now_ms < self._slow_until_ms or self.is_stalled(now_ms)
+    def is_disk_slow(self, now_ms: float) -> bool:
+        return now_ms < self._slow_until_ms or self.is_disk_stalled(now_ms)
 
-    def objection(self, now_ms: float) -> str:
+    def unhealthy_reason(self, now_ms: float) -> str:
         """Return why this node should not lead, even if an operator asks for it, or "" if it may lead."""
-        if self.is_stalled(now_ms):
+        if self.is_disk_stalled(now_ms):
             return "its disk hangs"
-        return self._reasons[min(self._reasons)] if self._reasons else ""
+        return self._unhealthy_reasons[min(self._unhealthy_reasons)] if self._unhealthy_reasons else ""
 
-    def is_fit(self, now_ms: float) -> bool:
-        return not self._reasons and not self.is_slow(now_ms)
+    def is_healthy(self, now_ms: float) -> bool:
+        return not self._unhealthy_reasons and not self.is_disk_slow(now_ms)

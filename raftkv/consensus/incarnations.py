@@ -13,16 +13,16 @@ from types import MappingProxyType
 from raftkv.consensus.types import Run
 
 # A data directory keeps the ids of at most this many runs.
-MAX_RUNS = 256
+MAX_INCARNATIONS = 256
 
-_NO_RUNS: Mapping[int, str] = MappingProxyType({})
+_NO_INCARNATIONS: Mapping[int, str] = MappingProxyType({})
 
 
-def run_conflict(known: Run, claimed: Run, earlier: Mapping[int, str] = _NO_RUNS) -> str:
+def find_incarnation_conflict(known: Run, claimed: Run, earlier: Mapping[int, str] = _NO_INCARNATIONS) -> str:
     """Return why ``claimed`` can't be a run of the member whose last known run is ``known``; "" if it can.
 
     ``earlier`` has the ids, by number, of the runs before ``claimed`` that its directory has kept
-    (``retained_runs``).
+    (``prune_incarnations``).
     """
     if claimed.directory != known.directory:
         return "another data directory is registered for it"
@@ -37,11 +37,15 @@ def run_conflict(known: Run, claimed: Run, earlier: Mapping[int, str] = _NO_RUNS
     return ""
 
 
-def retained_runs(runs: Mapping[int, str], registered: int) -> dict[int, str]:
+def prune_incarnations(runs: Mapping[int, str], registered: int) -> dict[int, str]:
     """Return the runs that a directory must keep. ``registered`` is the last run that its own log contains.
 
     Earlier runs are surely in its log. If there are too many later runs, the middle is dropped, never the
     first: however often an older copy is started, it can't hide the gap in its history.
     """
     kept = [(number, run) for number, run in sorted(runs.items()) if number >= registered]
-    return dict(kept if len(kept) <= MAX_RUNS else kept[: MAX_RUNS // 2] + kept[-MAX_RUNS // 2 :])
+    return dict(
+        kept
+        if len(kept) <= MAX_INCARNATIONS
+        else kept[: MAX_INCARNATIONS // 2] + kept[-MAX_INCARNATIONS // 2 :]
+    )

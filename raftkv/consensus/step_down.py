@@ -1,4 +1,4 @@
-"""How a leader that isn't fit to lead (``fitness.py``) gives up leadership.
+"""How a leader that isn't fit to lead (``health.py``) gives up leadership.
 
 It transfers leadership to the fittest member. If its disk hangs and the transfer fails, it steps down, and
 the others elect a new leader. It does neither if that wouldn't help:
@@ -11,20 +11,20 @@ the others elect a new leader. It does neither if that wouldn't help:
 
 from __future__ import annotations
 
-from raftkv.consensus.core import Core
+from raftkv.consensus.core import RaftState
 from raftkv.consensus.progress import Progress
-from raftkv.consensus.replication import Replication
+from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.transfer import Transfers
+from raftkv.consensus.transfer import LeaderTransferHandler
 
 # This many maximum election timeouts pass between attempts, because writes wait during each attempt.
-_RETRY_TIMEOUTS = 10
+_RETRY_BACKOFF_TIMEOUTS = 10
 
 
-class Resignation:
+class StepDownPolicy:
     """Decides when an unfit leader transfers leadership or steps down."""
 
-    def __init__(self, core: Core, replication: Replication, transfers: Transfers) -> None:
+    def __init__(self, core: RaftState, replication: LogReplicator, transfers: LeaderTransferHandler) -> None:
         self._core = core
         self._replication = replication
         self._transfers = transfers
@@ -34,27 +34,27 @@ class Resignation:
         core = self._core
         now_ms = core.now_ms
         timing = core.timing
-        if core.fitness.is_fit(now_ms):
-            leader.unfit_since_ms = float("inf")
-            leader.resigning = False
+        if core.health.is_healthy(now_ms):
+            leader.unhealthy_since_ms = float("inf")
+            leader.has_tried_transfer = False
             return False
-        leader.unfit_since_ms = min(leader.unfit_since_ms, now_ms)
+        leader.unhealthy_since_ms = min(leader.unhealthy_since_ms, now_ms)
         is_due = now_ms >= max(
-            leader.unfit_since_ms + timing.election_timeout_min_ms, leader.resignation_due_ms
+            leader.unhealthy_since_ms + timing.election_timeout_min_ms, leader.transfer_retry_due_ms
         )
-        if leader.transfer is not None or not is_due or not self._others_can_go_on(leader):
+        if leader.transfer is not None or not is_due or not self._has_healthy_quorum(leader):
             return False
-        is_stalled = core.fitness.is_stalled(now_ms)
+        is_stalled = core.health.is_disk_stalled(now_ms)
 
         # A transfer was tried before, and has failed.
-        if is_stalled and leader.resigning:
+        if is_stalled and leader.has_tried_transfer:
             return True
-        leader.resigning = True
+        leader.has_tried_transfer = True
         if not is_stalled:
-            leader.resignation_due_ms = now_ms + _RETRY_TIMEOUTS * timing.election_timeout_max_ms
-        return not self._transfers.begin_to_fitter(leader) and is_stalled
+            leader.transfer_retry_due_ms = now_ms + _RETRY_BACKOFF_TIMEOUTS * timing.election_timeout_max_ms
+        return not self._transfers.transfer_to_healthier(leader) and is_stalled
 
-    def _others_can_go_on(self, leader: Leader) -> bool:
+    def _has_healthy_quorum(self, leader: Leader) -> bool:
         """Whether the members with working disks form a majority of the voters.
 
         During a joint consensus, that must hold for both the old and the new voters.
@@ -64,5 +64,5 @@ class Resignation:
         def works(progress: Progress) -> int:
             return int(progress.is_reachable(core.now_ms, core.timing) and not progress.is_slow)
 
-        own = int(not core.fitness.is_slow(core.now_ms))
+        own = int(not core.health.is_disk_slow(core.now_ms))
         return self._replication.quorum_value(leader, own, works) == 1

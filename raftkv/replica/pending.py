@@ -9,11 +9,11 @@ from typing import Any
 from raftkv.consensus.types import NodeId
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, TooManyRequests
 
-ErrorMaker = Callable[[Outcome], RaftkvError]
-Answer = tuple[Any, Any]
+ErrorFactory = Callable[[Outcome], RaftkvError]
+Completion = tuple[Any, Any]
 """A ticket, and its result or ``RaftkvError``."""
 
-Route = tuple[NodeId | None, int]
+LeaderAndTerm = tuple[NodeId | None, int]
 """A leader and its term."""
 
 
@@ -69,11 +69,11 @@ class Waiter:
     deadline_ms: float
 
 
-def too_many() -> RaftkvError:
+def queue_full_error() -> RaftkvError:
     return TooManyRequests("Too many pending requests. Retry later, or use another node", retry_after_ms=100)
 
 
-def too_far_behind(leader: NodeId | None, lack_of_space: str = "") -> RaftkvError:
+def replica_lag_error(leader: NodeId | None, lack_of_space: str = "") -> RaftkvError:
     """Return the error for a read that a quorum has confirmed, but whose entries weren't applied in time.
     ``lack_of_space`` is the cause, or "".
     """
@@ -82,7 +82,9 @@ def too_far_behind(leader: NodeId | None, lack_of_space: str = "") -> RaftkvErro
     return TimedOut(detail, outcome=Outcome.NOT_APPLIED, leader=leader, retry_after_ms=1000)
 
 
-def too_late(leader: NodeId | None, outcome: Outcome, lack_of_space: str, *, is_read: bool) -> RaftkvError:
+def deadline_error(
+    leader: NodeId | None, outcome: Outcome, lack_of_space: str, *, is_read: bool
+) -> RaftkvError:
     """Return the error for a request that missed its deadline. ``leader`` is the leader that this
     node knows, and ``lack_of_space`` is the cause, or "".
     """

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from raftkv.state_machine.commands.cost import BudgetExceeded, Work, too_costly
+from raftkv.state_machine.commands.cost import BudgetExceeded, WorkBudget, format_budget_error
 from raftkv.state_machine.commands.operations import Get, GetRange, Txn
-from raftkv.state_machine.commands.results import Failure, OperationResult, Reason, Rejected
+from raftkv.state_machine.commands.results import (
+    FailureResult,
+    OperationResult,
+    RejectedResult,
+    RejectionCode,
+)
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.txn import OpenTxn, TxnFailed
-from raftkv.state_machine.store.slices import at_once
+from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed
+from raftkv.state_machine.store.slices import run_to_completion
 
-Read = Get | GetRange | Txn
-"""An operation for which ``is_short_read`` holds."""
+ReadOperation = Get | GetRange | Txn
+"""An operation for which ``is_bounded_read`` holds."""
 
 
 def may_write(command: object) -> bool:
@@ -20,23 +25,29 @@ def may_write(command: object) -> bool:
     return not isinstance(command, Get | GetRange)
 
 
-def is_short_read(command: object) -> bool:
+def is_bounded_read(command: object) -> bool:
     """Whether a command changes nothing, and the limits of a request bound its work. A comparison of a range
     may visit any number of keys, and only the log can keep the store unchanged for so long.
     """
     if isinstance(command, Txn):
         compares_keys = all(each.end is None for each in command.compares)
-        return compares_keys and all(map(is_short_read, (*command.then, *command.otherwise)))
+        return compares_keys and all(map(is_bounded_read, (*command.then, *command.otherwise)))
     return isinstance(command, Get | GetRange)
 
 
-def read(machine: KvMachine, operation: Read, max_bytes: int) -> OperationResult | Failure:
+def execute_read(
+    machine: KvMachine, operation: ReadOperation, max_bytes: int
+) -> OperationResult | FailureResult:
     """Executes ``operation`` on the current state. It fails if it would return more than ``max_bytes``."""
-    work = Work(machine.work_limit)
-    work.left_bytes = max_bytes
+    work = WorkBudget(machine.work_limit)
+    work.remaining_bytes = max_bytes
     try:
-        return at_once(OpenTxn(machine.store, machine.leases, machine.time_ms, work).execute(operation))
+        return run_to_completion(
+            TxnExecutor(machine.store, machine.leases, machine.time_ms, work).execute(operation)
+        )
     except TxnFailed as failure:
         return failure.result
     except BudgetExceeded:
-        return Rejected(Reason.TOO_COSTLY, too_costly(work.limit), machine.store.revision)
+        return RejectedResult(
+            RejectionCode.TOO_COSTLY, format_budget_error(work.limit), machine.store.revision
+        )
