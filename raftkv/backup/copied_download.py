@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftkv.storage.files import ReadFile
+from raftkv.storage.files import ReadableFile
 
 
 class CopiedDownload:
-    """A ``ReadFile`` whose bytes also go to ``write`` as they are read."""
+    """A ``ReadableFile`` whose bytes also go to ``write`` as they are read."""
 
-    def __init__(self, download: ReadFile, write: Callable[[bytes], object]) -> None:
+    def __init__(self, download: ReadableFile, write: Callable[[bytes], object]) -> None:
         self._download = download
         self._write = write
 

@@ -18,10 +18,10 @@ from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
-from raftkv.storage.backup import BackupSummary, backup_chunks
-from raftkv.storage.bootstrap import check_empty, write_starting_data
+from raftkv.storage.backup import BackupSummary, read_backup_chunks
+from raftkv.storage.bootstrap import check_directory_empty, write_seed_data
 from raftkv.storage.datadir import lock_data_dir
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 
 # JSON readers that only have floats round integers from this value on.
 _EXACT_FLOAT_LIMIT = 1 << 53
@@ -66,7 +66,7 @@ def restore(
     with start_errors_translated():
         config = bootstrap_config(node_id, Path(data_dir), cluster)
         if config.data_dir.is_dir():
-            check_empty(OsFiles(), config.data_dir)
+            check_directory_empty(OsFileSystem(), config.data_dir)
     with opened_backup(source, moment, progress) as backup:
         part = part_of(backup.path, backup.file, group)
         checked = check_part(part, progress)
@@ -119,7 +119,7 @@ def first_revision(known: int, bump_revision: int | None) -> int:
 @contextmanager
 def locked(data_dir: Path) -> Iterator[None]:
     """Lock a data directory, so that no node can use it within the block. Raises ``StartError``."""
-    lock = lock_data_dir(OsFiles(), data_dir)
+    lock = lock_data_dir(OsFileSystem(), data_dir)
     try:
         yield
     finally:
@@ -140,16 +140,16 @@ def prepare_from_backup(
     With ``by_clock``, the first ``revision`` differs from member to member, so it isn't part of that data.
     The initial members agree on a revision when they create the cluster. Raises ``StartError``.
     """
-    files = OsFiles()
+    files = OsFileSystem()
     with step(progress, "bytes written", summary.size_bytes) as advance, locked(config.data_dir):
 
         def chunks() -> Iterator[bytes]:
-            for chunk in backup_chunks(part.path, part.open(), summary.digest):
+            for chunk in read_backup_chunks(part.path, part.open(), summary.digest):
                 yield chunk
                 advance(len(chunk))
 
-        check_empty(files, config.data_dir)
-        identity = write_starting_data(
+        check_directory_empty(files, config.data_dir)
+        identity = write_seed_data(
             files,
             config.data_dir,
             config.node_id,

@@ -8,11 +8,11 @@ from typing import NamedTuple
 from raftkv.backup.errors import BackupError, start_errors_translated
 from raftkv.backup.files import bootstrap_config, first_revision, locked
 from raftkv.config import Config
-from raftkv.server.bootstrap.force_new_cluster import Survivor, read_survivor
-from raftkv.server.bootstrap.rules import make_beginning, own_initial_member
+from raftkv.server.bootstrap.force_new_cluster import SurvivingNodeState, read_surviving_node
+from raftkv.server.bootstrap.rules import build_local_member, build_new_cluster
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
-from raftkv.storage.bootstrap import begin_log, check_empty, write_starting_data
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.bootstrap import check_directory_empty, initialize_log, write_seed_data
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import random_id
 
 
@@ -25,7 +25,7 @@ class Recovery(NamedTuple):
         cluster_id: The id of the new cluster, or None after a dry run.
     """
 
-    survivor: Survivor
+    survivor: SurvivingNodeState
     revision: int
     cluster_id: str | None
 
@@ -46,26 +46,26 @@ def recover(
     with it acknowledged writes. Other arguments are as for ``restore``. Raises ``BackupError``.
     """
     with start_errors_translated(), locked(data_dir):
-        survivor = read_survivor(OsFiles(), data_dir, allow_shortened_log=allow_shortened_log)
+        survivor = read_surviving_node(OsFileSystem(), data_dir, allow_shortened_log=allow_shortened_log)
         revision = first_revision(survivor.machine.store.revision, bump_revision)
-        if not survivor.last.index:
+        if not survivor.last_applied.index:
             raise BackupError(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
         config = bootstrap_config(node_id, new_data_dir, cluster)
         return Recovery(survivor, revision, None if dry_run else _create_from(config, survivor, revision))
 
 
-def _create_from(config: Config, survivor: Survivor, revision: int) -> str:
+def _create_from(config: Config, survivor: SurvivingNodeState, revision: int) -> str:
     """Fill the data directory with the survivor's data, and create a cluster there. Returns its id."""
-    files = OsFiles()
+    files = OsFileSystem()
     directory = config.data_dir
     previous = survivor.cluster_ids
     cluster_id = random_id(files)
     chunks = convert_for_new_cluster(survivor.machine.export(), revision)
     with locked(directory):
-        check_empty(files, directory)
-        identity = write_starting_data(
-            files, directory, config.node_id, last=survivor.last, cluster_ids=previous, chunks=chunks
+        check_directory_empty(files, directory)
+        identity = write_seed_data(
+            files, directory, config.node_id, last=survivor.last_applied, cluster_ids=previous, chunks=chunks
         )
-        beginning = make_beginning([own_initial_member(config, identity)], cluster_id, previous)
-        begin_log(files, directory, identity, beginning)
+        beginning = build_new_cluster([build_local_member(config, identity)], cluster_id, previous)
+        initialize_log(files, directory, identity, beginning)
     return cluster_id

@@ -28,8 +28,8 @@ from raftkv.server.embedding import Node, node_config
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
 from raftkv.state_machine.store.row import unpack_lease_id
 from raftkv.storage.backup import BackupSummary, check_backup
-from raftkv.storage.disk import OsFiles
-from raftkv.storage.files import ReadFile
+from raftkv.storage.disk import OsFileSystem
+from raftkv.storage.files import ReadableFile
 
 NODES = 3
 
@@ -140,12 +140,12 @@ async def _content_of(node: Node, config: Config) -> Content:
     finally:
         backup.close()
     try:
-        return await asyncio.to_thread(_content, path, OsFiles().open(path))
+        return await asyncio.to_thread(_content, path, OsFileSystem().open(path))
     finally:
         path.unlink()
 
 
-def _content(path: Path, file: ReadFile) -> Content:
+def _content(path: Path, file: ReadableFile) -> Content:
     survey = _ContentChecker()
     check_backup(path, file, survey.feed)
     survey.finish()

@@ -56,7 +56,7 @@ class BackgroundTasks:
                 self._on_fatal(error)
                 return
             except (Exception, asyncio.CancelledError) as error:
-                if isinstance(error, asyncio.CancelledError) and _is_stopped():
+                if isinstance(error, asyncio.CancelledError) and _is_current_task_cancelling():
                     raise
                 if loop.time() - began_s > _MAX_BACKOFF_S:
                     backoff_s = _MIN_BACKOFF_S
@@ -66,7 +66,7 @@ class BackgroundTasks:
             backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
 
 
-def _is_stopped() -> bool:
+def _is_current_task_cancelling() -> bool:
     """Whether this task is cancelled, and not just something that it has awaited."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0

@@ -20,7 +20,7 @@ from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.replica.interfaces import PeerView, Storage, Transport
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
-from raftkv.server.secrets import Secrets
+from raftkv.server.secrets import NodeSecrets
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.files import FileLock
@@ -35,8 +35,8 @@ from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 T = TypeVar("T")
 
 
-class LogDisk(Storage, Protocol):
-    """Writes the log: see ``storage.disk.Disk``."""
+class LogWriter(Storage, Protocol):
+    """Writes the log: see ``storage.disk.WalWriterThread``."""
 
     def drop_before(self, index: Index, then: Callable[[], None]) -> None: ...
 
@@ -51,7 +51,7 @@ class LogDisk(Storage, Protocol):
         ...
 
 
-class Peers(Transport, Protocol):
+class PeerTransport(Transport, Protocol):
     """The connections to peers: see ``transport.network.PeerNetwork``."""
 
     async def start(self) -> None: ...
@@ -66,9 +66,9 @@ class Peers(Transport, Protocol):
 
     def has_connected(self, node: NodeId, directory: str) -> bool: ...
 
-    def publish(self, status: Mapping[str, Any]) -> None: ...
+    def publish_status(self, status: Mapping[str, Any]) -> None: ...
 
-    def views(self) -> list[PeerView]: ...
+    def get_peer_views(self) -> list[PeerView]: ...
 
     def client_url(self, node: NodeId) -> str | None: ...
 
@@ -78,17 +78,17 @@ class Peers(Transport, Protocol):
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
     ) -> str: ...
 
-    async def ask_archive(self, peer: NodeId, question: bytes) -> bytes:
+    async def query_archive(self, peer: NodeId, question: bytes) -> bytes:
         """Return the answer of the peer's archive to ``question``. Raises ``OSError``."""
         ...
 
 
-class Worker(Protocol):
+class IoThread(Protocol):
     """A thread for calls that wait for a disk: see ``server.worker.ThreadWorker``."""
 
-    async def do(self, call: Callable[[], T]) -> T: ...
+    async def run(self, call: Callable[[], T]) -> T: ...
 
-    def later(self, call: Callable[[], object]) -> None: ...
+    def submit(self, call: Callable[[], object]) -> None: ...
 
     def close(self) -> None: ...
 
@@ -113,14 +113,14 @@ class FrontEnd(Protocol):
         ...
 
 
-class Environment(Protocol):
+class NodeEnvironment(Protocol):
     """Everything that a node needs from the outside. Create it on the event loop of its node."""
 
     @property
     def random(self) -> Random: ...
 
     @property
-    def secrets(self) -> Secrets: ...
+    def secrets(self) -> NodeSecrets: ...
 
     @property
     def lock(self) -> FileLock:
@@ -145,25 +145,25 @@ class Environment(Protocol):
         """
         ...
 
-    def disk(
+    def create_log_writer(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
-    ) -> LogDisk:
+    ) -> LogWriter:
         """Create the writer of the log. ``on_fsync`` is called with the duration of each fsync in seconds,
         perhaps on another thread.
         """
         ...
 
-    def peers(self, own: Hello, events: PeerEvents) -> Peers:
+    def create_peer_transport(self, own: Hello, events: PeerEvents) -> PeerTransport:
         """Create the connections to peers. ``own`` is this node's hello, without a receiver."""
         ...
 
-    def worker(self, name: str) -> Worker: ...
+    def create_io_thread(self, name: str) -> IoThread: ...
 
-    def archive_file(self, path: Path, cluster_id: str) -> ArchiveFile: ...
+    def create_archive_file(self, path: Path, cluster_id: str) -> ArchiveFile: ...
 
-    def front_end(self, database: NodeDatabase) -> FrontEnd: ...
+    def create_front_end(self, database: NodeDatabase) -> FrontEnd: ...
 
-    def other_groups(self) -> OtherGroups | None:
+    def create_group_transport(self) -> OtherGroups | None:
         """Create the connections to the other groups of a sharded store. Returns None if there
         can't be any.
         """
@@ -184,7 +184,7 @@ class Intervals:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeCore:
+class NodeContext:
     """What the parts of a node share."""
 
     config: Config
@@ -192,11 +192,11 @@ class NodeCore:
     replica: Replica
     machine: KvMachine
     driver: Driver
-    disk: LogDisk
-    network: Peers
+    disk: LogWriter
+    network: PeerTransport
     clock: Callable[[], float]  # in seconds
-    histograms: NodeHistograms
+    metrics: NodeHistograms
     certificates: Certificates | None
 
-    # See ``Environment.memory_bytes``.
+    # See ``NodeEnvironment.memory_bytes``.
     memory_bytes: int = 0

@@ -31,7 +31,7 @@ _PROC_FILES = ("cgroup", "mountinfo")
 _LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 
 
-class Budget(NamedTuple):
+class MemoryBudget(NamedTuple):
     """The parts of a node's memory, in bytes.
 
     A node that receives a snapshot has the store and the history twice, and a request is copied about three
@@ -44,24 +44,26 @@ class Budget(NamedTuple):
     buffer_bytes: float = inf
 
     @staticmethod
-    def of(memory_bytes: int) -> Budget:
+    def from_total(memory_bytes: int) -> MemoryBudget:
         """Divide ``memory_bytes`` into its parts. 0 means that there is no limit."""
         if not memory_bytes:
-            return Budget()
-        free_bytes = _minus_reserve(memory_bytes, _PROGRAM_BYTES)
-        return Budget(free_bytes // 4, free_bytes // 24, free_bytes // 6, free_bytes // 24)
+            return MemoryBudget()
+        free_bytes = _subtract_reserve(memory_bytes, _PROGRAM_BYTES)
+        return MemoryBudget(free_bytes // 4, free_bytes // 24, free_bytes // 6, free_bytes // 24)
 
 
-def usable_bytes(configured_bytes: int) -> int:
+def resolve_memory_limit(configured_bytes: int) -> int:
     """Return the memory that this process may use: ``configured_bytes``, or the lowest of its limits if that
     is 0.
     """
-    size_bytes, source = (configured_bytes, "--memory-bytes") if configured_bytes else min(limits())
+    size_bytes, source = (
+        (configured_bytes, "--memory-bytes") if configured_bytes else min(detect_memory_limits())
+    )
     logger.info("Memory limit", memory_bytes=size_bytes, source=source)
     return size_bytes
 
 
-def limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
+def detect_memory_limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
     """Yield each memory limit of this process in bytes, with its source. ``root`` is the file
     system's root.
     """
@@ -69,21 +71,21 @@ def limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
     for name, kind, reserved_bytes in _PROCESS_LIMITS:
         soft, _ = resource.getrlimit(kind)
         if soft != resource.RLIM_INFINITY:
-            yield _minus_reserve(soft, reserved_bytes), name
-    for path in _cgroup_files(root):
+            yield _subtract_reserve(soft, reserved_bytes), name
+    for path in _find_cgroup_limit_files(root):
         # Without a limit, the file is missing or contains "max".
         with suppress(OSError, ValueError):
             yield int(path.read_bytes()), "cgroup"
 
 
-def _minus_reserve(size_bytes: int, reserved_bytes: int) -> int:
+def _subtract_reserve(size_bytes: int, reserved_bytes: int) -> int:
     """Subtract a reserve, but leave at least a quarter, so that a node with very little memory is of some
     use.
     """
     return max(size_bytes - reserved_bytes, size_bytes // 4)
 
 
-def _cgroup_files(root: Path) -> Iterator[Path]:
+def _find_cgroup_limit_files(root: Path) -> Iterator[Path]:
     """Yield the files that may have limits, for this process's control group and the groups above it."""
     try:
         groups, mounts = (os.fsdecode((root / "proc/self" / name).read_bytes()) for name in _PROC_FILES)

@@ -15,14 +15,14 @@ from typing import Any
 from raftkv.base.logs import get_logger, repeats_summed_up
 from raftkv.base.metrics import Histogram
 from raftkv.config import Config
-from raftkv.server.bootstrap import restoring, start
+from raftkv.server.bootstrap import restoring, startup
 from raftkv.server.bootstrap.discovery import http_discovery
-from raftkv.server.os_environment import RealEnvironment, raise_limit
+from raftkv.server.os_environment import OsEnvironment, raise_open_file_limit
 from raftkv.server.runtime import NodeRuntime
-from raftkv.server.secrets import Secrets
+from raftkv.server.secrets import NodeSecrets
 from raftkv.server.systemd import StartupNotifier
 from raftkv.storage.datadir import lock_data_dir
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import FileLock
 
 logger = get_logger(__name__)
@@ -34,11 +34,11 @@ _GC_THRESHOLDS = (10_000, 1, 150)
 _COLLECT_EVERY_S = 60.0
 
 # The program itself has about half of these. Visiting the other half takes up to about 50 ms.
-_FEW_OBJECTS = 600_000
+_MAX_GC_OBJECTS = 600_000
 
 # A second signal within this time is ignored, because `timeout` sends its signal twice: to its child and to
 # the process group.
-_REPEAT_S = 0.5
+_SIGNAL_DEBOUNCE_S = 0.5
 
 # With the default interval, the disk thread would wait up to 5 ms for the event loop.
 _SWITCH_INTERVAL_S = 0.0005
@@ -50,7 +50,7 @@ _STACK_BYTES = 2 << 20
 
 def serve(config: Config) -> None:
     """Run a node until it is stopped. Raises ``StartError`` if it can't start or fails."""
-    raise_limit()
+    raise_open_file_limit()
     threading.stack_size(_STACK_BYTES)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     runner = asyncio.run
@@ -89,15 +89,15 @@ def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) 
         loop.default_exception_handler(context)
 
 
-async def _serve(config: Config, on_run: Callable[[Secrets], None] = lambda secrets: None) -> None:
+async def _serve(config: Config, on_run: Callable[[NodeSecrets], None] = lambda secrets: None) -> None:
     """``on_run`` is called when the node has loaded its data."""
     asyncio.get_running_loop().set_exception_handler(report_loop_error)
-    secrets = await Secrets.load(config)
-    lock = lock_data_dir(OsFiles(), config.data_dir)
+    secrets = await NodeSecrets.load(config)
+    lock = lock_data_dir(OsFileSystem(), config.data_dir)
     notifier = StartupNotifier()
     notifying = asyncio.create_task(notifier.run())
     try:
-        signals = StopSignals(lambda _: None)
+        signals = StopSignalHandler(lambda _: None)
         with repeats_summed_up():
             while await _run_node(config, lock, secrets, signals, on_run, notifier=notifier):
                 pass
@@ -110,17 +110,17 @@ async def _serve(config: Config, on_run: Callable[[Secrets], None] = lambda secr
 async def _run_node(
     config: Config,
     lock: FileLock,
-    secrets: Secrets,
-    signals: StopSignals,
-    on_run: Callable[[Secrets], None],
+    secrets: NodeSecrets,
+    signals: StopSignalHandler,
+    on_run: Callable[[NodeSecrets], None],
     *,
     notifier: StartupNotifier,
 ) -> bool:
     """Find the cluster, load the data, and run the node. Returns whether that must be repeated."""
-    files = OsFiles()
+    files = OsFileSystem()
     notifier.on_discovery()
     discovery = http_discovery(config, secrets)
-    entering = asyncio.ensure_future(restoring.enter(config, files, discovery, notifier.on_waiting))
+    entering = asyncio.ensure_future(restoring.restore_or_join(config, files, discovery, notifier.on_waiting))
     signals.stop = lambda _: entering.cancel()
     with suppress(asyncio.CancelledError):
         identity = await entering
@@ -133,8 +133,8 @@ async def _run_node(
 
     # The loaded data isn't garbage, and scanning it would double the time for loading.
     gc.disable()
-    begin = start.read(config, files, identity)
-    process = NodeRuntime(config, begin, RealEnvironment(config, secrets, lock))
+    begin = startup.load_startup_state(config, files, identity)
+    process = NodeRuntime(config, begin, OsEnvironment(config, secrets, lock))
     signals.stop = process.stop
     # The loaded data lives as long as the process, so exclude it from garbage collection.
     gc.collect()
@@ -142,16 +142,16 @@ async def _run_node(
     gc.set_threshold(*_GC_THRESHOLDS)
     gc.enable()
     on_run(secrets)
-    collecting = asyncio.create_task(keep_collecting(lambda: len(begin.machine.store)))
+    collecting = asyncio.create_task(run_periodic_gc(lambda: len(begin.machine.store)))
     try:
-        with _timed_collections(process.histograms.gc_pause):
+        with _measure_gc_pauses(process.histograms.gc_pause):
             await process.run(lambda: notifier.on_open(process.database))
     finally:
         collecting.cancel()
     return process.must_rejoin
 
 
-async def keep_collecting(count_keys: Callable[[], int]) -> None:
+async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
     """Collect all garbage once a minute, unless that could take long (decision 65). Runs until cancelled.
 
     aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python counts objects,
@@ -163,11 +163,11 @@ async def keep_collecting(count_keys: Callable[[], int]) -> None:
         await asyncio.sleep(_COLLECT_EVERY_S)
 
         # With another allocator, as under PYTHONMALLOC=malloc, Python reports no blocks at all.
-        if 0 < sys.getallocatedblocks() - skipped_per_key * count_keys() < _FEW_OBJECTS:
+        if 0 < sys.getallocatedblocks() - skipped_per_key * count_keys() < _MAX_GC_OBJECTS:
             gc.collect()
 
 
-def _reload_on_sighup(secrets: Secrets) -> None:
+def _reload_on_sighup(secrets: NodeSecrets) -> None:
     """NB: the event loop's own signal handlers wouldn't do. When it closes, it restores the default action,
     which ends the process.
     """
@@ -184,28 +184,28 @@ def _reload_on_sighup(secrets: Secrets) -> None:
     signal.signal(signal.SIGHUP, on_signal)
 
 
-class StopSignals:
+class StopSignalHandler:
     """Calls ``stop`` with the name of each SIGTERM and SIGINT that comes from now on."""
 
     def __init__(self, stop: Callable[[str], object]) -> None:
         self.stop = stop
         self.received = False
         self._loop = asyncio.get_running_loop()
-        self._first_s = 0.0
+        self._first_signal_s = 0.0
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._on_signal, number.name)
 
     def _on_signal(self, name: str) -> None:
         now_s = self._loop.time()
-        if self.received and now_s - self._first_s < _REPEAT_S:
+        if self.received and now_s - self._first_signal_s < _SIGNAL_DEBOUNCE_S:
             return
         if not self.received:
-            self.received, self._first_s = True, now_s
+            self.received, self._first_signal_s = True, now_s
         self.stop(name)
 
 
 @contextmanager
-def _timed_collections(pauses: Histogram) -> Iterator[None]:
+def _measure_gc_pauses(pauses: Histogram) -> Iterator[None]:
     """Within the block, record the duration of each garbage collection."""
     began_s = 0.0
 

@@ -21,19 +21,19 @@ class RevisionWaiters:
         self._revision = revision
         self._max_waiting = max_waiting
         self._loop = asyncio.get_running_loop()
-        self._numbers = count()
+        self._sequence = count()
 
-        # This is a heap with the lowest revision first. ``_gone`` of its reads are abandoned: they have timed
+        # This is a heap with the lowest revision first. ``_abandoned_count`` of its reads are abandoned: they have timed
         # out, or their clients have disconnected.
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
 
-        self._gone = 0
+        self._abandoned_count = 0
 
     def __len__(self) -> int:
         """The number of waiting reads."""
-        return len(self._waiting) - self._gone
+        return len(self._waiting) - self._abandoned_count
 
-    async def reached(self, revision: int, deadline: float) -> None:
+    async def wait_for_revision(self, revision: int, deadline: float) -> None:
         """Wait for ``revision``. Raises ``NotReached``, ``ShardMoved``, ``TooManyRequests`` or
         ``ShuttingDown``.
         """
@@ -44,7 +44,7 @@ class RevisionWaiters:
                 "too many reads are waiting for a revision on this node", retry_after_ms=100
             )
         waiter: asyncio.Future[None] = self._loop.create_future()
-        heapq.heappush(self._waiting, (revision, next(self._numbers), waiter))
+        heapq.heappush(self._waiting, (revision, next(self._sequence), waiter))
         try:
             async with asyncio.timeout_at(deadline):
                 await waiter
@@ -57,15 +57,15 @@ class RevisionWaiters:
             ) from None
         finally:
             if waiter.cancelled():
-                self._leave()
+                self._on_waiter_abandoned()
 
-    def _leave(self) -> None:
+    def _on_waiter_abandoned(self) -> None:
         """Remove abandoned reads from the heap when they are more than half of it."""
-        self._gone += 1
-        if self._gone * 2 > len(self._waiting):
+        self._abandoned_count += 1
+        if self._abandoned_count * 2 > len(self._waiting):
             self._waiting = [each for each in self._waiting if not each[2].done()]
             heapq.heapify(self._waiting)
-            self._gone = 0
+            self._abandoned_count = 0
 
     def after_turn(self) -> None:
         """Complete the reads whose revision is reached."""
@@ -73,20 +73,20 @@ class RevisionWaiters:
         while self._waiting and self._waiting[0][0] <= now:
             waiter = heapq.heappop(self._waiting)[2]
             if waiter.done():
-                self._gone -= 1
+                self._abandoned_count -= 1
             else:
                 waiter.set_result(None)
 
-    def shards_changed(self) -> None:
+    def on_shards_changed(self) -> None:
         """Have all waiting reads check their shards again: their revisions may be of another group."""
-        self._fail(lambda: ShardMoved("a shard has moved while this read was waiting", retry_after_ms=10))
+        self._fail_all(lambda: ShardMoved("a shard has moved while this read was waiting", retry_after_ms=10))
 
     def stop(self) -> None:
         """Fail all waiting reads."""
-        self._fail(lambda: ShuttingDown("this node is stopping; ask another", retry_after_ms=1000))
+        self._fail_all(lambda: ShuttingDown("this node is stopping; ask another", retry_after_ms=1000))
 
-    def _fail(self, error: Callable[[], RaftkvError]) -> None:
+    def _fail_all(self, error: Callable[[], RaftkvError]) -> None:
         for _, _, waiter in self._waiting:
             if not waiter.done():
                 waiter.set_exception(error())
-        self._waiting, self._gone = [], 0
+        self._waiting, self._abandoned_count = [], 0

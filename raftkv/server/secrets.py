@@ -23,19 +23,19 @@ _RETRY_S = 1.0
 _MAX_RETRIES = 60
 
 
-class Secrets:
+class NodeSecrets:
     def __init__(self, config: Config) -> None:
         """Load the files that ``config`` names. Raises ValueError if a file can't be used."""
         # This is None without TLS.
         self.certificates: Certificates | None = None
 
         self.on_new_root_tokens: Callable[[tuple[str, ...]], None] = lambda tokens: None
-        self._root_tokens: _RootTokens | None = None
+        self._root_tokens: _RootTokenFile | None = None
         if config.tls_cert and config.tls_key and config.tls_ca:
             files = TlsFiles(config.tls_cert, config.tls_key, config.tls_ca)
             self.certificates = Certificates(files, config.peer_host)
         if config.root_token_file is not None:
-            self._root_tokens = _RootTokens(config.root_token_file, self)
+            self._root_tokens = _RootTokenFile(config.root_token_file, self)
         self.files: list[SecretFiles[Any]] = [each for each in (self.certificates, self._root_tokens) if each]
 
     @classmethod
@@ -66,15 +66,15 @@ class Secrets:
         for each in self.files:
             each.reload()
 
-    async def follow(self) -> None:
+    async def watch_files(self) -> None:
         """Load the files again whenever they change, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for each in self.files:
                 tasks.create_task(each.follow())
 
 
-class _RootTokens(SecretFiles[tuple[str, ...]]):
-    def __init__(self, path: Path, secrets: Secrets) -> None:
+class _RootTokenFile(SecretFiles[tuple[str, ...]]):
+    def __init__(self, path: Path, secrets: NodeSecrets) -> None:
         self._path = path
         self._secrets = secrets
         super().__init__("root tokens", [path])

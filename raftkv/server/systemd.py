@@ -10,7 +10,7 @@ from raftkv.api.admin.probes import check_readiness
 from raftkv.base.logs import get_logger
 from raftkv.database import NodeDatabase
 from raftkv.errors import RaftkvError
-from raftkv.server.bootstrap.initial_members import Waiting
+from raftkv.server.bootstrap.initial_members import BootstrapPhase
 from raftkv.server.bootstrap.restoring import RestoreInProgress
 
 logger = get_logger(__name__)
@@ -42,13 +42,13 @@ class StartupNotifier:
     """
 
     def __init__(self) -> None:
-        self._phase: Waiting | NodeDatabase | str = "loading"
+        self._phase: BootstrapPhase | NodeDatabase | str = "loading"
         self._reset_deadline()
 
     def on_discovery(self) -> None:
         self._phase = "opening the data directory, or looking for the cluster"
 
-    def on_waiting(self, waiting: Waiting) -> None:
+    def on_waiting(self, waiting: BootstrapPhase) -> None:
         self._phase = waiting
 
     def on_loading(self) -> None:
@@ -66,7 +66,7 @@ class StartupNotifier:
             return
         last_message = ""
         while last_message != _READY:
-            state = await self._state()
+            state = await self._current_state()
             if state in _TRANSIENT_STATES:
                 self._reset_deadline()
             is_overdue = asyncio.get_running_loop().time() >= self._deadline
@@ -87,7 +87,7 @@ class StartupNotifier:
     def _reset_deadline(self) -> None:
         self._deadline = asyncio.get_running_loop().time() + _QUORUM_TIMEOUT_S
 
-    async def _state(self) -> str:
+    async def _current_state(self) -> str:
         match self._phase:
             case str(state):
                 return state

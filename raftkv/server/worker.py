@@ -14,16 +14,16 @@ _Job = tuple[Callable[[], Any], "asyncio.Future[Any] | None"]
 
 
 class ThreadWorker:
-    """Implements ``server.environment.Worker``. The thread is a daemon, so that a hung disk doesn't keep the
+    """Implements ``server.environment.IoThread``. The thread is a daemon, so that a hung disk doesn't keep the
     process from exiting.
     """
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[_Job | None] = SimpleQueue()
-        threading.Thread(target=self._run, name=name, daemon=True).start()
+        threading.Thread(target=self._process_queue, name=name, daemon=True).start()
 
-    async def do(self, call: Callable[[], _Result]) -> _Result:
+    async def run(self, call: Callable[[], _Result]) -> _Result:
         """Run ``call`` on the thread, and return its result or raise its error. The call is made even if this
         coroutine is cancelled.
         """
@@ -31,7 +31,7 @@ class ThreadWorker:
         self._queue.put((call, future))
         return await future
 
-    def later(self, call: Callable[[], object]) -> None:
+    def submit(self, call: Callable[[], object]) -> None:
         """Make ``call`` without waiting for it. It must not raise."""
         self._queue.put((call, None))
 
@@ -39,7 +39,7 @@ class ThreadWorker:
         """End the thread after the calls that were already requested."""
         self._queue.put(None)
 
-    def _run(self) -> None:
+    def _process_queue(self) -> None:
         while (job := self._queue.get()) is not None:
             call, future = job
             result: Any = None
@@ -47,15 +47,15 @@ class ThreadWorker:
             try:
                 result = call()
             except BaseException as raised:
-                # The error is raised in the caller of ``do``.
+                # The error is raised in the caller of ``run``.
                 error = raised
             if future is not None:
                 # RuntimeError means that the event loop is already closed.
                 with suppress(RuntimeError):
-                    self._loop.call_soon_threadsafe(_settle, future, result, error)
+                    self._loop.call_soon_threadsafe(_resolve_future, future, result, error)
 
 
-def _settle(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+def _resolve_future(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
     # The caller was cancelled.
     if future.done():
         return

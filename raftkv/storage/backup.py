@@ -13,32 +13,32 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
-from raftkv.storage.files import ReadFile
-from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, newer
-from raftkv.storage.snapshot import MAGIC, DamagedSnapshotError, SnapshotReader
+from raftkv.storage.files import ReadableFile
+from raftkv.storage.segment import EXIT_CORRUPT, FileOwner, newer_format_error
+from raftkv.storage.snapshot import MAGIC, CorruptSnapshotError, SnapshotReader
 
-_COMPRESSED = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
+_COMPRESSION_MAGICS = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
 _BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 
 
-class BadBackup(StartError):
+class CorruptBackupError(StartError):
     """The file is not a complete backup; ``what`` is wrong at byte ``offset``."""
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
-        super().__init__(f"{path}: damaged at byte {offset}: {what}. Take another backup", EXIT_DAMAGED)
+        super().__init__(f"{path}: damaged at byte {offset}: {what}. Take another backup", EXIT_CORRUPT)
         self.offset = offset
 
 
-class NotABackup(StartError):
+class NotABackupError(StartError):
     """The file has another format. ``head`` has its first bytes, from which a hint is derived."""
 
     def __init__(self, path: Path, head: bytes) -> None:
         hint = ""
-        if head.startswith(_COMPRESSED):
+        if head.startswith(_COMPRESSION_MAGICS):
             hint = ". It is compressed: decompress it first"
         elif head[16:20] == _BOLT_MAGIC:
             hint = ". It is a snapshot of etcd: use raftkv import etcd-snapshot"
-        super().__init__(f"{path} is not a raftkv backup{hint}", EXIT_DAMAGED)
+        super().__init__(f"{path} is not a raftkv backup{hint}", EXIT_CORRUPT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,51 +56,51 @@ class BackupSummary:
     digest: str
 
 
-def check_backup(path: Path, file: ReadFile, feed: Callable[[bytes], None]) -> BackupSummary:
+def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) -> BackupSummary:
     """Read and close ``file``, and pass each chunk to ``feed``. A ValueError from ``feed`` counts as damage.
-    ``path`` is only used in messages. Raises ``BadBackup``, ``NotABackup``, or ``StartError`` with exit code
+    ``path`` is only used in messages. Raises ``CorruptBackupError``, ``NotABackupError``, or ``StartError`` with exit code
     74 if the disk fails, 78 for a newer format.
     """
-    hashed = _Hashed(file)
+    hashed = _HashingReader(file)
     try:
         with SnapshotReader(hashed, path) as reader:
             if not reader.meta.index:
-                raise BadBackup(path, 0, "it contains no data")
+                raise CorruptBackupError(path, 0, "it contains no data")
             offset = reader.offset
             for chunk in reader:
                 try:
                     feed(chunk)
                 except UnknownSnapshotVersion as error:
-                    raise newer(path, offset, str(error)) from error
+                    raise newer_format_error(path, offset, str(error)) from error
                 except ValueError as error:
-                    raise BadBackup(path, offset, str(error)) from error
+                    raise CorruptBackupError(path, offset, str(error)) from error
                 offset = reader.offset
             ids = decode_membership(reader.extra).cluster_ids if reader.extra else ()
             cluster_ids = ids or (reader.owner.cluster_id,)
             return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashed.digest)
-    except DamagedSnapshotError as error:
+    except CorruptSnapshotError as error:
         # One wrong byte in the magic number may be a flipped bit. More mean another format.
         if sum(one != other for one, other in zip(hashed.head, MAGIC, strict=False)) > 1:
-            raise NotABackup(path, hashed.head) from error
-        raise BadBackup(path, error.offset, error.what) from error
+            raise NotABackupError(path, hashed.head) from error
+        raise CorruptBackupError(path, error.offset, error.problem) from error
 
 
-def backup_chunks(path: Path, file: ReadFile, digest: str) -> Iterator[bytes]:
-    """The chunks of a checked backup. Raises ``BadBackup`` if ``file`` no longer has this ``digest``."""
-    hashed = _Hashed(file)
+def read_backup_chunks(path: Path, file: ReadableFile, digest: str) -> Iterator[bytes]:
+    """The chunks of a checked backup. Raises ``CorruptBackupError`` if ``file`` no longer has this ``digest``."""
+    hashed = _HashingReader(file)
     try:
         with SnapshotReader(hashed, path) as reader:
             yield from reader
-    except DamagedSnapshotError as error:
-        raise BadBackup(path, error.offset, error.what) from error
+    except CorruptSnapshotError as error:
+        raise CorruptBackupError(path, error.offset, error.problem) from error
     if hashed.digest != digest:
-        raise BadBackup(path, 0, "the file was changed while it was read")
+        raise CorruptBackupError(path, 0, "the file was changed while it was read")
 
 
-class _Hashed:
+class _HashingReader:
     """A file that computes the hash of its data while it is read."""
 
-    def __init__(self, file: ReadFile) -> None:
+    def __init__(self, file: ReadableFile) -> None:
         self._file = file
         self._hash = hashlib.sha256()
         # The data that the first read returned.

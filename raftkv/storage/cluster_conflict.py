@@ -9,18 +9,18 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from raftkv.errors import StartError
-from raftkv.storage.files import Files
-from raftkv.storage.segment import EXIT_DAMAGED, disk_errors
+from raftkv.storage.files import FileSystem
+from raftkv.storage.segment import EXIT_CORRUPT, translate_disk_errors
 
 CONFLICT_NAME = "CLUSTER_CONFLICT"
 
 
-def record_conflict(files: Files, directory: Path, other_cluster: str) -> StartError:
+def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> StartError:
     """Write the marker durably, and return the error (65) with which the node must stop.
 
     ``other_cluster`` is a description in one line. A disk failure isn't raised, but added to the error.
     """
-    message = _explain(directory, other_cluster)
+    message = _format_conflict_message(directory, other_cluster)
     try:
         with closing(files.create(directory / CONFLICT_NAME)) as file:
             # The name is synced first, because a full disk may have no space for the text.
@@ -29,21 +29,21 @@ def record_conflict(files: Files, directory: Path, other_cluster: str) -> StartE
             file.sync()
     except OSError as error:
         message += f". Writing that file failed ({error}), so a restart may serve the new cluster again"
-    return StartError(message, EXIT_DAMAGED)
+    return StartError(message, EXIT_CORRUPT)
 
 
-def check_no_conflict(files: Files, directory: Path) -> None:
+def check_no_conflict(files: FileSystem, directory: Path) -> None:
     """Raise ``StartError``: 65 if ``directory`` has the marker, or 73 or 74 if it can't be listed."""
-    with disk_errors(directory, "listing the directory"):
-        if CONFLICT_NAME not in files.names(directory):
+    with translate_disk_errors(directory, "listing the directory"):
+        if CONFLICT_NAME not in files.list_directory(directory):
             return
     other_cluster = ""
     with suppress(OSError):
         other_cluster = files.read(directory / CONFLICT_NAME).decode(errors="replace").strip()
-    raise StartError(_explain(directory, other_cluster or "another cluster"), EXIT_DAMAGED)
+    raise StartError(_format_conflict_message(directory, other_cluster or "another cluster"), EXIT_CORRUPT)
 
 
-def _explain(directory: Path, other_cluster: str) -> str:
+def _format_conflict_message(directory: Path, other_cluster: str) -> str:
     return (
         f"this node bootstrapped a new cluster because {directory} was empty, but its id belongs to a member "
         f"of {other_cluster}. It stays stopped, because two clusters could grant the same lock. Nothing was "

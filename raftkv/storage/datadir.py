@@ -10,49 +10,49 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv.errors import StartError
-from raftkv.storage.files import FileLock, Files, LockHeldError, is_out_of_space
-from raftkv.storage.segment import EXIT_UNUSABLE, disk_failed
+from raftkv.storage.files import FileLock, FileSystem, LockHeldError, is_out_of_space
+from raftkv.storage.segment import EXIT_UNUSABLE, disk_failure_error
 
-_NAME = re.compile(r"RESERVE\.\d+")
+_RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
 _MAX_DISK_SHARE = 32
 # The whole reserve takes at most this many bytes.
 _MAX_BYTES = 32 << 20
-_PIECES = 8
-_MIN_PIECE_BYTES = 8192
+_RESERVE_FILES = 8
+_MIN_FILE_BYTES = 8192
 # A start may write this much besides the log.
-_START_BYTES = 64 << 10
+_STARTUP_BYTES = 64 << 10
 
 
-class Reserve:
+class DiskSpaceReserve:
     """Files that reserve disk space for when the disk is full: for starts, votes, deletes and the snapshot
     after them. Usable from any thread, as it has no state in memory. Disk errors are ignored.
     """
 
-    def __init__(self, files: Files, directory: Path) -> None:
+    def __init__(self, files: FileSystem, directory: Path) -> None:
         self._files = files
         self._directory = directory
 
-    def hold(self) -> None:
+    def allocate(self) -> None:
         """Create missing or incomplete files, unless the disk is short of space."""
         with suppress(OSError):
-            space = self._files.space(self._directory)
+            space = self._files.disk_usage(self._directory)
             wanted_bytes = min(_MAX_BYTES, space.total_bytes // _MAX_DISK_SHARE)
-            piece_bytes = max(_MIN_PIECE_BYTES, wanted_bytes // _PIECES)
-            held = self._names()
+            piece_bytes = max(_MIN_FILE_BYTES, wanted_bytes // _RESERVE_FILES)
+            held = self._list_files()
             if space.free_bytes > 2 * wanted_bytes:
                 for number in range(wanted_bytes // piece_bytes):
                     path = self._directory / f"RESERVE.{number}"
                     if path.name not in held or self._files.size_bytes(path) < piece_bytes:
                         self._files.allocate(path, piece_bytes)
 
-    def sizes(self) -> list[int]:
+    def file_sizes(self) -> list[int]:
         """Return the size of each file in bytes, beginning with the file that is released last."""
         sizes: list[int] = []
 
         # Another thread may release files meanwhile, from the end of this list.
         with suppress(OSError):
-            for name in self._names():
+            for name in self._list_files():
                 sizes.append(self._files.size_bytes(self._directory / name))
         return sizes
 
@@ -61,35 +61,35 @@ class Reserve:
         programs may take its space.
         """
         with suppress(OSError):
-            for name in self._names()[keep:][-1:]:
+            for name in self._list_files()[keep:][-1:]:
                 self._files.unlink(self._directory / name)
                 return True
         return False
 
-    def prepare_start(self) -> None:
+    def ensure_startup_space(self) -> None:
         """Ensure that there is space for the small files that a start writes."""
         with suppress(OSError):
-            if self._files.space(self._directory).free_bytes < _START_BYTES:
+            if self._files.disk_usage(self._directory).free_bytes < _STARTUP_BYTES:
                 self.release()
 
-    def _names(self) -> list[str]:
-        return [name for name in self._files.names(self._directory) if _NAME.fullmatch(name)]
+    def _list_files(self) -> list[str]:
+        return [name for name in self._files.list_directory(self._directory) if _RESERVE_NAME.fullmatch(name)]
 
 
 LOCK_NAME = "LOCK"
 
 
-def lock_data_dir(files: Files, path: Path) -> FileLock:
+def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
     """Create ``path`` if it doesn't exist, and lock it. Raises ``StartError`` (73)."""
     try:
         files.make_directory(path)
         # Fail now if the directory can't be listed. Otherwise it would look empty.
-        files.names(path)
+        files.list_directory(path)
         lock = files.lock(path / LOCK_NAME)
-        Reserve(files, path).prepare_start()
+        DiskSpaceReserve(files, path).ensure_startup_space()
         return lock
     except LockHeldError as held:
-        raise _in_use(path, held) from None
+        raise _directory_in_use_error(path, held) from None
     except PermissionError as error:
         raise StartError(
             f"{error.filename or path}: permission denied for user {os.geteuid()}; the data directory "
@@ -98,23 +98,25 @@ def lock_data_dir(files: Files, path: Path) -> FileLock:
         ) from error
     except OSError as error:
         if is_out_of_space(error):
-            raise disk_failed(path, "creating the data directory", error, "the node doesn't start") from error
+            raise disk_failure_error(
+                path, "creating the data directory", error, "the node doesn't start"
+            ) from error
         raise StartError(
             f"{path}: can't be used as data directory: {error.strerror or error}", EXIT_UNUSABLE
         ) from error
 
 
-def keep_locked(lock: FileLock, path: Path) -> None:
+def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
     """Renew the lock on the data directory ``path``, whose ``LOCK`` may have been deleted. Raises
     ``StartError`` (73) if another process was faster, or ``OSError``.
     """
     try:
         lock.renew()
     except LockHeldError as held:
-        raise _in_use(path, held) from None
+        raise _directory_in_use_error(path, held) from None
 
 
-def _in_use(path: Path, held: LockHeldError) -> StartError:
+def _directory_in_use_error(path: Path, held: LockHeldError) -> StartError:
     owner = f"process {held.owner}" if held.owner else "another process"
     return StartError(
         f"{path}: this data directory is in use by {owner}; stop it first, or give this node its own "

@@ -1,5 +1,5 @@
-"""The real disk, which the simulator replaces: the file system (``OsFiles``), and the thread that writes the
-log and syncs it (``Disk``).
+"""The real disk, which the simulator replaces: the file system (``OsFileSystem``), and the thread that writes the
+log and syncs it (``WalWriterThread``).
 
 - Group commit: all writes that wait when the thread becomes free are written and synced together. There is no
   timer: the next group accumulates while an fsync runs.
@@ -29,7 +29,7 @@ from queue import SimpleQueue
 from time import perf_counter
 
 from raftkv.consensus.types import Index, StorageWrite
-from raftkv.storage.files import LockHeldError, ReadFile, Space, is_out_of_space
+from raftkv.storage.files import DiskUsage, LockHeldError, ReadableFile, is_out_of_space
 from raftkv.storage.wal import Wal
 
 MAX_GROUP_BYTES = 8 << 20
@@ -37,7 +37,7 @@ CLOSE_DEADLINE_S = 5.0
 _FULL_RETRY_S = 0.2
 # Only appends up to this size go to zeroed blocks. For larger appends, writing each block twice would cost
 # more than it saves.
-_SMALL_BYTES = 16 << 10
+_SMALL_APPEND_BYTES = 16 << 10
 # This many bytes are zeroed at a time, ahead of small appends.
 _ZEROED_BYTES = 128 << 10
 # The page cache is dropped in steps of this size.
@@ -60,7 +60,7 @@ class DiskStatistics:
     # How long the fsync in progress has taken so far, or 0.
     running_fsync_s: float = 0.0
     # How many of the latest fsyncs were all slow, and how long ago the last fsync ended.
-    slow_in_a_row: int = 0
+    consecutive_slow_fsyncs: int = 0
     since_fsync_s: float = 0.0
     slowest_fsync_s: float = 0.0
     total_fsync_s: float = 0.0
@@ -68,10 +68,10 @@ class DiskStatistics:
     # Whether the log is waiting for disk space.
     is_full: bool = False
     # The size of the entries' data in the batch that waits at the limit, or 0.
-    limited_bytes: int = 0
+    blocked_batch_bytes: int = 0
 
 
-class Disk:
+class WalWriterThread:
     """The node's durable state behind a queue. ``write`` and ``close`` must be called from one thread."""
 
     def __init__(
@@ -98,9 +98,9 @@ class Disk:
         self._wal = wal
         self._release_reserve = release_reserve
         # Segments up to this index can be removed.
-        self._removable = Index(0)
+        self._removable_index = Index(0)
         # Segments up to this index are removed although their entries aren't final.
-        self._discarded = Index(0)
+        self._discarded_index = Index(0)
         self._max_bytes = float("inf")
         self._closing = threading.Event()
         wal.wait_for_space = self._wait_for_space
@@ -130,7 +130,7 @@ class Disk:
     def drop_before(self, index: Index, then: _Callback) -> None:
         """Remove old segments after everything queued before is durable; see ``Wal.drop_before``."""
         if not (self._statistics.failed or self._closed):
-            self._removable = max(self._removable, index)
+            self._removable_index = max(self._removable_index, index)
             self._queue.put((index, then))
 
     def discard_before(self, index: Index) -> None:
@@ -138,8 +138,8 @@ class Disk:
         No more entries are written until ``limit_size`` is called.
         """
         self._max_bytes = 0
-        self._discarded = index
-        self._removable = max(self._removable, index)
+        self._discarded_index = index
+        self._removable_index = max(self._removable_index, index)
 
         # This wakes the thread if no write waits.
         self.drop_before(Index(0), lambda: None)
@@ -152,7 +152,7 @@ class Disk:
         self._max_bytes = max_bytes
 
     def close(self) -> None:
-        """Complete the queued writes and stop the log (``Wal.stop``). Can be called repeatedly.
+        """Complete the queued writes and stop the log (``Wal.close_cleanly``). Can be called repeatedly.
 
         Blocks for at most ``CLOSE_DEADLINE_S``, so that a hung disk can't keep the process from stopping.
         Writes that aren't completed by then were never acknowledged.
@@ -177,35 +177,35 @@ class Disk:
     def _run(self) -> None:
         is_open = True
         while is_open:
-            writes, size_bytes, thens, drop, is_open = self._take()
+            writes, size_bytes, thens, drop, is_open = self._dequeue_batch()
             if not thens:
                 continue
             try:
-                if not self._wait_for_limit(size_bytes):
+                if not self._wait_until_within_limit(size_bytes):
                     break
                 self._append_and_sync(writes)
                 if drop is not None:
                     self._wal.drop_before(drop)
-                    if self._discarded:
-                        self._wal.remove_before(self._discarded)
+                    if self._discarded_index:
+                        self._wal.remove_before(self._discarded_index)
             except BaseException as error:
                 # After any error, nothing may be acknowledged any more.
                 self._statistics.failed = True
-                self._try_post(partial(self._on_failure, error))
+                self._post_callback(partial(self._on_failure, error))
                 return
             self._statistics.writes += len(writes)
-            self._try_post(_all_of(thens))
-        self._wal.stop()
+            self._post_callback(_combine_callbacks(thens))
+        self._wal.close_cleanly()
 
-    def _wait_for_limit(self, size_bytes: int) -> bool:
+    def _wait_until_within_limit(self, size_bytes: int) -> bool:
         """Waits until the log may grow by ``size_bytes``. Returns False if the disk is closed before that."""
         while size_bytes and self._statistics.bytes + size_bytes > self._max_bytes:
             self._statistics.is_full = True
-            self._statistics.limited_bytes = size_bytes
-            self._wal.remove_before(self._removable)
+            self._statistics.blocked_batch_bytes = size_bytes
+            self._wal.remove_before(self._removable_index)
             if self._closing.wait(_FULL_RETRY_S):
                 return False
-        self._statistics.limited_bytes = 0
+        self._statistics.blocked_batch_bytes = 0
         return True
 
     def _wait_for_space(self) -> bool:
@@ -214,10 +214,10 @@ class Disk:
         Returns whether to retry the write, which is False once closed.
         """
         self._statistics.is_full = True
-        has_room = self._release_reserve() or self._wal.remove_before(self._removable) > 0
+        has_room = self._release_reserve() or self._wal.remove_before(self._removable_index) > 0
         return has_room or not self._closing.wait(_FULL_RETRY_S)
 
-    def _take(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
+    def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
         """Waits for the first item, and takes all queued writes up to the size limit or the first removal.
 
         Returns the writes, the size of their entries' data, the callbacks, the index of that removal or None,
@@ -253,7 +253,7 @@ class Disk:
         seconds = self._synced_s - start
         is_slow = seconds * 1000 > self._slow_fsync_ms
         statistics = self._statistics
-        statistics.slow_in_a_row = statistics.slow_in_a_row + 1 if is_slow else 0
+        statistics.consecutive_slow_fsyncs = statistics.consecutive_slow_fsyncs + 1 if is_slow else 0
         statistics.fsyncs += 1
         statistics.bytes += size_bytes
         statistics.last_fsync_s = seconds
@@ -263,13 +263,13 @@ class Disk:
         if is_slow:
             self._on_slow_fsync(seconds * 1000)
 
-    def _try_post(self, call: _Callback) -> None:
+    def _post_callback(self, call: _Callback) -> None:
         # The caller's event loop may already be closed.
         with suppress(RuntimeError):
             self._post(call)
 
 
-def _all_of(thens: list[_Callback]) -> _Callback:
+def _combine_callbacks(thens: list[_Callback]) -> _Callback:
     if len(thens) == 1:
         return thens[0]
 
@@ -280,7 +280,7 @@ def _all_of(thens: list[_Callback]) -> _Callback:
     return run
 
 
-def _sync(fd: int) -> None:
+def _fdatasync(fd: int) -> None:
     if sys.platform == "darwin":
         import fcntl  # noqa: PLC0415 - backups import this module also on Windows
 
@@ -328,13 +328,13 @@ class OsAppendFile:
     def append(self, data: bytes) -> None:
         end = self._size_bytes + len(data)
         if self._ahead_bytes and end > self._file_bytes:
-            self._reserve(end + self._ahead_bytes)
+            self._preallocate(end + self._ahead_bytes)
         written = os.write(self._fd, data)
         # A write may be short: Linux writes at most 2 GiB at once, or the disk is full.
         while written < len(data):
             written += os.write(self._fd, memoryview(data)[written:])
         self._size_bytes = end
-        if self._ahead_bytes and end > self._zeroed_bytes and len(data) <= _SMALL_BYTES:
+        if self._ahead_bytes and end > self._zeroed_bytes and len(data) <= _SMALL_APPEND_BYTES:
             self._zeroed_bytes = min(end + _ZEROED_BYTES, self._file_bytes)
             try:
                 os.pwrite(self._fd, bytes(self._zeroed_bytes - end), end)
@@ -352,7 +352,7 @@ class OsAppendFile:
         self._extended_bytes = file_bytes
 
     def sync(self) -> None:
-        _sync(self._fd)
+        _fdatasync(self._fd)
         # The last, incomplete part stays in the cache, because its last block is written again.
         end = self._size_bytes - self._size_bytes % _CACHED_BYTES
         if end > self._cached_from and hasattr(os, "posix_fadvise"):
@@ -370,7 +370,7 @@ class OsAppendFile:
                     os.ftruncate(fd, self._size_bytes)
             os.close(fd)
 
-    def _reserve(self, file_bytes: int) -> None:
+    def _preallocate(self, file_bytes: int) -> None:
         try:
             os.posix_fallocate(self._fd, self._size_bytes, file_bytes - self._size_bytes)
             self._file_bytes = file_bytes
@@ -382,7 +382,7 @@ class OsAppendFile:
                 os.ftruncate(self._fd, max(self._size_bytes, self._extended_bytes))
 
 
-class OsLock:
+class OsFileLock:
     """A ``flock`` on a file and on its directory, which the kernel releases when the process ends.
 
     The lock on the directory holds even if the file is deleted. The file names the owner, and its lock
@@ -405,10 +405,10 @@ class OsLock:
     def renew(self) -> None:
         try:
             # The directory comes first, so that a process that is refused creates no file.
-            self._hold(self._path.parent, _lock_directory)
-            self._hold(self._path, _lock_file)
+            self._ensure_locked(self._path.parent, _lock_directory)
+            self._ensure_locked(self._path, _lock_file)
         except BlockingIOError:
-            raise LockHeldError(self._owner()) from None
+            raise LockHeldError(self._read_owner_pid()) from None
 
     def release(self) -> None:
         # NB: the file stays. If it were removed, two processes could lock two files with the same name.
@@ -418,7 +418,7 @@ class OsLock:
         for fd, _ in held.values():
             os.close(fd)
 
-    def _hold(self, path: Path, lock: Callable[[int], None]) -> None:
+    def _ensure_locked(self, path: Path, lock: Callable[[int], None]) -> None:
         """Open ``path`` and ``lock`` it, unless that is done already."""
         held = self._held.get(path)
         if self._is_released or (held is not None and held[1] == _file_id(path)):
@@ -443,7 +443,7 @@ class OsLock:
         if unused_fd is not None:
             os.close(unused_fd)
 
-    def _owner(self) -> str:
+    def _read_owner_pid(self) -> str:
         try:
             with self._path.open("rb") as file:
                 return file.read(32).decode(errors="replace").strip()
@@ -489,7 +489,7 @@ def _file_id(file: Path | int) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-class OsFiles:
+class OsFileSystem:
     """The real file system."""
 
     def make_directory(self, path: Path) -> None:
@@ -500,7 +500,7 @@ class OsFiles:
         if not path.is_dir():
             raise NotADirectoryError(20, "Not a directory", str(path))
 
-    def names(self, directory: Path) -> list[str]:
+    def list_directory(self, directory: Path) -> list[str]:
         return sorted(os.listdir(directory))  # noqa: PTH208 - names are wanted, not paths
 
     def file_id(self, path: Path) -> tuple[int, int] | None:
@@ -509,10 +509,10 @@ class OsFiles:
     def read(self, path: Path) -> bytes:
         return path.read_bytes()
 
-    def open(self, path: Path) -> ReadFile:
+    def open(self, path: Path) -> ReadableFile:
         return path.open("rb")
 
-    def uncache(self, path: Path) -> None:
+    def drop_page_cache(self, path: Path) -> None:
         if hasattr(os, "posix_fadvise"):
             # This is only advice to the kernel, so errors don't matter.
             with suppress(OSError), path.open("rb") as file:
@@ -530,9 +530,9 @@ class OsFiles:
             raise
         return file
 
-    def space(self, path: Path) -> Space:
+    def disk_usage(self, path: Path) -> DiskUsage:
         found = os.statvfs(path)
-        return Space(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+        return DiskUsage(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
 
     def size_bytes(self, path: Path) -> int:
         return path.stat().st_size
@@ -560,8 +560,8 @@ class OsFiles:
         finally:
             os.close(fd)
 
-    def lock(self, path: Path) -> OsLock:
-        return OsLock(path)
+    def lock(self, path: Path) -> OsFileLock:
+        return OsFileLock(path)
 
     def random_bytes(self, size_bytes: int) -> bytes:
         return os.urandom(size_bytes)

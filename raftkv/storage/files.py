@@ -1,4 +1,4 @@
-"""The file system interface: the log and the snapshots access the disk only through ``Files``.
+"""The file system interface: the log and the snapshots access the disk only through ``FileSystem``.
 
 A name is durable only after ``sync_directory``, and appended data only after ``sync``. Errors are plain
 ``OSError``. After a failed ``append`` or ``sync`` the state of the file is unknown, and it is never retried
@@ -11,10 +11,10 @@ import errno
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-_NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
+_NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
-class Space(NamedTuple):
+class DiskUsage(NamedTuple):
     """The space on a file system that is available to this user."""
 
     free_bytes: int
@@ -25,7 +25,7 @@ def is_out_of_space(error: BaseException | None) -> bool:
     """Whether ``error``, or one of its causes, says that the disk or a quota is full."""
     while error is not None and not isinstance(error, OSError):
         error = error.__cause__
-    return error is not None and error.errno in _NO_SPACE
+    return error is not None and error.errno in _NO_SPACE_ERRNOS
 
 
 class AppendFile(Protocol):
@@ -60,7 +60,7 @@ class AppendFile(Protocol):
         ...
 
 
-class ReadFile(Protocol):
+class ReadableFile(Protocol):
     """An open file that is read sequentially."""
 
     def read(self, size_bytes: int) -> bytes:
@@ -90,14 +90,14 @@ class LockHeldError(Exception):
         self.owner = owner
 
 
-class Files(Protocol):
+class FileSystem(Protocol):
     """The operations that the log and the snapshots need."""
 
     def make_directory(self, path: Path) -> None:
         """Create ``path`` and its missing parents durably. Does nothing if it exists."""
         ...
 
-    def names(self, directory: Path) -> list[str]:
+    def list_directory(self, directory: Path) -> list[str]:
         """The names in ``directory``, sorted."""
         ...
 
@@ -111,11 +111,11 @@ class Files(Protocol):
         """Returns the content of the whole file."""
         ...
 
-    def open(self, path: Path) -> ReadFile:
+    def open(self, path: Path) -> ReadableFile:
         """Open a file that may be too large to read at once."""
         ...
 
-    def uncache(self, path: Path) -> None:
+    def drop_page_cache(self, path: Path) -> None:
         """Have the next read of the file's synced data come from the disk, where the system allows that."""
         ...
 
@@ -133,7 +133,7 @@ class Files(Protocol):
         """
         ...
 
-    def space(self, path: Path) -> Space:
+    def disk_usage(self, path: Path) -> DiskUsage:
         """The space on the file system of ``path``."""
         ...
 

@@ -20,16 +20,16 @@ import google_crc32c
 from raftkv.consensus.incarnations import prune_incarnations
 from raftkv.consensus.types import NodeId, Run, SnapshotMeta
 from raftkv.errors import StartError
-from raftkv.storage.datadir import Reserve
-from raftkv.storage.files import Files, is_out_of_space
+from raftkv.storage.datadir import DiskSpaceReserve
+from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.segment import (
-    EXIT_DAMAGED,
+    EXIT_CORRUPT,
     EXIT_UNUSABLE,
     TEMPORARY_SUFFIX,
     FileOwner,
-    damaged,
-    disk_failed,
-    newer,
+    corruption_error,
+    disk_failure_error,
+    newer_format_error,
 )
 
 IDENTITY_NAME = "IDENTITY"
@@ -38,7 +38,7 @@ _ID = re.compile(r"[0-9a-f]{16}")
 
 
 @dataclass(frozen=True, slots=True)
-class StartingData:
+class ClusterSeedData:
     """The data that ``raftkv restore`` left for a new cluster. It must be equal on all initial members."""
 
     # The SHA-256 of the data, in hexadecimal.
@@ -63,7 +63,7 @@ class NodeIdentity:
     """The known members' peer addresses, used to contact them until the log has a membership."""
     runs: Mapping[int, str] = field(default_factory=dict)
     """The known starts in this cluster (``consensus.runs``): random ids by number, in order."""
-    starting_data: StartingData | None = None
+    starting_data: ClusterSeedData | None = None
 
     def __post_init__(self) -> None:
         for each in (self.directory, *filter(None, (self.cluster_id,)), *self.runs.values()):
@@ -76,18 +76,18 @@ class NodeIdentity:
         return FileOwner(self.cluster_id, self.node_id)
 
     @property
-    def run(self) -> Run:
+    def incarnation(self) -> Run:
         """The latest start; its number is 0 before the first."""
         number = max(self.runs, default=0)
         return Run(self.directory, number, self.runs.get(number, ""))
 
 
-def random_id(files: Files) -> str:
+def random_id(files: FileSystem) -> str:
     return files.random_bytes(8).hex()
 
 
-def started(
-    files: Files, directory: Path, identity: NodeIdentity, number: int, registered: int = 0
+def record_incarnation(
+    files: FileSystem, directory: Path, identity: NodeIdentity, number: int, registered: int = 0
 ) -> NodeIdentity:
     """Records a start durably, and returns the new identity.
 
@@ -95,12 +95,12 @@ def started(
     membership. Raises ``StartError`` (65) if the log has fewer starts than this file: the log is then an
     older copy.
     """
-    last = identity.run.number
+    last = identity.incarnation.number
     if number <= last:
         raise StartError(
             f"{directory}: the log is an older copy: it has {number - 1} starts, but {IDENTITY_NAME} has "
-            f"{last}. The node must not use it. {replacement(identity.node_id)}",
-            EXIT_DAMAGED,
+            f"{last}. The node must not use it. {replace_member_advice(identity.node_id)}",
+            EXIT_CORRUPT,
         )
     runs = prune_incarnations({**identity.runs, number: random_id(files)}, registered)
     identity = replace(identity, runs=runs)
@@ -108,7 +108,7 @@ def started(
     return identity
 
 
-def replacement(node: str) -> str:
+def replace_member_advice(node: str) -> str:
     """Returns the advice for a member whose data is lost, damaged or outdated."""
     return (
         "Replace the member: start a new node with an empty data directory and --join, and run "
@@ -116,14 +116,14 @@ def replacement(node: str) -> str:
     )
 
 
-def read_identity(files: Files, directory: Path) -> NodeIdentity | None:
+def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
     """Reads the identity file. Returns None if there is no such file.
 
     Raises ``StartError``: 65 for damage, 73 if the file can't be read, or 78 for a newer release.
     """
     path = directory / IDENTITY_NAME
     try:
-        if IDENTITY_NAME not in files.names(directory):
+        if IDENTITY_NAME not in files.list_directory(directory):
             return None
         document = json.loads(files.read(path))
         fields = document["identity"]
@@ -131,24 +131,24 @@ def read_identity(files: Files, directory: Path) -> NodeIdentity | None:
     except OSError as error:
         raise StartError(f"{path}: can't be read: {error.strerror or error}", EXIT_UNUSABLE) from error
     except (ValueError, KeyError, TypeError):
-        raise damaged(path, 0, "not a node identity file") from None
-    if checksum != google_crc32c.value(_canonical(fields)):
-        raise damaged(path, 0, "the file doesn't match its checksum")
+        raise corruption_error(path, 0, "not a node identity file") from None
+    if checksum != google_crc32c.value(_canonical_json(fields)):
+        raise corruption_error(path, 0, "the file doesn't match its checksum")
     if fields.get("version") != _VERSION:
-        raise newer(path, 0, f"a node identity file of version {fields.get('version')}")
+        raise newer_format_error(path, 0, f"a node identity file of version {fields.get('version')}")
     try:
-        return _decode(fields)
+        return _decode_identity(fields)
     except (ValueError, KeyError, TypeError):
-        raise damaged(path, 0, "the file has invalid fields") from None
+        raise corruption_error(path, 0, "the file has invalid fields") from None
 
 
-def write_identity(files: Files, directory: Path, identity: NodeIdentity) -> None:
+def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> None:
     """Replaces the identity file, which is durable on return. Raises ``StartError`` (73)."""
     fields = {"version": _VERSION, **asdict(identity)}
     fields["runs"] = list(identity.runs.items())
     # The checksum must cover the fields as they will be read: with lists, not tuples.
     fields = json.loads(json.dumps(fields))
-    document = {"identity": fields, "crc32c": google_crc32c.value(_canonical(fields))}
+    document = {"identity": fields, "crc32c": google_crc32c.value(_canonical_json(fields))}
     path = directory / IDENTITY_NAME
     temporary = path.with_name(IDENTITY_NAME + TEMPORARY_SUFFIX)
     try:
@@ -163,19 +163,19 @@ def write_identity(files: Files, directory: Path, identity: NodeIdentity) -> Non
     except OSError as error:
         if is_out_of_space(error):
             # The disk may have become full since the start of the node.
-            if Reserve(files, directory).release():
+            if DiskSpaceReserve(files, directory).release():
                 return write_identity(files, directory, identity)
-            raise disk_failed(path, "writing", error, "the file is unchanged") from error
+            raise disk_failure_error(path, "writing", error, "the file is unchanged") from error
         raise StartError(f"{path}: can't be written: {error.strerror or error}", EXIT_UNUSABLE) from error
 
 
-def _decode(fields: Mapping[str, Any]) -> NodeIdentity:
+def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:
     starting = fields["starting_data"]
     if starting is not None:
         last = SnapshotMeta(**starting["last"])
         cluster_ids = tuple(starting["cluster_ids"])
         min_revision = starting.get("min_revision", 0)
-        starting = StartingData(starting["checksum"], last, cluster_ids, min_revision)
+        starting = ClusterSeedData(starting["checksum"], last, cluster_ids, min_revision)
     return NodeIdentity(
         NodeId(fields["node_id"]),
         fields["directory"],
@@ -186,5 +186,5 @@ def _decode(fields: Mapping[str, Any]) -> NodeIdentity:
     )
 
 
-def _canonical(fields: Any) -> bytes:
+def _canonical_json(fields: Any) -> bytes:
     return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()

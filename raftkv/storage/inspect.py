@@ -1,6 +1,6 @@
-"""The data for ``raftkv wal dump`` and ``raftkv wal verify``. Read-only, and without a lock.
+"""The data for ``raftkv wal dump_wal`` and ``raftkv wal verify_data_dir``. Read-only, and without a lock.
 
-``verify`` uses the code of recovery, so it reports the same errors as a start. ``dump`` shows all intact
+``verify_data_dir`` uses the code of recovery, so it reports the same errors as a start. ``dump_wal`` shows all intact
 records up to the first damage. In the directory of a running node, the last segment may end in the middle of
 a write, which looks like a torn tail.
 """
@@ -14,35 +14,35 @@ from typing import Any
 
 from raftkv.consensus.types import NO_SNAPSHOT, SnapshotMeta
 from raftkv.errors import StartError
-from raftkv.storage.bootstrap import read_own_identity
-from raftkv.storage.disk import OsFiles
-from raftkv.storage.files import Files
+from raftkv.storage.bootstrap import read_checked_identity
+from raftkv.storage.disk import OsFileSystem
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import read_identity
-from raftkv.storage.manifest import Manifest, ShortenedLogError, check_end, find_manifest
+from raftkv.storage.manifest import Manifest, TruncatedLogError, check_log_not_truncated, try_read_manifest
 from raftkv.storage.record import (
-    Record,
     RecordType,
     UnknownFormatError,
-    decode_boot,
+    WalRecord,
+    decode_boot_record,
     decode_commit,
     decode_entry,
     decode_hard_state,
-    decode_lost,
+    decode_lost_log_end,
     decode_position,
 )
-from raftkv.storage.recovery import RecoveredLog, Recovery, scans
+from raftkv.storage.recovery import RecoveredLog, WalRecovery, scan_segments
 from raftkv.storage.repair import plan_repair
 from raftkv.storage.salvage import NotRepairable
 from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import DamageError, FileOwner, disk_errors, newer
-from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import choose_snapshot
+from raftkv.storage.segment import CorruptionError, FileOwner, newer_format_error, translate_disk_errors
+from raftkv.storage.snapshot_files import SnapshotStore
+from raftkv.storage.startup import choose_snapshot
 
 _TYPES = frozenset(RecordType)
 
 
 @dataclass(frozen=True, slots=True)
-class RecordLine:
+class WalDumpRow:
     """A record of a committed batch; also used for COMMIT records."""
 
     # The name of the segment.
@@ -58,49 +58,49 @@ class RecordLine:
     POSITION, BOUNDARY: index, term, time_ms. LOST: term, last_index. COMMIT: records, sparse_sectors."""
 
 
-def dump(directory: Path, files: Files | None = None) -> Iterator[RecordLine]:
+def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDumpRow]:
     """Every record of every committed batch, in order. Raises ``StartError`` at the first damage."""
-    files = files or OsFiles()
+    files = files or OsFileSystem()
     last: SegmentScan | None = None
     incarnation = 0
-    with disk_errors(directory, "reading the log", "check the path and its permissions"):
-        manifest, _ = find_manifest(files, directory, None)
-        for last in scans(files, directory, None):
+    with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
+        manifest, _ = try_read_manifest(files, directory, None)
+        for last in scan_segments(files, directory, None):
             for batch in last.batches():
                 for record in (*batch.records, batch.commit):
-                    yield _line(last.path, batch.number, record)
+                    yield _describe_record(last.path, batch.number, record)
                     if record.type == RecordType.BOOT:
-                        incarnation = decode_boot(record)
-        _check_end(files, directory, manifest, last, incarnation)
+                        incarnation = decode_boot_record(record)
+        _check_live_log_end(files, directory, manifest, last, incarnation)
 
 
-def _check_end(
-    files: Files, directory: Path, manifest: Manifest | None, last: SegmentScan | None, incarnation: int
+def _check_live_log_end(
+    files: FileSystem, directory: Path, manifest: Manifest | None, last: SegmentScan | None, incarnation: int
 ) -> None:
-    """Like ``check_end``. ``manifest`` was read before the log, and a running node may have replaced it."""
+    """Like ``check_log_not_truncated``. ``manifest`` was read before the log, and a running node may have replaced it."""
     try:
-        check_end(directory, manifest, last, incarnation)
-    except ShortenedLogError:
-        if find_manifest(files, directory, None)[0] == manifest:
+        check_log_not_truncated(directory, manifest, last, incarnation)
+    except TruncatedLogError:
+        if try_read_manifest(files, directory, None)[0] == manifest:
             raise
 
 
-def _line(path: Path, batch: int, record: Record) -> RecordLine:
+def _describe_record(path: Path, batch: int, record: WalRecord) -> WalDumpRow:
     try:
         if record.type not in _TYPES:
             raise UnknownFormatError(f"a record of type {record.type}")
         kind = RecordType(record.type)
-        detail = _detail(kind, record)
+        detail = _decode_record_fields(kind, record)
     except UnknownFormatError as unknown:
-        raise newer(path, record.offset, str(unknown)) from None
+        raise newer_format_error(path, record.offset, str(unknown)) from None
     size_bytes = record.end - record.offset
-    return RecordLine(path.name, record.offset, size_bytes, batch, kind, detail)
+    return WalDumpRow(path.name, record.offset, size_bytes, batch, kind, detail)
 
 
-def _detail(kind: RecordType, record: Record) -> Mapping[str, int | str | bytes | None]:
+def _decode_record_fields(kind: RecordType, record: WalRecord) -> Mapping[str, int | str | bytes | None]:
     match kind:
         case RecordType.BOOT:
-            return {"incarnation": decode_boot(record)}
+            return {"incarnation": decode_boot_record(record)}
         case RecordType.HARD_STATE:
             hard_state = decode_hard_state(record)
             return {"term": hard_state.current_term, "voted_for": hard_state.voted_for}
@@ -116,21 +116,21 @@ def _detail(kind: RecordType, record: Record) -> Mapping[str, int | str | bytes 
         case RecordType.POSITION | RecordType.BOUNDARY:
             return asdict(decode_position(record))
         case RecordType.LOST:
-            return decode_lost(record)._asdict()
+            return decode_lost_log_end(record)._asdict()
         case RecordType.COMMIT:
             commit = decode_commit(record)
             return {"records": commit.records, "sparse_sectors": commit.sparse_sectors}
 
 
-def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
+def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[str, Any]:
     """Read everything like a start. Returns the content up to any damage, as JSON types.
 
     ``damage`` is the first problem that prevents a start: file, offset, problem, and what to do. A damaged
     snapshot isn't one if an older snapshot can be used. ``repairable`` is the same without the advice, if a
-    start would repair it. ``manifest_damage`` doesn't prevent a start, which replaces that file.
+    start would repair it. ``manifest_corruption`` doesn't prevent a start, which replaces that file.
     """
-    files = files or OsFiles()
-    recovery = Recovery()
+    files = files or OsFileSystem()
+    recovery = WalRecovery()
     # The owner stays None if there is no segment with a readable header.
     owner: FileOwner | None = None
     used: SnapshotMeta | None = None
@@ -139,22 +139,22 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
     manifest_damage = ""
     is_shortened = False
     try:
-        with disk_errors(directory, "reading the log", "check the path and its permissions"):
-            manifest, manifest_damage = find_manifest(files, directory, None)
-            for scan in scans(files, directory, None):
+        with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
+            manifest, manifest_damage = try_read_manifest(files, directory, None)
+            for scan in scan_segments(files, directory, None):
                 owner = scan.header.owner
-                recovery.read(scan)
-            _check_end(files, directory, manifest, recovery.last, recovery.incarnation)
-            used = choose_snapshot(SnapshotFiles(files, directory, owner), recovery).snapshot
+                recovery.replay_segment(scan)
+            _check_live_log_end(files, directory, manifest, recovery.last_scan, recovery.incarnation)
+            used = choose_snapshot(SnapshotStore(files, directory, owner), recovery).snapshot
             if owner is not None:
-                read_own_identity(files, directory, owner.node_id)
+                read_checked_identity(files, directory, owner.node_id)
     except StartError as error:
-        damage, is_shortened = str(error), isinstance(error, ShortenedLogError)
-        if isinstance(error, DamageError) and _can_be_repaired(files, directory):
+        damage, is_shortened = str(error), isinstance(error, TruncatedLogError)
+        if isinstance(error, CorruptionError) and _can_be_repaired(files, directory):
             repairable = error.finding
-    snapshots = SnapshotFiles(files, directory, owner)
+    snapshots = SnapshotStore(files, directory, owner)
     try:
-        paths = snapshots.paths()
+        paths = snapshots.list_paths()
     except StartError:
         # The directory can't be read, which is already in the report.
         paths = []
@@ -167,8 +167,8 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
         "batches": recovery.batches,
         "records": recovery.records,
         "total_bytes": recovery.total_bytes,
-        "log": _log(recovery.log),
-        "snapshots": [_snapshot(snapshots, path, used) for path in paths],
+        "log": _describe_log(recovery.log),
+        "snapshots": [_describe_snapshot(snapshots, path, used) for path in paths],
         "torn_tail_bytes": 0 if is_shortened else recovery.torn_tail_bytes,
         "torn_tail": None if is_shortened else recovery.torn_tail or None,
         "manifest_damage": manifest_damage if manifest_damage and recovery.segments else None,
@@ -178,7 +178,7 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
     }
 
 
-def _can_be_repaired(files: Files, directory: Path) -> bool:
+def _can_be_repaired(files: FileSystem, directory: Path) -> bool:
     try:
         identity = read_identity(files, directory)
         if identity is None or not identity.cluster_id:
@@ -189,7 +189,7 @@ def _can_be_repaired(files: Files, directory: Path) -> bool:
     return True
 
 
-def _log(log: RecoveredLog) -> dict[str, Any]:
+def _describe_log(log: RecoveredLog) -> dict[str, Any]:
     first, last = (log.entries[0], log.entries[-1]) if log.entries else (NO_SNAPSHOT, NO_SNAPSHOT)
     return {
         "term": log.hard_state.current_term,
@@ -203,7 +203,7 @@ def _log(log: RecoveredLog) -> dict[str, Any]:
     }
 
 
-def _snapshot(snapshots: SnapshotFiles, path: Path, used: SnapshotMeta | None) -> dict[str, Any]:
+def _describe_snapshot(snapshots: SnapshotStore, path: Path, used: SnapshotMeta | None) -> dict[str, Any]:
     """Describes a snapshot file. Its chunks and bytes are counted up to any damage.
 
     ``used`` is the snapshot that a start would use.
@@ -212,7 +212,7 @@ def _snapshot(snapshots: SnapshotFiles, path: Path, used: SnapshotMeta | None) -
     chunks = size_bytes = 0
     damage: str | None = None
     try:
-        with snapshots.read(path) as reader:
+        with snapshots.open_path(path) as reader:
             meta = reader.meta
             try:
                 for _ in reader:
@@ -221,7 +221,7 @@ def _snapshot(snapshots: SnapshotFiles, path: Path, used: SnapshotMeta | None) -
                 size_bytes = reader.offset
     except StartError as error:
         # The advice is left out, because the node may not need this file.
-        damage = error.finding if isinstance(error, DamageError) else str(error)
+        damage = error.finding if isinstance(error, CorruptionError) else str(error)
     return {
         **(dict.fromkeys(("index", "term", "time_ms")) if meta is None else asdict(meta)),
         "file": path.name,

@@ -18,18 +18,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.consensus.types import Index, LogEnd, Term
-from raftkv.storage.files import AppendFile, Files
+from raftkv.storage.files import AppendFile, FileSystem
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     TEMPORARY_SUFFIX,
-    DamageError,
+    CorruptionError,
     FileOwner,
     check_owner,
-    damaged,
+    corruption_error,
     decode_file_header,
-    disk_errors,
     encode_file_header,
     segment_name,
+    translate_disk_errors,
 )
 
 MANIFEST_NAME = "MANIFEST"
@@ -61,41 +61,43 @@ class Manifest:
         return segment_name(self.segment, self.first_index)
 
 
-class ShortenedLogError(DamageError):
+class TruncatedLogError(CorruptionError):
     """The end of the log is lost (65). What is left may be intact."""
 
     advice = (
-        f"{DamageError.advice}. Without a backup, raftkv recover --allow-shortened-log makes a new cluster "
+        f"{CorruptionError.advice}. Without a backup, raftkv recover --allow-shortened-log makes a new cluster "
         "from what is left"
     )
 
 
-def read_manifest(files: Files, directory: Path, owner: FileOwner | None) -> Manifest:
+def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -> Manifest:
     """Reads the manifest, which must belong to ``owner`` unless that is None.
 
-    Raises ``DamageError`` if the file is damaged or missing, and ``StartError``: 73, 74, or 78 for the file
+    Raises ``CorruptionError`` if the file is damaged or missing, and ``StartError``: 73, 74, or 78 for the file
     of another node or a newer release.
     """
     path = directory / MANIFEST_NAME
-    with disk_errors(path, "reading"):
-        if MANIFEST_NAME not in files.names(directory):
-            raise damaged(path, 0, "the file is missing")
-        found, numbers = decode_file_header(_FIELDS, _MAGIC, files.read(path), path, damaged)
+    with translate_disk_errors(path, "reading"):
+        if MANIFEST_NAME not in files.list_directory(directory):
+            raise corruption_error(path, 0, "the file is missing")
+        found, numbers = decode_file_header(_FIELDS, _MAGIC, files.read(path), path, corruption_error)
     check_owner(path, found, owner or found)
     incarnation, segment, first_index, durable_bytes, is_open, max_term, end_term, end_index = numbers
     max_end = LogEnd(Term(end_term), Index(end_index))
     return Manifest(incarnation, segment, first_index, durable_bytes, bool(is_open), Term(max_term), max_end)
 
 
-def find_manifest(files: Files, directory: Path, owner: FileOwner | None) -> tuple[Manifest | None, str]:
+def try_read_manifest(
+    files: FileSystem, directory: Path, owner: FileOwner | None
+) -> tuple[Manifest | None, str]:
     """Returns the manifest and "", or None and what is wrong with it. Raises ``StartError`` (73, 74, 78)."""
     try:
         return read_manifest(files, directory, owner), ""
-    except DamageError as error:
+    except CorruptionError as error:
         return None, error.finding
 
 
-def write_manifest(files: Files, directory: Path, owner: FileOwner, manifest: Manifest) -> None:
+def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifest: Manifest) -> None:
     """Writes the manifest, which is durable on return. Raises ``OSError``."""
     numbers = (
         *(manifest.incarnation, manifest.segment, manifest.first_index, manifest.durable_bytes),
@@ -103,16 +105,16 @@ def write_manifest(files: Files, directory: Path, owner: FileOwner, manifest: Ma
     )
     data = encode_file_header(_FIELDS, _MAGIC, owner, numbers)
     path = directory / MANIFEST_NAME
-    if MANIFEST_NAME in files.names(directory):
-        _finish(files.rewrite(path, data))
+    if MANIFEST_NAME in files.list_directory(directory):
+        _write_sync_and_close(files.rewrite(path, data))
         return
     temporary = path.with_name(MANIFEST_NAME + TEMPORARY_SUFFIX)
-    _finish(files.create(temporary), data)
+    _write_sync_and_close(files.create(temporary), data)
     files.rename(temporary, path)
     files.sync_directory(directory)
 
 
-def _finish(file: AppendFile, data: bytes = b"") -> None:
+def _write_sync_and_close(file: AppendFile, data: bytes = b"") -> None:
     try:
         if data:
             file.append(data)
@@ -121,21 +123,23 @@ def _finish(file: AppendFile, data: bytes = b"") -> None:
         file.close()
 
 
-def check_end(directory: Path, manifest: Manifest | None, last: SegmentScan | None, incarnation: int) -> None:
-    """Raises ``ShortenedLogError`` if the log has lost its end. ``last`` is its last segment, read to the
+def check_log_not_truncated(
+    directory: Path, manifest: Manifest | None, last: SegmentScan | None, incarnation: int
+) -> None:
+    """Raises ``TruncatedLogError`` if the log has lost its end. ``last`` is its last segment, read to the
     end, and ``incarnation`` its last start.
     """
     if manifest is None:
-        if last is not None and last.torn and last.ends_in_data:
-            raise ShortenedLogError(last.path, len(last.data), "the file was shortened")
+        if last is not None and last.torn_write_error and last.lacks_trailing_zeros:
+            raise TruncatedLogError(last.path, len(last.data), "the file was shortened")
         return
     if last is None or last.header.number < manifest.segment:
-        raise ShortenedLogError(directory / manifest.segment_name, 0, "the newest segment is missing")
+        raise TruncatedLogError(directory / manifest.segment_name, 0, "the newest segment is missing")
     if last.header.number > manifest.segment or incarnation > manifest.incarnation:
         # The node crashed before it could write the manifest, and so before it promised anything more.
         return
     if last.valid_bytes < manifest.durable_bytes:
         what = f"the log ends here, but it was written up to byte {manifest.durable_bytes}"
-        raise ShortenedLogError(last.path, last.valid_bytes, what)
-    if manifest.is_open and last.ends_in_data:
-        raise ShortenedLogError(last.path, len(last.data), "the file was shortened")
+        raise TruncatedLogError(last.path, last.valid_bytes, what)
+    if manifest.is_open and last.lacks_trailing_zeros:
+        raise TruncatedLogError(last.path, len(last.data), "the file was shortened")

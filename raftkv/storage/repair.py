@@ -36,16 +36,22 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.errors import StartError
-from raftkv.storage.datadir import Reserve
-from raftkv.storage.files import Files
+from raftkv.storage.datadir import DiskSpaceReserve
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity
-from raftkv.storage.manifest import Manifest, ShortenedLogError, check_end, find_manifest
-from raftkv.storage.recovery import Recovery
-from raftkv.storage.salvage import NotRepairable, Piece, read_pieces
-from raftkv.storage.segment import EXIT_UNUSABLE, NO_SPACE_ADVICE, FileOwner, disk_errors, numbered_segments
-from raftkv.storage.snapshot import DamagedSnapshotError
-from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX, SnapshotFiles
-from raftkv.storage.wal import SEGMENT_BYTES, Wal, room_for
+from raftkv.storage.manifest import Manifest, TruncatedLogError, check_log_not_truncated, try_read_manifest
+from raftkv.storage.recovery import WalRecovery
+from raftkv.storage.salvage import LogFragment, NotRepairable, read_log_fragments
+from raftkv.storage.segment import (
+    EXIT_UNUSABLE,
+    NO_SPACE_ADVICE,
+    FileOwner,
+    parse_segment_names,
+    translate_disk_errors,
+)
+from raftkv.storage.snapshot import CorruptSnapshotError
+from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX, SnapshotStore
+from raftkv.storage.wal import SEGMENT_BYTES, Wal, max_batch_bytes
 
 _BATCH_BYTES = 1 << 20
 
@@ -54,7 +60,7 @@ _SPARE_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class Repair:
+class RepairPlan:
     """The content of the new log."""
 
     # The incarnation of the last start.
@@ -67,29 +73,29 @@ class Repair:
     lost_end: LogEnd
 
     @property
-    def kept_end(self) -> LogEnd:
+    def retained_log_end(self) -> LogEnd:
         return LogEnd.from_entry(self.entries[-1] if self.entries else self.snapshot)
 
     @property
     def needs_peers(self) -> bool:
         """Whether entries must come from other nodes. If not, the damage was harmless."""
-        return self.kept_end < self.lost_end
+        return self.retained_log_end < self.lost_end
 
 
-def plan_repair(files: Files, directory: Path, identity: NodeIdentity) -> Repair:
+def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> RepairPlan:
     """Decides what the new log will contain, without changing anything.
 
     Raises ``NotRepairable``, and ``StartError``: 73, 74, or 78 for another node's files.
     """
-    with disk_errors(directory, "reading the log"):
-        pieces = read_pieces(files, directory, identity.owner)
-    manifest, _ = find_manifest(files, directory, identity.owner)
-    term, end = _promises(directory, identity, manifest, pieces[-1])
-    snapshot, members = _newest_intact(SnapshotFiles(files, directory, identity.owner))
+    with translate_disk_errors(directory, "reading the log"):
+        pieces = read_log_fragments(files, directory, identity.owner)
+    manifest, _ = try_read_manifest(files, directory, identity.owner)
+    term, end = _max_promised_term_and_entry(directory, identity, manifest, pieces[-1])
+    snapshot, members = _find_newest_intact_snapshot(SnapshotStore(files, directory, identity.owner))
     starts = [manifest.incarnation if manifest else 0, *(piece.incarnation or 0 for piece in pieces)]
-    continuations = [entries for piece in pieces if (entries := piece.after(snapshot))]
-    repair = Repair(
-        incarnation=max(identity.run.number, *starts),
+    continuations = [entries for piece in pieces if (entries := piece.entries_after(snapshot))]
+    repair = RepairPlan(
+        incarnation=max(identity.incarnation.number, *starts),
         term=Term(max(term, snapshot.term) + 1),
         snapshot=snapshot,
         entries=max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=()),
@@ -100,47 +106,47 @@ def plan_repair(files: Files, directory: Path, identity: NodeIdentity) -> Repair
     return repair
 
 
-def _promises(
-    directory: Path, identity: NodeIdentity, manifest: Manifest | None, last: Piece
+def _max_promised_term_and_entry(
+    directory: Path, identity: NodeIdentity, manifest: Manifest | None, last: LogFragment
 ) -> tuple[Term, LogEnd]:
     """The latest term in which the node may have voted, and the latest entry that it may have acknowledged.
     ``last`` is the last piece of its log. Raises ``NotRepairable``.
     """
     term = Term(0) if last.hard_state is None else last.hard_state.current_term
     end = max(LogEnd.from_entry(last.tail or NO_SNAPSHOT), last.lost_end)
-    if last.hard_state is not None and not _is_shortened(directory, manifest, last):
-        if last.incarnation is not None and last.incarnation < identity.run.number:
+    if last.hard_state is not None and not _is_log_truncated(directory, manifest, last):
+        if last.incarnation is not None and last.incarnation < identity.incarnation.number:
             raise NotRepairable("the log is an older copy")
         return term, max(end, LogEnd(term, Index(MAX_NUMBER))) if last.tail is None else end
     if manifest is None:
         raise NotRepairable("no intact record after the damage tells in which terms this node has voted")
-    if manifest.incarnation < identity.run.number:
+    if manifest.incarnation < identity.incarnation.number:
         raise NotRepairable("the manifest is an older copy")
     return max(term, manifest.max_term), max(end, manifest.max_end)
 
 
-def _is_shortened(directory: Path, manifest: Manifest | None, last: Piece) -> bool:
+def _is_log_truncated(directory: Path, manifest: Manifest | None, last: LogFragment) -> bool:
     try:
-        check_end(directory, manifest, last.scan, last.incarnation or 0)
-    except ShortenedLogError:
+        check_log_not_truncated(directory, manifest, last.scan, last.incarnation or 0)
+    except TruncatedLogError:
         return True
     return False
 
 
-def _newest_intact(snapshots: SnapshotFiles) -> tuple[SnapshotMeta, bytes | None]:
+def _find_newest_intact_snapshot(snapshots: SnapshotStore) -> tuple[SnapshotMeta, bytes | None]:
     """Returns the position and the encoded membership of the newest intact snapshot."""
-    for path in snapshots.paths():
+    for path in snapshots.list_paths():
         try:
-            meta = snapshots.check_path(path)
-            with snapshots.read(path) as reader:
+            meta = snapshots.verify_path(path)
+            with snapshots.open_path(path) as reader:
                 return meta, reader.extra
-        except DamagedSnapshotError:
+        except CorruptSnapshotError:
             continue
     return NO_SNAPSHOT, None
 
 
 def _has_other_voters(
-    identity: NodeIdentity, pieces: Sequence[Piece], snapshot: SnapshotMeta, members: bytes | None
+    identity: NodeIdentity, pieces: Sequence[LogFragment], snapshot: SnapshotMeta, members: bytes | None
 ) -> bool:
     """Whether there is another voter, by the latest membership that is left.
 
@@ -157,22 +163,26 @@ def _has_other_voters(
     return any(node != identity.node_id for node in membership.all_voters or identity.contacts)
 
 
-def carry_out(
-    files: Files, directory: Path, owner: FileOwner, repair: Repair, segment_bytes: int = SEGMENT_BYTES
+def execute_repair(
+    files: FileSystem,
+    directory: Path,
+    owner: FileOwner,
+    repair: RepairPlan,
+    segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
     """Write the new log, and rename the old segments. Raises ``StartError`` (73, 74)."""
-    writes = [StorageWrite(None, entries) for entries in _in_batches(repair.entries)]
+    writes = [StorageWrite(None, entries) for entries in _split_into_batches(repair.entries)]
     # A snapshot that a crash has interrupted may have taken all space.
-    SnapshotFiles(files, directory, owner).remove_temporary()
-    with disk_errors(directory, "repairing the log"):
-        _check_space(files, directory, room_for(writes) + _SPARE_BYTES)
-        old = numbered_segments(files.names(directory))
+    SnapshotStore(files, directory, owner).remove_temporary()
+    with translate_disk_errors(directory, "repairing the log"):
+        _check_space(files, directory, max_batch_bytes(writes) + _SPARE_BYTES)
+        old = parse_segment_names(files.list_directory(directory))
         # Resuming the log adds 1 to the incarnation, but a repair doesn't count as a start.
-        recovery = Recovery(repair.incarnation - 1)
+        recovery = WalRecovery(repair.incarnation - 1)
         log = recovery.log
         log.hard_state, log.lost_end = HardState(repair.term, None), repair.lost_end
-        log.begin_at(repair.snapshot)
-        manifest, _ = find_manifest(files, directory, owner)
+        log.set_start_position(repair.snapshot)
+        manifest, _ = try_read_manifest(files, directory, owner)
         first = max([manifest.segment if manifest else 0, *(number for number, _ in old)]) + 2
         wal = Wal.resume(
             files,
@@ -183,7 +193,7 @@ def carry_out(
             repeats_state=True,
             first_segment=first,
         )
-        wal.wait_for_space = Reserve(files, directory).release
+        wal.wait_for_space = DiskSpaceReserve(files, directory).release
         try:
             for write in writes:
                 wal.commit([write])
@@ -192,15 +202,15 @@ def carry_out(
         # If a crash undoes any of these renames, a gap in the segment numbers follows, and is found as
         # damage.
         for _, name in old:
-            files.rename(directory / name, directory / (name + SET_ASIDE_SUFFIX))
+            files.rename(directory / name, directory / (name + QUARANTINE_SUFFIX))
         files.sync_directory(directory)
 
 
-def _check_space(files: Files, directory: Path, needed_bytes: int) -> None:
+def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
     """Raises ``StartError`` (73) unless the new log fits. A part of it would only take the remaining space,
     and each further attempt would add another part.
     """
-    room_bytes = files.space(directory).free_bytes + sum(Reserve(files, directory).sizes())
+    room_bytes = files.disk_usage(directory).free_bytes + sum(DiskSpaceReserve(files, directory).file_sizes())
     if room_bytes < needed_bytes:
         raise StartError(
             f"{directory}: repairing the log needs {size_text(needed_bytes - room_bytes)} more disk space. "
@@ -209,16 +219,16 @@ def _check_space(files: Files, directory: Path, needed_bytes: int) -> None:
         )
 
 
-def finish_discarding(files: Files, directory: Path, owner: FileOwner) -> None:
+def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner) -> None:
     """After a ``DiscardedLogError``, remove what is left of the discarded files, because the repair needs
     their space. Raises ``StartError`` (73, 74).
     """
-    snapshots = SnapshotFiles(files, directory, owner)
+    snapshots = SnapshotStore(files, directory, owner)
     snapshots.remove_all()
-    snapshots.discarding.remove_segments()
+    snapshots.discard_marker.remove_segments()
 
 
-def _in_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
+def _split_into_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
     batches: list[tuple[Entry, ...]] = []
     begin = size_bytes = 0
     for end, entry in enumerate(entries, start=1):
@@ -230,9 +240,9 @@ def _in_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
     return batches
 
 
-def remove_replaced_segments(files: Files, directory: Path) -> None:
+def remove_replaced_segments(files: FileSystem, directory: Path) -> None:
     """Remove the old segments, once the repair is complete. Raises ``StartError`` (73, 74)."""
-    with disk_errors(directory, "removing damaged segments"):
-        aside = [name for name in files.names(directory) if name.endswith(SET_ASIDE_SUFFIX)]
-        for _, name in numbered_segments([each.removesuffix(SET_ASIDE_SUFFIX) for each in aside]):
-            files.unlink(directory / (name + SET_ASIDE_SUFFIX))
+    with translate_disk_errors(directory, "removing damaged segments"):
+        aside = [name for name in files.list_directory(directory) if name.endswith(QUARANTINE_SUFFIX)]
+        for _, name in parse_segment_names([each.removesuffix(QUARANTINE_SUFFIX) for each in aside]):
+            files.unlink(directory / (name + QUARANTINE_SUFFIX))

@@ -14,23 +14,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftkv.consensus.types import NO_SNAPSHOT, NOTHING_LOST, Entry, HardState, LogEnd, SnapshotMeta
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.storage.record import (
     BadRecordError,
-    Problem,
-    Record,
+    RecordDefect,
     RecordType,
     UnknownFormatError,
-    decode_boot,
+    WalRecord,
+    decode_boot_record,
     decode_entry,
     decode_hard_state,
-    decode_lost,
+    decode_lost_log_end,
     decode_position,
     find_commits,
     read_record,
 )
 from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import DamageError, FileOwner, check_owner, decode_header, numbered_segments
+from raftkv.storage.segment import CorruptionError, FileOwner, check_owner, decode_header, parse_segment_names
 
 
 class NotRepairable(Exception):
@@ -38,7 +38,7 @@ class NotRepairable(Exception):
 
 
 @dataclass(slots=True)
-class Piece:
+class LogFragment:
     """The state that a run of intact records shows. A field is None if the records don't tell it."""
 
     incarnation: int | None = None
@@ -56,7 +56,7 @@ class Piece:
     def tail(self) -> Entry | SnapshotMeta | None:
         return self.entries[-1] if self.entries else self.boundary
 
-    def after(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
+    def entries_after(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
         """The entries that are known to continue ``snapshot``."""
         if not self.entries:
             return ()
@@ -69,20 +69,20 @@ class Piece:
             follows = 0 <= at < len(self.entries) and self.entries[at].term == snapshot.term
         return self.entries[at + 1 :] if follows else ()
 
-    def apply(self, record: Record) -> None:
+    def apply_record(self, record: WalRecord) -> None:
         """Applies the next record.
 
         Raises ``NotRepairable`` if it contradicts the previous records, and ``UnknownFormatError``.
         """
         match record.type:
             case RecordType.ENTRY:
-                self._put(decode_entry(record))
+                self._apply_entry(decode_entry(record))
             case RecordType.HARD_STATE:
                 self.hard_state, self.lost_end = decode_hard_state(record), NOTHING_LOST
             case RecordType.LOST:
-                self.lost_end = decode_lost(record)
+                self.lost_end = decode_lost_log_end(record)
             case RecordType.BOOT:
-                self.incarnation = decode_boot(record)
+                self.incarnation = decode_boot_record(record)
             case RecordType.BOUNDARY:
                 self.boundary, self.entries = decode_position(record), []
             case RecordType.POSITION:
@@ -94,7 +94,7 @@ class Piece:
             case _:
                 raise UnknownFormatError(f"a record of type {record.type}")
 
-    def _put(self, entry: Entry) -> None:
+    def _apply_entry(self, entry: Entry) -> None:
         while self.entries and self.entries[-1].index >= entry.index:
             self.entries.pop()
         if self.boundary is not None and self.boundary.index >= entry.index:
@@ -105,32 +105,32 @@ class Piece:
         self.entries.append(entry)
 
 
-def read_pieces(files: Files, directory: Path, owner: FileOwner) -> list[Piece]:
+def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
     """The pieces in order; at least one, which may be empty. Raises ``NotRepairable``, ``OSError``, and
     ``StartError`` (78) for files of another node or a newer version.
     """
-    pieces = [Piece()]
+    pieces = [LogFragment()]
     try:
-        for records in _batches(files, directory, owner):
-            if isinstance(records, Piece):
+        for records in _salvage_batches(files, directory, owner):
+            if isinstance(records, LogFragment):
                 pieces.append(records)
             elif isinstance(records, SegmentScan):
                 pieces[-1].scan = records
             else:
                 for record in records:
-                    pieces[-1].apply(record)
+                    pieces[-1].apply_record(record)
     except UnknownFormatError as unknown:
         raise NotRepairable(f"this version doesn't know {unknown}") from None
     return pieces
 
 
-def _batches(
-    files: Files, directory: Path, owner: FileOwner
-) -> Iterator[Sequence[Record] | Piece | SegmentScan]:
+def _salvage_batches(
+    files: FileSystem, directory: Path, owner: FileOwner
+) -> Iterator[Sequence[WalRecord] | LogFragment | SegmentScan]:
     """The intact records of complete batches, with a new piece wherever some may be missing, and with the
     scan of each segment after its records.
     """
-    segments = numbered_segments(files.names(directory))
+    segments = parse_segment_names(files.list_directory(directory))
     if len(dict(segments)) < len(segments):
         raise NotRepairable("two segments have the same number")
     # The numbers that the next segment and the next batch should have.
@@ -140,44 +140,44 @@ def _batches(
         data = files.read(path)
         try:
             header = decode_header(data, path)
-        except DamageError:
-            yield Piece()
+        except CorruptionError:
+            yield LogFragment()
             continue
         check_owner(path, header.owner, owner)
         if (number, header.first_batch) != expected:
-            yield Piece(boundary=NO_SNAPSHOT if header.first_index == 1 else None)
+            yield LogFragment(boundary=NO_SNAPSHOT if header.first_index == 1 else None)
         scan = SegmentScan(path, data, header, is_last=name == segments[-1][1])
-        yield from _batches_of(scan)
+        yield from _salvage_segment(scan)
         yield scan
         expected = number + 1, scan.next_batch
 
 
-def _batches_of(scan: SegmentScan) -> Iterator[Sequence[Record] | Piece]:
+def _salvage_segment(scan: SegmentScan) -> Iterator[Sequence[WalRecord] | LogFragment]:
     while True:
         try:
             for batch in scan.batches():
                 yield batch.records
             return
-        except DamageError:
-            yield Piece()
+        except CorruptionError:
+            yield LogFragment()
         commits = find_commits(scan.data, scan.valid_bytes, scan.header.salt)
         found = next((each for each in commits if each[1].batch >= scan.next_batch), None)
         if found is None:
             return
         record, commit = found
-        yield _after_damage(scan, record.offset)
+        yield _records_after_corruption(scan, record.offset)
         scan.valid_bytes, scan.next_batch = record.end, commit.batch + 1
 
 
-def _after_damage(scan: SegmentScan, end: int) -> Sequence[Record]:
+def _records_after_corruption(scan: SegmentScan, end: int) -> Sequence[WalRecord]:
     """Returns the records after the last damaged record of the batch whose COMMIT is at ``end``."""
-    records: list[Record] | None = None
+    records: list[WalRecord] | None = None
     offset = scan.valid_bytes
     while offset < end:
         try:
             record = read_record(scan.data, offset, scan.header.salt)
         except BadRecordError as bad:
-            if bad.problem is not Problem.PAYLOAD_DAMAGED:
+            if bad.problem is not RecordDefect.PAYLOAD_CORRUPT:
                 return ()
             records, offset = [], bad.end
             continue

@@ -11,27 +11,27 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.errors import StartError
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
-from raftkv.storage.manifest import MANIFEST_NAME, find_manifest, read_manifest
+from raftkv.storage.manifest import MANIFEST_NAME, read_manifest, try_read_manifest
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     HEADER_BYTES,
-    DamageError,
-    damaged,
+    CorruptionError,
+    corruption_error,
     decode_header,
-    disk_errors,
-    numbered_segments,
+    parse_segment_names,
+    translate_disk_errors,
 )
-from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.snapshot_files import SnapshotStore
 
 # With small records, a step of this size takes about a millisecond, during which other threads wait.
 STEP_BYTES = 64 << 10
 # These errors mean bad data. Other errors, such as too many open files, aren't about the data.
-_BAD_MEDIUM = (errno.EIO, errno.EBADMSG)
+_MEDIA_ERRNOS = (errno.EIO, errno.EBADMSG)
 
 
-class Finding(NamedTuple):
+class CorruptFile(NamedTuple):
     """A file that is damaged, or can't be read."""
 
     path: Path
@@ -39,10 +39,12 @@ class Finding(NamedTuple):
     problem: str
 
 
-def scrub(files: Files, snapshots: SnapshotFiles, durable: tuple[Path, int]) -> Iterator[int | Finding]:
-    """Checks all files. Yields the number of bytes of each step, and each ``Finding``.
+def scrub(
+    files: FileSystem, snapshots: SnapshotStore, durable: tuple[Path, int]
+) -> Iterator[int | CorruptFile]:
+    """Checks all files. Yields the number of bytes of each step, and each ``CorruptFile``.
 
-    ``durable`` is ``Wal.durable``: later data may be incomplete, and isn't checked. Raises ``StartError`` if
+    ``durable`` is ``Wal.durable_position``: later data may be incomplete, and isn't checked. Raises ``StartError`` if
     a file can't be read for a reason other than bad data.
     """
     last, last_bytes = durable
@@ -50,51 +52,51 @@ def scrub(files: Files, snapshots: SnapshotFiles, durable: tuple[Path, int]) -> 
     checks: dict[Path, Callable[[], Iterator[int]]] = {}
     checks[directory / IDENTITY_NAME] = partial(_check_identity, files, directory)
     checks[directory / MANIFEST_NAME] = partial(_check_manifest, files, directory)
-    segments = [directory / name for _, name in numbered_segments(_names(files, directory))]
+    segments = [directory / name for _, name in parse_segment_names(_list_directory(files, directory))]
     for path, following in pairwise(segments):
         if path < last:
             checks[path] = partial(_check_full_segment, files, path, following)
     checks[last] = partial(_check_last_segment, files, last, last_bytes)
-    for path in snapshots.paths():
+    for path in snapshots.list_paths():
         checks[path] = partial(_check_snapshot, snapshots, path)
     for path, check in checks.items():
-        files.uncache(path)
+        files.drop_page_cache(path)
         try:
-            with disk_errors(path, "reading"):
+            with translate_disk_errors(path, "reading"):
                 yield from check()
-        except DamageError as error:
-            yield Finding(path, error.finding)
+        except CorruptionError as error:
+            yield CorruptFile(path, error.finding)
         except StartError as error:
             cause = error.__cause__
-            if isinstance(cause, OSError) and cause.errno in _BAD_MEDIUM:
-                yield Finding(path, f"{path}: can't be read: {cause.strerror}")
+            if isinstance(cause, OSError) and cause.errno in _MEDIA_ERRNOS:
+                yield CorruptFile(path, f"{path}: can't be read: {cause.strerror}")
             # A file that was removed meanwhile is no error.
             elif not isinstance(cause, FileNotFoundError):
                 raise
 
 
-def _names(files: Files, directory: Path) -> list[str]:
-    with disk_errors(directory, "listing the directory"):
-        return files.names(directory)
+def _list_directory(files: FileSystem, directory: Path) -> list[str]:
+    with translate_disk_errors(directory, "listing the directory"):
+        return files.list_directory(directory)
 
 
-def _check_identity(files: Files, directory: Path) -> Iterator[int]:
+def _check_identity(files: FileSystem, directory: Path) -> Iterator[int]:
     if read_identity(files, directory) is None:
-        raise damaged(directory / IDENTITY_NAME, 0, "the file is missing")
+        raise corruption_error(directory / IDENTITY_NAME, 0, "the file is missing")
     yield 0
 
 
-def _check_manifest(files: Files, directory: Path) -> Iterator[int]:
+def _check_manifest(files: FileSystem, directory: Path) -> Iterator[int]:
     # The log's thread may have been overwriting the file, so only a second failure counts.
-    if find_manifest(files, directory, None)[0] is None:
+    if try_read_manifest(files, directory, None)[0] is None:
         read_manifest(files, directory, None)
     yield 0
 
 
-def _check_full_segment(files: Files, path: Path, following: Path) -> Iterator[int]:
+def _check_full_segment(files: FileSystem, path: Path, following: Path) -> Iterator[int]:
     data = files.read(path)
     scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
-    yield from _steps(scan)
+    yield from _scan_incrementally(scan)
     try:
         file = files.open(following)
         try:
@@ -105,24 +107,24 @@ def _check_full_segment(files: Files, path: Path, following: Path) -> Iterator[i
         # The check of the following file reports this.
         return
     if next_batch != scan.next_batch:
-        raise damaged(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
+        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
 
 
-def _check_last_segment(files: Files, path: Path, size_bytes: int) -> Iterator[int]:
+def _check_last_segment(files: FileSystem, path: Path, size_bytes: int) -> Iterator[int]:
     # A segment is only removed when there is a later one.
-    if all(name < path.name for _, name in numbered_segments(files.names(path.parent))):
-        raise damaged(path, 0, "the newest segment is missing")
+    if all(name < path.name for _, name in parse_segment_names(files.list_directory(path.parent))):
+        raise corruption_error(path, 0, "the newest segment is missing")
     # Cutting off the rest of the file would copy the segment while all other threads wait.
     with closing(files.open(path)) as file:
         data = file.read(size_bytes)
     # The data is all durable, so nothing in it may count as torn.
     scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
-    yield from _steps(scan)
+    yield from _scan_incrementally(scan)
     if scan.valid_bytes != size_bytes:
-        raise damaged(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
+        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
 
 
-def _steps(scan: SegmentScan) -> Iterator[int]:
+def _scan_incrementally(scan: SegmentScan) -> Iterator[int]:
     checked_bytes = 0
     for batch in scan.batches():
         if batch.commit.end - checked_bytes >= STEP_BYTES:
@@ -131,9 +133,9 @@ def _steps(scan: SegmentScan) -> Iterator[int]:
     yield scan.valid_bytes - checked_bytes
 
 
-def _check_snapshot(snapshots: SnapshotFiles, path: Path) -> Iterator[int]:
+def _check_snapshot(snapshots: SnapshotStore, path: Path) -> Iterator[int]:
     checked_bytes = 0
-    with snapshots.read(path) as reader:
+    with snapshots.open_path(path) as reader:
         for _ in reader:
             if reader.offset - checked_bytes >= STEP_BYTES:
                 yield reader.offset - checked_bytes

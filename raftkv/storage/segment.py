@@ -26,7 +26,7 @@ from raftkv.storage.files import is_out_of_space
 
 HEADER_BYTES = 512
 TEMPORARY_SUFFIX = ".tmp"
-EXIT_DAMAGED = 65
+EXIT_CORRUPT = 65
 EXIT_INVARIANT = 70
 EXIT_UNUSABLE = 73
 EXIT_DISK = 74
@@ -39,7 +39,7 @@ FORMAT_VERSION = 3
 # id, node id.
 _FIELDS = struct.Struct("<8sI8sQQQIB64s")
 _MAX_NODE_ID_BYTES = 64
-CRC_AT = HEADER_BYTES - 4
+CRC_OFFSET = HEADER_BYTES - 4
 _NAME = re.compile(r"wal-(\d{10})-(\d{20})\.log")
 
 
@@ -85,10 +85,10 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 def decode_header(data: bytes, path: Path) -> SegmentHeader:
     """Decode the header of the file ``path`` from its beginning, ``data``. Raises ``StartError``."""
-    owner, numbers = decode_file_header(_FIELDS, _MAGIC, data, path, damaged)
+    owner, numbers = decode_file_header(_FIELDS, _MAGIC, data, path, corruption_error)
     header = SegmentHeader(owner, *numbers)
     if header.name != path.name:
-        raise damaged(path, 0, f"according to its header, the name of the file is {header.name}")
+        raise corruption_error(path, 0, f"according to its header, the name of the file is {header.name}")
     return header
 
 
@@ -102,7 +102,7 @@ def encode_file_header(
     cluster_id = bytes.fromhex(owner.cluster_id)
     node_id = owner.node_id.encode()
     fields = layout.pack(magic, FORMAT_VERSION, cluster_id, *numbers, len(node_id), node_id).ljust(
-        CRC_AT, b"\0"
+        CRC_OFFSET, b"\0"
     )
     return fields + struct.pack("<I", google_crc32c.value(fields))
 
@@ -120,7 +120,7 @@ def decode_file_header(
     """
     if len(data) < HEADER_BYTES:
         raise error(path, len(data), "the file ends within its header")
-    if google_crc32c.value(data[:CRC_AT]) != struct.unpack_from("<I", data, CRC_AT)[0]:
+    if google_crc32c.value(data[:CRC_OFFSET]) != struct.unpack_from("<I", data, CRC_OFFSET)[0]:
         raise error(path, 0, "the file's header doesn't match its checksum")
     found, version, cluster_id, *numbers, length, node_id = layout.unpack_from(data)
     if found != magic:
@@ -133,7 +133,7 @@ def decode_file_header(
             EXIT_CONFIG,
         )
     if version > FORMAT_VERSION:
-        raise newer(path, 8, f"format version {version}")
+        raise newer_format_error(path, 8, f"format version {version}")
     try:
         if length > _MAX_NODE_ID_BYTES:
             raise ValueError(length)
@@ -159,28 +159,28 @@ def check_owner(path: Path, found: FileOwner, wanted: FileOwner) -> None:
         )
 
 
-def numbered_segments(names: Sequence[str]) -> list[tuple[int, str]]:
+def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
     """The numbers and names of the segments among ``names``, in order."""
     return sorted((int(m[1]), name) for name in names if (m := _NAME.fullmatch(name)))
 
 
 def segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
     """The segments among ``names``, in order. Raises ``StartError`` if one is missing or duplicated."""
-    found = numbered_segments(names)
+    found = parse_segment_names(names)
     # The oldest segments may have been removed. ``start`` checks that a snapshot covers them.
     for expected, (number, name) in enumerate(found, start=found[0][0] if found else 1):
         if number != expected:
             problem = f"segment {expected} is missing" if number > expected else "is duplicated"
-            raise damaged(directory / name, 0, f"segment {number}: {problem}")
+            raise corruption_error(directory / name, 0, f"segment {number}: {problem}")
     return [directory / name for _, name in found]
 
 
-def temporary_names(names: Sequence[str]) -> list[str]:
+def temporary_segment_names(names: Sequence[str]) -> list[str]:
     """Incomplete files that a crash left. They never got their final name, so nothing depends on them."""
     return [n for n in names if _NAME.fullmatch(n.removesuffix(TEMPORARY_SUFFIX)) and not _NAME.fullmatch(n)]
 
 
-class DamageError(StartError):
+class CorruptionError(StartError):
     """A file isn't as it was written (65). ``finding`` says where and how, without advice."""
 
     advice = (
@@ -192,45 +192,47 @@ class DamageError(StartError):
         self.path = path
         # The offset of the bad record, or 0 for the header.
         self.offset = offset
-        self.what = what
-        self.finding = self._finding()
-        super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_DAMAGED)
+        self.problem = what
+        self.finding = self._format_finding()
+        super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_CORRUPT)
 
-    def _finding(self) -> str:
-        return f"{self.path}: damaged at byte {self.offset}: {self.what}"
-
-
-def damaged(path: Path, offset: int, what: str) -> DamageError:
-    return DamageError(path, offset, what)
+    def _format_finding(self) -> str:
+        return f"{self.path}: damaged at byte {self.offset}: {self.problem}"
 
 
-def newer(path: Path, offset: int, what: str) -> StartError:
+def corruption_error(path: Path, offset: int, what: str) -> CorruptionError:
+    return CorruptionError(path, offset, what)
+
+
+def newer_format_error(path: Path, offset: int, what: str) -> StartError:
     return StartError(
         f"{path}: byte {offset}: {what} was written by a newer version of raftkv; use that version",
         EXIT_CONFIG,
     )
 
 
-_STOPS = "the node stops, and no write that depends on it was acknowledged"
+_DEFAULT_CONSEQUENCE = "the node stops, and no write that depends on it was acknowledged"
 NO_SPACE_ADVICE = "The disk or its quota is full: free some space, or enlarge it"
 
 # These errors say that the process or the system lacks memory or file descriptors.
-_SHORTAGES = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
+_RESOURCE_ERRNOS = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
 
 
-def disk_failed(path: Path, doing: str, error: OSError, then: str = _STOPS) -> StartError:
+def disk_failure_error(
+    path: Path, doing: str, error: OSError, then: str = _DEFAULT_CONSEQUENCE
+) -> StartError:
     """Returns the error for a failed call: 73 if another start can succeed with the same disk, else 74."""
     message = f"{path}: {doing} failed: {error.strerror or error}; {then}"
     if is_out_of_space(error):
         return StartError(f"{message}. {NO_SPACE_ADVICE}", EXIT_UNUSABLE)
-    is_intact = isinstance(error, PermissionError) or error.errno in _SHORTAGES
+    is_intact = isinstance(error, PermissionError) or error.errno in _RESOURCE_ERRNOS
     return StartError(message, EXIT_UNUSABLE if is_intact else EXIT_DISK)
 
 
 @contextmanager
-def disk_errors(path: Path, doing: str, then: str = _STOPS) -> Iterator[None]:
+def translate_disk_errors(path: Path, doing: str, then: str = _DEFAULT_CONSEQUENCE) -> Iterator[None]:
     """Within the block, an ``OSError`` becomes a ``StartError`` (73, 74)."""
     try:
         yield
     except OSError as error:
-        raise disk_failed(path, doing, error, then) from error
+        raise disk_failure_error(path, doing, error, then) from error

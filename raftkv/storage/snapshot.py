@@ -25,18 +25,18 @@ from pathlib import Path
 import google_crc32c
 
 from raftkv.consensus.types import Index, SnapshotMeta, Term
-from raftkv.storage.datadir import Reserve
-from raftkv.storage.files import AppendFile, Files, ReadFile, is_out_of_space
+from raftkv.storage.datadir import DiskSpaceReserve
+from raftkv.storage.files import AppendFile, FileSystem, ReadableFile, is_out_of_space
 from raftkv.storage.segment import (
-    CRC_AT,
+    CRC_OFFSET,
     HEADER_BYTES,
-    DamageError,
+    CorruptionError,
     FileOwner,
     check_owner,
     decode_file_header,
-    disk_failed,
+    disk_failure_error,
     encode_file_header,
-    newer,
+    newer_format_error,
 )
 
 MAX_CHUNK_BYTES = 64 << 20
@@ -66,44 +66,44 @@ class SnapshotRecordType(IntEnum):
 
 
 class SnapshotEncoder:
-    """Encodes a snapshot: call ``begin``, then ``chunk`` for each chunk, then ``end``."""
+    """Encodes a snapshot: call ``encode_header``, then ``chunk`` for each chunk, then ``encode_trailer``."""
 
     def __init__(self, owner: FileOwner, meta: SnapshotMeta) -> None:
         self._owner = owner
         self._meta = meta
-        self._chain = 0
+        self._running_crc = 0
         self._chunks = 0
         # The number of bytes encoded so far.
         self.size_bytes = 0
 
-    def begin(self, extra: bytes) -> bytes:
+    def encode_header(self, extra: bytes) -> bytes:
         """Encodes the header and ``extra``. Raises ValueError if ``extra`` is too large."""
         meta = self._meta
         header = encode_file_header(_FIELDS, MAGIC, self._owner, (meta.index, meta.term, meta.time_ms))
-        self._chain = _U32.unpack_from(header, CRC_AT)[0]
+        self._running_crc = _U32.unpack_from(header, CRC_OFFSET)[0]
         self.size_bytes = len(header)
-        return header + self._record(SnapshotRecordType.EXTRA, extra)
+        return header + self._encode_record(SnapshotRecordType.EXTRA, extra)
 
-    def chunk(self, chunk: bytes) -> bytes:
+    def encode_chunk(self, chunk: bytes) -> bytes:
         """Encodes a chunk. Raises ValueError if it is larger than ``MAX_CHUNK_BYTES``."""
-        record = self._record(SnapshotRecordType.CHUNK, chunk)
+        record = self._encode_record(SnapshotRecordType.CHUNK, chunk)
         self._chunks += 1
         return record
 
-    def end(self) -> bytes:
-        return self._record(SnapshotRecordType.END, _END.pack(self._chunks, self.size_bytes))
+    def encode_trailer(self) -> bytes:
+        return self._encode_record(SnapshotRecordType.END, _END.pack(self._chunks, self.size_bytes))
 
-    def _record(self, kind: SnapshotRecordType, payload: bytes) -> bytes:
+    def _encode_record(self, kind: SnapshotRecordType, payload: bytes) -> bytes:
         if len(payload) > MAX_CHUNK_BYTES:
             raise ValueError(f"a chunk has at most {MAX_CHUNK_BYTES} bytes, got {len(payload)}")
         head = _RECORD.pack(len(payload), kind)
-        self._chain = _extend(_extend(self._chain, head), payload)
-        record = b"".join((head, _U32.pack(self._chain), payload))
+        self._running_crc = _extend(_extend(self._running_crc, head), payload)
+        record = b"".join((head, _U32.pack(self._running_crc), payload))
         self.size_bytes += len(record)
         return record
 
 
-class DamagedSnapshotError(DamageError):
+class CorruptSnapshotError(CorruptionError):
     """A damaged snapshot file. An older snapshot may be usable."""
 
 
@@ -115,20 +115,20 @@ class SnapshotWriter:
     """Writes a snapshot. After the first failure only ``abort`` can be called."""
 
     def __init__(
-        self, files: Files, owner: FileOwner, temporary: Path, meta: SnapshotMeta, extra: bytes
+        self, files: FileSystem, owner: FileOwner, temporary: Path, meta: SnapshotMeta, extra: bytes
     ) -> None:
         """Creates the file at ``temporary``, until ``finish`` renames it. Raises ``StartError`` (73, 74)."""
         self._files = files
-        self._reserve = Reserve(files, temporary.parent)
+        self._reserve = DiskSpaceReserve(files, temporary.parent)
         self._path = temporary.with_name(snapshot_name(meta))
-        self._temporary = temporary
+        self._temp_path = temporary
         self._encoder = SnapshotEncoder(owner, meta)
         self._synced_bytes = 0
         # This is None when the snapshot is finished, aborted or failed.
         self._file: AppendFile | None = None
         try:
-            beginning = self._encoder.begin(extra)
-            with self._disk_errors():
+            beginning = self._encoder.encode_header(extra)
+            with self._translate_disk_errors():
                 self._file = files.create(temporary)
                 self._append(beginning)
         except Exception:
@@ -142,21 +142,21 @@ class SnapshotWriter:
 
     def append(self, chunk: bytes) -> None:
         """Add a chunk. Waits for the disk after every few MiB. Raises ``StartError`` (73, 74)."""
-        file = self._open_file()
-        with self._disk_errors():
-            self._append(self._encoder.chunk(chunk))
+        file = self._require_open_file()
+        with self._translate_disk_errors():
+            self._append(self._encoder.encode_chunk(chunk))
             if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
                 file.sync()
                 self._synced_bytes = self.size_bytes
 
     def finish(self) -> Path:
         """Make the file durable, and rename it. Raises ``StartError`` (73, 74) if the disk fails."""
-        file = self._open_file()
-        with self._disk_errors():
-            self._append(self._encoder.end())
+        file = self._require_open_file()
+        with self._translate_disk_errors():
+            self._append(self._encoder.encode_trailer())
             file.sync()
             self._close()
-            self._files.rename(self._temporary, self._path)
+            self._files.rename(self._temp_path, self._path)
             self._files.sync_directory(self._path.parent)
         return self._path
 
@@ -165,14 +165,14 @@ class SnapshotWriter:
         self._close()
         # If this fails, the next start removes the file.
         with suppress(OSError):
-            if self._temporary.name in self._files.names(self._temporary.parent):
-                self._files.unlink(self._temporary)
+            if self._temp_path.name in self._files.list_directory(self._temp_path.parent):
+                self._files.unlink(self._temp_path)
 
     def _append(self, data: bytes) -> None:
         """Append the data that was encoded last. On a full disk, use the reserve, because only a snapshot
         frees the log. Its last file stays, for a start.
         """
-        file = self._open_file()
+        file = self._require_open_file()
         while True:
             try:
                 return file.append(data)
@@ -181,19 +181,19 @@ class SnapshotWriter:
                     raise
                 file.rewind(self.size_bytes - len(data))
 
-    def _open_file(self) -> AppendFile:
+    def _require_open_file(self) -> AppendFile:
         if self._file is None:
-            raise ValueError(f"{self._temporary}: the snapshot is finished, aborted or failed")
+            raise ValueError(f"{self._temp_path}: the snapshot is finished, aborted or failed")
         return self._file
 
     @contextmanager
-    def _disk_errors(self) -> Iterator[None]:
+    def _translate_disk_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
             self._close()
-            raise disk_failed(
-                self._temporary, "writing a snapshot", error, "the snapshot is aborted"
+            raise disk_failure_error(
+                self._temp_path, "writing a snapshot", error, "the snapshot is aborted"
             ) from error
 
     def _close(self) -> None:
@@ -205,13 +205,13 @@ class SnapshotWriter:
 class SnapshotReader(AbstractContextManager["SnapshotReader"]):
     """Reads a snapshot file: ``meta``, ``extra``, and its chunks by a single iteration.
 
-    The iteration only ends normally if the whole file is intact. It raises ``DamagedSnapshotError`` at the
+    The iteration only ends normally if the whole file is intact. It raises ``CorruptSnapshotError`` at the
     first damage, and ``StartError`` with 74 if the disk fails, or 78 for a newer format or another node's
     file. Close the reader, or use it as a context manager.
     """
 
     def __init__(
-        self, file: ReadFile, path: Path, owner: FileOwner | None = None, *, checks_name: bool = False
+        self, file: ReadableFile, path: Path, owner: FileOwner | None = None, *, checks_name: bool = False
     ) -> None:
         """Reads the beginning of ``file``, which is closed with the reader, or if this raises.
 
@@ -226,17 +226,17 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         self._is_done = False
         try:
             header = self._read(HEADER_BYTES)
-            self.owner, position = decode_file_header(_FIELDS, MAGIC, header, path, DamagedSnapshotError)
+            self.owner, position = decode_file_header(_FIELDS, MAGIC, header, path, CorruptSnapshotError)
             self.meta = SnapshotMeta(Index(position[0]), Term(position[1]), position[2])
             if checks_name and (name := snapshot_name(self.meta)) != path.name:
-                raise DamagedSnapshotError(path, 0, f"according to its header, the file's name is {name}")
+                raise CorruptSnapshotError(path, 0, f"according to its header, the file's name is {name}")
             self.offset = HEADER_BYTES
             if owner is not None:
                 check_owner(path, self.owner, owner)
-            self._chain: int = _U32.unpack_from(header, CRC_AT)[0]
-            kind, self.extra = self._record()
+            self._running_crc: int = _U32.unpack_from(header, CRC_OFFSET)[0]
+            kind, self.extra = self._read_record()
             if kind != SnapshotRecordType.EXTRA:
-                raise DamagedSnapshotError(path, HEADER_BYTES, f"the first record has type {kind}")
+                raise CorruptSnapshotError(path, HEADER_BYTES, f"the first record has type {kind}")
         except BaseException:
             self.close()
             raise
@@ -249,45 +249,45 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         if self._is_done:
             raise StopIteration
         start = self.offset
-        kind, payload = self._record()
+        kind, payload = self._read_record()
         if kind == SnapshotRecordType.CHUNK:
             self._chunks += 1
             return payload
         if kind != SnapshotRecordType.END:
-            raise DamagedSnapshotError(self.path, start, f"unexpected record of type {kind}")
+            raise CorruptSnapshotError(self.path, start, f"unexpected record of type {kind}")
         if payload != _END.pack(self._chunks, start):
-            raise DamagedSnapshotError(self.path, start, f"{self._chunks} chunks don't match the end record")
+            raise CorruptSnapshotError(self.path, start, f"{self._chunks} chunks don't match the end record")
         if self._read(1):
-            raise DamagedSnapshotError(self.path, self.offset, "the file continues after its end record")
+            raise CorruptSnapshotError(self.path, self.offset, "the file continues after its end record")
         self._is_done = True
         raise StopIteration
 
-    def _record(self) -> tuple[int, bytes]:
+    def _read_record(self) -> tuple[int, bytes]:
         start = self.offset
         head = self._read(_CHECKED_RECORD.size)
         if len(head) < _CHECKED_RECORD.size:
-            raise DamagedSnapshotError(self.path, start, "the file ends without its end record")
+            raise CorruptSnapshotError(self.path, start, "the file ends without its end record")
         # The type is read with the reserved bytes, so it counts as unknown if they are used.
         length, kind, checksum = _CHECKED_RECORD.unpack(head)
         if length > MAX_CHUNK_BYTES:
-            raise DamagedSnapshotError(self.path, start, f"a record of {length} bytes")
+            raise CorruptSnapshotError(self.path, start, f"a record of {length} bytes")
         payload = self._read(length)
         if len(payload) < length:
-            raise DamagedSnapshotError(self.path, start, "the file ends within a record")
-        self._chain = _extend(_extend(self._chain, head[:8]), payload)
-        if self._chain != checksum:
-            raise DamagedSnapshotError(self.path, start, "a record doesn't match its checksum")
+            raise CorruptSnapshotError(self.path, start, "the file ends within a record")
+        self._running_crc = _extend(_extend(self._running_crc, head[:8]), payload)
+        if self._running_crc != checksum:
+            raise CorruptSnapshotError(self.path, start, "a record doesn't match its checksum")
         if kind not in _TYPES:
-            raise newer(self.path, start, f"a record of type {kind}")
+            raise newer_format_error(self.path, start, f"a record of type {kind}")
         self.offset = start + len(head) + length
         return kind, payload
 
     def _read(self, size_bytes: int) -> bytes:
-        # This doesn't use ``disk_errors``, which would take longer than most reads.
+        # This doesn't use ``translate_disk_errors``, which would take longer than most reads.
         try:
             return self._file.read(size_bytes)
         except OSError as error:
-            raise disk_failed(self.path, "reading a snapshot", error) from error
+            raise disk_failure_error(self.path, "reading a snapshot", error) from error
 
     def close(self) -> None:
         self._file.close()

@@ -1,7 +1,7 @@
 """A new data directory that is prepared inside the old one, and takes its place when it has a cluster.
 
 The old data isn't touched before that, and is only moved afterwards. A crash may interrupt each step, and
-``maybe_install`` then continues:
+``maybe_install_staged`` then continues:
 
 1. ``restoring/`` gets a cluster's id. From now on, the old data is never used again.
 2. The old files move to ``replaced-by-ID/``, which is a complete data directory.
@@ -18,9 +18,9 @@ from pathlib import Path
 
 from raftkv.base.logs import get_logger
 from raftkv.errors import StartError
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
-from raftkv.storage.segment import disk_errors
+from raftkv.storage.segment import translate_disk_errors
 
 logger = get_logger(__name__)
 
@@ -33,23 +33,23 @@ _NODE_FILE = re.compile(
 )
 
 
-def maybe_install(files: Files, directory: Path) -> bool:
+def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
     """Let the staged data replace that of ``directory``, if it belongs to a cluster. The caller must have
     locked ``directory``. Returns whether it did. Raises ``StartError``.
     """
     staging = directory / STAGING_NAME
     installing = directory / _INSTALLING_NAME
-    with disk_errors(directory, "replacing the data with the restored data"):
+    with translate_disk_errors(directory, "replacing the data with the restored data"):
         if staging.is_dir() and (identity := read_identity(files, staging)) and identity.cluster_id:
             replaced = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
-            _move(files, directory, replaced)
+            _move_node_files(files, directory, replaced)
             if replaced.exists():
                 logger.warning("Moved the former data. Delete it when you don't need it", to=str(replaced))
             files.rename(staging, installing)
             files.sync_directory(directory)
         if not installing.is_dir():
             return False
-        _move(files, installing, directory)
+        _move_node_files(files, installing, directory)
         shutil.rmtree(installing)
         files.sync_directory(directory)
     return True
@@ -58,14 +58,14 @@ def maybe_install(files: Files, directory: Path) -> bool:
 def discard_staged(directory: Path) -> None:
     """Remove the staged data of ``directory``, if there is any. Raises ``StartError``."""
     staging = directory / STAGING_NAME
-    with disk_errors(staging, "removing the directory"):
+    with translate_disk_errors(staging, "removing the directory"):
         if staging.is_dir():
             # The identity goes first, so that what a crash leaves isn't taken for complete data.
             (staging / IDENTITY_NAME).unlink(missing_ok=True)
             shutil.rmtree(staging)
 
 
-def replaced_cluster_ids(files: Files, directory: Path) -> list[str]:
+def replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
     """Return the ids of the clusters whose data was moved aside in ``directory``, and can still be read."""
     found = []
     for replaced in directory.glob(f"{_REPLACED_PREFIX}*"):
@@ -75,7 +75,7 @@ def replaced_cluster_ids(files: Files, directory: Path) -> list[str]:
     return found
 
 
-def recent_cluster_ids(files: Files, directory: Path, limit: int) -> tuple[str, ...]:
+def recent_cluster_ids(files: FileSystem, directory: Path, limit: int) -> tuple[str, ...]:
     """Return the id of the cluster in ``directory``, then the id of the cluster that it replaced, and so on.
     The result ends after ``limit`` ids, or at the first folder that is missing or unreadable.
     """
@@ -88,9 +88,9 @@ def recent_cluster_ids(files: Files, directory: Path, limit: int) -> tuple[str, 
     return tuple(cluster_ids)
 
 
-def _move(files: Files, source: Path, target: Path) -> None:
+def _move_node_files(files: FileSystem, source: Path, target: Path) -> None:
     """Move a node's files. Other files, such as certificates or a backup, stay where they are."""
-    if names := list(filter(_NODE_FILE.match, files.names(source))):
+    if names := list(filter(_NODE_FILE.match, files.list_directory(source))):
         files.make_directory(target)
         for name in names:
             files.rename(source / name, target / name)

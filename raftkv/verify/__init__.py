@@ -43,6 +43,6 @@ def check(
         verdict = revisions.check(history, others)
         if not verdict:
             return verdict
-        taken = {o.revision for o in history if o.changed and o.revision is not None}
+        taken = {o.revision for o in history if o.has_changed_store and o.revision is not None}
         model = KeyValue(taken.union(others))
     return linearizability.check(history, model, timeout_s=max(0.0, timeout_s - (time.monotonic() - began)))

@@ -15,12 +15,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
-from raftkv.verify.history import Cas, ConditionNotMet, Delete, Item, Listed, Operation, Put, Read
-from raftkv.verify.verdict import Contradiction
+from raftkv.verify.history import Cas, ConditionNotMet, Delete, Item, ListResult, Operation, Put, ReadResult
+from raftkv.verify.verdict import LinearizabilityViolation
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class ObservedPut:
     """A put of unknown outcome whose effect the response of the operation ``source`` shows.
 
     The put must have been called by ``deadline_s``.
@@ -33,7 +33,7 @@ class Seen:
 
 
 @dataclass(slots=True)
-class Gaps:
+class RevisionGaps:
     """The revisions that no answered write has.
 
     ``puts`` maps revisions to the unknown puts that have them. ``missing`` has the other missing revisions in
@@ -41,13 +41,13 @@ class Gaps:
     each key among the remaining unknown writes.
     """
 
-    puts: dict[int, Seen]
+    puts: dict[int, ObservedPut]
     missing: list[int] = field(default_factory=list)
     deadlines: list[float] = field(default_factory=list)
     first_write: dict[bytes, float] = field(default_factory=dict)
     first_delete: dict[bytes, float] = field(default_factory=dict)
 
-    def may_hide(self, key: bytes, since: int, until: int, *, deletes: bool = False) -> bool:
+    def may_hide_write(self, key: bytes, since: int, until: int, *, deletes: bool = False) -> bool:
         """Whether an unknown write may have changed ``key`` at a revision in (``since``, ``until``]."""
         first = (self.first_delete if deletes else self.first_write).get(key)
         place = bisect_right(self.missing, until) - 1
@@ -56,13 +56,13 @@ class Gaps:
         return self.missing[place] > since and first <= self.deadlines[place]
 
 
-def assign(
+def match_missing_revisions(
     writes: dict[int, Operation],
     answered: list[Operation],
     unknown: list[Operation],
     others: Collection[int] = frozenset(),
-) -> Gaps:
-    """Match missing revisions with unknown writes. Raises ``Contradiction`` if that is impossible.
+) -> RevisionGaps:
+    """Match missing revisions with unknown writes. Raises ``LinearizabilityViolation`` if that is impossible.
     ``others`` are revisions of writes that are not in this history.
     """
     answered = sorted(answered, key=lambda o: o.revision or 0)
@@ -75,26 +75,30 @@ def assign(
     def deadline_s(revision: int) -> float:
         return deadlines[bisect_left(revisions, revision)]
 
-    gaps = Gaps({})
-    for key, item, operation in _items(answered):
+    gaps = RevisionGaps({})
+    for key, item, operation in _iter_observed_items(answered):
         mod = item.mod_revision
         if mod is None or mod in writes:
             # The module ``revisions`` compares this item with its write, when it replays the writes.
             continue
         if mod in others:
-            raise Contradiction(f"key {key!r} has revision {mod}, which is another client's", operation)
+            raise LinearizabilityViolation(
+                f"key {key!r} has revision {mod}, which is another client's", operation
+            )
         if mod < 1 or mod > (operation.revision or 0):
-            raise Contradiction(f"key {key!r} has revision {mod}, later than its response", operation)
+            raise LinearizabilityViolation(
+                f"key {key!r} has revision {mod}, later than its response", operation
+            )
         before = gaps.puts.get(mod)
         if before is not None and before.key != key:
-            raise Contradiction(f"revision {mod} changed two keys", before.source, operation)
-        shown = item if before is None else before.item.completed_by(item)
-        gaps.puts[mod] = Seen(key, shown, before.source if before else operation, deadline_s(mod))
+            raise LinearizabilityViolation(f"revision {mod} changed two keys", before.source, operation)
+        shown = item if before is None else before.item.fill_missing_from(item)
+        gaps.puts[mod] = ObservedPut(key, shown, before.source if before else operation, deadline_s(mod))
     left = _match_puts(gaps.puts, unknown)
     highest = revisions[-1] if revisions else 0
     lacking = highest - len(writes) - len(gaps.puts) - sum(1 <= revision <= highest for revision in others)
     if lacking > len(left):
-        raise Contradiction(
+        raise LinearizabilityViolation(
             f"there were responses with revisions up to {highest}, but {lacking} of them belong to no write"
             + (f", and only {len(left)} writes of unknown outcome may have them" if left else ""),
             *answered[-1:],
@@ -108,7 +112,7 @@ def assign(
         if call > limit:
             first = answered[bisect_left(revisions, revision)]
             reason = f"there was a response with revision {revision} before any write that may have it"
-            raise Contradiction(reason, first)
+            raise LinearizabilityViolation(reason, first)
     for operation in sorted(left, key=lambda o: o.call):
         gaps.first_write.setdefault(operation.key or b"", operation.call)
         if isinstance(operation.action, Delete):
@@ -116,19 +120,19 @@ def assign(
     return gaps
 
 
-def _items(answered: list[Operation]) -> Iterator[tuple[bytes, Item, Operation]]:
+def _iter_observed_items(answered: list[Operation]) -> Iterator[tuple[bytes, Item, Operation]]:
     """Yields all keys that exist according to a response."""
     for operation in answered:
         match operation.result:
-            case Read(item) if item is not None:
+            case ReadResult(item) if item is not None:
                 yield operation.key or b"", item, operation
             case ConditionNotMet(mod) if mod:
                 yield operation.key or b"", Item(mod_revision=mod), operation
-            case Listed(items):
+            case ListResult(items):
                 yield from ((key, item, operation) for key, item in items)
 
 
-def _match_puts(puts: dict[int, Seen], unknown: list[Operation]) -> list[Operation]:
+def _match_puts(puts: dict[int, ObservedPut], unknown: list[Operation]) -> list[Operation]:
     """Matches each observed put with an unknown put, and returns the remaining unknown writes.
 
     Each put gets the latest call that its deadline allows, so that the remaining writes can explain the most.
@@ -149,6 +153,6 @@ def _match_puts(puts: dict[int, Seen], unknown: list[Operation]) -> list[Operati
         if not fitting:
             shown = "" if seen.item.value is None else f" with value {seen.item.value[:40]!r}"
             reason = f"key {seen.key!r} was put at revision {revision}{shown}, but no client requested that"
-            raise Contradiction(reason, seen.source)
+            raise LinearizabilityViolation(reason, seen.source)
         taken.add(id(pool.pop(fitting[-1])))
     return [o for o in unknown if id(o) not in taken]

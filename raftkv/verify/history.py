@@ -105,14 +105,14 @@ class Item:
     mod_revision: int | None = None
     version: int | None = None
 
-    def completed_by(self, other: Item) -> Item:
+    def fill_missing_from(self, other: Item) -> Item:
         """This item, with the fields of ``other`` that are None here."""
         pairs = ((getattr(self, name), getattr(other, name)) for name in Item.__slots__)
         return Item(*(theirs if ours is None else ours for ours, theirs in pairs))
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class WriteResult:
     """The put or compare-and-set was applied, at ``revision``."""
 
     revision: int | None = None
@@ -120,7 +120,7 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
-class Deleted:
+class DeleteResult:
     """The result of a delete. ``deleted`` is 1 if it deleted the key, and 0 if there was none."""
 
     deleted: int
@@ -136,7 +136,7 @@ class ConditionNotMet:
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
+class ReadResult:
     """The result of a get. ``item`` is None if the key doesn't exist."""
 
     item: Item | None
@@ -144,7 +144,7 @@ class Read:
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class ListResult:
     """The result of a list: one page. ``more`` says whether the range has more keys."""
 
     items: tuple[tuple[bytes, Item], ...]
@@ -152,15 +152,15 @@ class Listed:
     revision: int | None = None
 
 
-Result = Written | Deleted | ConditionNotMet | Read | Listed
+Result = WriteResult | DeleteResult | ConditionNotMet | ReadResult | ListResult
 
-RESULTS: Mapping[type[Action], tuple[type[Result], ...]] = MappingProxyType(
+RESULT_TYPES: Mapping[type[Action], tuple[type[Result], ...]] = MappingProxyType(
     {
-        Put: (Written, ConditionNotMet),
-        Delete: (Deleted, ConditionNotMet),
-        Cas: (Written, ConditionNotMet),
-        Get: (Read,),
-        List: (Listed,),
+        Put: (WriteResult, ConditionNotMet),
+        Delete: (DeleteResult, ConditionNotMet),
+        Cas: (WriteResult, ConditionNotMet),
+        Get: (ReadResult,),
+        List: (ListResult,),
     }
 )
 
@@ -188,7 +188,7 @@ class Operation:
             raise ValueError(f"an outcome {self.outcome} {needs} result")
         if self.outcome is RecordedOutcome.OK and math.isinf(self.end):
             raise ValueError("an operation that was answered has a time of return")
-        if self.result is not None and not isinstance(self.result, RESULTS[type(self.action)]):
+        if self.result is not None and not isinstance(self.result, RESULT_TYPES[type(self.action)]):
             raise ValueError(f"'result' is not that of a {type(self.action).__name__.lower()}")
 
     @property
@@ -196,11 +196,11 @@ class Operation:
         return None if isinstance(self.action, List) else self.action.key
 
     @property
-    def stale(self) -> bool:
+    def is_stale_read(self) -> bool:
         return isinstance(self.action, Get | List) and self.action.stale
 
     @property
-    def reads_only(self) -> bool:
+    def is_read_only(self) -> bool:
         return isinstance(self.action, Get | List)
 
     @property
@@ -209,16 +209,18 @@ class Operation:
         return None if self.result is None else self.result.revision
 
     @property
-    def changed(self) -> bool:
+    def has_changed_store(self) -> bool:
         """Whether the store was changed according to the response."""
         result = self.result
-        return isinstance(result, Written) or (isinstance(result, Deleted) and result.deleted == 1)
+        return isinstance(result, WriteResult) or (isinstance(result, DeleteResult) and result.deleted == 1)
 
 
 History = list[Operation]
 
 
-def split_keys(page: List, listed: Listed, keys: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
+def split_keys_at_page_end(
+    page: List, listed: ListResult, keys: Sequence[bytes]
+) -> tuple[list[bytes], list[bytes]]:
     """Returns the ``keys`` that the page covers, and the ``keys`` in its range after its last key.
 
     ``keys`` must be in ascending order. A page that isn't full covers its whole range.

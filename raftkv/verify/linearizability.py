@@ -35,13 +35,13 @@ from raftkv.verify.history import (
     Get,
     Item,
     List,
-    Listed,
+    ListResult,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
-    Written,
-    split_keys,
+    WriteResult,
+    split_keys_at_page_end,
 )
 from raftkv.verify.models import KeyValue, Model, Register
 from raftkv.verify.verdict import LINEARIZABLE, CheckResult, Verdict
@@ -53,10 +53,10 @@ _STEPS_PER_LIMIT_CHECK = 1024
 # Successive searches allow this many unknown writes to be adjacent in the order. The last search is exact,
 # but legal histories rarely need it. Without the earlier searches, one wrong guess would affect all later
 # guesses.
-_UNKNOWN_IN_A_ROW = (1, 3, 1 << 30)
+_CONSECUTIVE_UNKNOWN_LIMITS = (1, 3, 1 << 30)
 
 
-class _LimitReached(Exception):
+class _SearchLimitReached(Exception):
     """The time or memory limit is reached."""
 
 
@@ -72,12 +72,12 @@ def check(
     """
     deadline_s = time.monotonic() + timeout_s
     model = model or KeyValue()
-    operations = [operation for operation in history if _counts(operation)]
-    parts = _parts(operations)
+    operations = [operation for operation in history if _affects_linearizability(operation)]
+    parts = _partition_by_key(operations)
     for key in sorted(parts, key=lambda key: len(parts[key])):
         pairs = parts[key]
-        settled = _settle([pair[0] for pair in pairs])
-        verdict = _check_key(key, _Search(settled, model, deadline_s, cache_bytes))
+        settled = _resolve_unknown_puts([pair[0] for pair in pairs])
+        verdict = _check_key(key, _LinearizationSearch(settled, model, deadline_s, cache_bytes))
         if not verdict:
             whole = {part: pair[1] for part, pair in zip(settled, pairs, strict=True)}
             culprits, order = (tuple(whole[o] for o in some) for some in (verdict.culprits, verdict.order))
@@ -85,7 +85,7 @@ def check(
     return LINEARIZABLE
 
 
-def _parts(operations: list[Operation]) -> dict[bytes, list[tuple[Operation, Operation]]]:
+def _partition_by_key(operations: list[Operation]) -> dict[bytes, list[tuple[Operation, Operation]]]:
     """Returns, by key, the part of each operation that concerns the key, and the operation itself."""
     parts: defaultdict[bytes, list[tuple[Operation, Operation]]] = defaultdict(list)
     for operation in operations:
@@ -93,22 +93,22 @@ def _parts(operations: list[Operation]) -> dict[bytes, list[tuple[Operation, Ope
             parts[operation.key].append((operation, operation))
     keys = sorted(parts)
     for operation in operations:
-        for key, part in _reads(operation, keys):
+        for key, part in _expand_page_to_reads(operation, keys):
             parts[key].append((part, operation))
     return parts
 
 
-def _reads(operation: Operation, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Operation]]:
+def _expand_page_to_reads(operation: Operation, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Operation]]:
     """Yields a page as one read of each key that it covers, including keys that don't exist."""
     page = operation.action
     listed = operation.result
-    if isinstance(page, List) and isinstance(listed, Listed):
+    if isinstance(page, List) and isinstance(listed, ListResult):
         items = dict(listed.items)
-        for key in sorted({*items, *split_keys(page, listed, keys)[0]}):
-            yield key, replace(operation, action=Get(key), result=Read(items.get(key), listed.revision))
+        for key in sorted({*items, *split_keys_at_page_end(page, listed, keys)[0]}):
+            yield key, replace(operation, action=Get(key), result=ReadResult(items.get(key), listed.revision))
 
 
-def _settle(operations: list[Operation]) -> list[Operation]:
+def _resolve_unknown_puts(operations: list[Operation]) -> list[Operation]:
     """Returns the operations of one key, where each unknown put returns when its value is first read.
 
     If a read shows the value of an unknown put, the put did happen. Knowing this saves the search most of its
@@ -122,7 +122,7 @@ def _settle(operations: list[Operation]) -> list[Operation]:
     )
     seen: dict[bytes, tuple[float, Item]] = {}
     for o in operations:
-        if isinstance(o.action, Get) and not o.stale and isinstance(o.result, Read):
+        if isinstance(o.action, Get) and not o.is_stale_read and isinstance(o.result, ReadResult):
             item = o.result.item
             if item is not None and item.value is not None and writers[item.value] == 1:
                 seen[item.value] = min(seen.get(item.value, (o.end, item)), (o.end, item), key=lambda s: s[0])
@@ -132,46 +132,46 @@ def _settle(operations: list[Operation]) -> list[Operation]:
             end, item = seen[o.action.value]
             # If the value was read before the put was called, the search will report that.
             if end >= o.call:
-                result = Written(item.mod_revision, item.version)
+                result = WriteResult(item.mod_revision, item.version)
                 o = replace(o, outcome=RecordedOutcome.OK, end=end, result=result)  # noqa: PLW2901
         settled.append(o)
     return settled
 
 
-def _counts(operation: Operation) -> bool:
+def _affects_linearizability(operation: Operation) -> bool:
     """Whether the operation matters: failures had no effect, and reads without a response show nothing."""
     if operation.outcome is RecordedOutcome.OK:
-        return not operation.stale
-    return operation.outcome is RecordedOutcome.UNKNOWN and not operation.reads_only
+        return not operation.is_stale_read
+    return operation.outcome is RecordedOutcome.UNKNOWN and not operation.is_read_only
 
 
-def _check_key(key: bytes, search: _Search) -> Verdict:
+def _check_key(key: bytes, search: _LinearizationSearch) -> Verdict:
     try:
-        bounds = _UNKNOWN_IN_A_ROW if search.unknown else (0,)
+        bounds = _CONSECUTIVE_UNKNOWN_LIMITS if search.unknown else (0,)
         fits = search.run_greedily() or any(search.run(bound) for bound in bounds)
-    except _LimitReached as error:
-        return Verdict(CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck, search.longest)
+    except _SearchLimitReached as error:
+        return Verdict(CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck, search.longest_order)
     if fits:
         return LINEARIZABLE
     reason = f"key {key!r}: no order of its operations explains all results"
-    return Verdict(CheckResult.NOT_LINEARIZABLE, reason, search.stuck, search.longest)
+    return Verdict(CheckResult.NOT_LINEARIZABLE, reason, search.stuck, search.longest_order)
 
 
-# ``_Done`` describes the linearized operations. ``first`` is the first remaining operation, and all before it
+# ``_LinearizedSet`` describes the linearized operations. ``first`` is the first remaining operation, and all before it
 # are linearized. So the bits of ``window`` begin there, and there are only as many as operations are
 # concurrent. ``lost`` has the unknown writes as bits. ``chained`` is the number of operations from the chain
 # of revisions.
-_Done = tuple[int, int, int, int]  # (first, window, lost, chained)
-_NOTHING: _Done = (0, 0, 0, 0)
-# A frame of the search's stack has the linearized operation, then the state, the ``_Done`` and the number of
+_LinearizedSet = tuple[int, int, int, int]  # (first, window, lost, chained)
+_NOTHING_LINEARIZED: _LinearizedSet = (0, 0, 0, 0)
+# A frame of the search's stack has the linearized operation, then the state, the ``_LinearizedSet`` and the number of
 # adjacent unknown writes before it, and the alternatives that are left.
-_Frame = tuple[int, Hashable, _Done, int, Iterator[tuple[int, Hashable]]]
+_Frame = tuple[int, Hashable, _LinearizedSet, int, Iterator[tuple[int, Hashable]]]
 
 
-class _Search:
+class _LinearizationSearch:
     """Searches for a linearization of the operations on one key.
 
-    Candidates are numbered: first the answered operations by their ends, then the unknown writes. ``longest``
+    Candidates are numbered: first the answered operations by their ends, then the unknown writes. ``longest_order``
     is the longest order found, and ``stuck`` has the operations that didn't fit next.
     """
 
@@ -184,7 +184,7 @@ class _Search:
         self.unknown = sorted(
             (o for o in operations if o.outcome is not RecordedOutcome.OK), key=lambda o: o.call
         )
-        self.longest: tuple[Operation, ...] = ()
+        self.longest_order: tuple[Operation, ...] = ()
         self.stuck: tuple[Operation, ...] = ()
         self._model = model
         self._deadline_s = deadline_s
@@ -195,7 +195,7 @@ class _Search:
         self._earliest_call = [*calls][::-1]
         # The chain has the answered operations with revisions, ordered by revision.
         chain = sorted(
-            (o.revision, not o.changed, o.call, place)
+            (o.revision, not o.has_changed_store, o.call, place)
             for place, o in enumerate(self.known)
             if model.by_revision and o.revision is not None
         )
@@ -214,7 +214,7 @@ class _Search:
         A write that may happen now may also happen later, so it is enough to try the first of equal writes.
         Values that were never read count as equal.
         """
-        items = [o.result.item for o in self.known if isinstance(o.result, Read)]
+        items = [o.result.item for o in self.known if isinstance(o.result, ReadResult)]
         seen = {item.value for item in items if item is not None}
         seen |= {o.action.expected for o in (*self.known, *self.unknown) if isinstance(o.action, Cas)}
         last: dict[tuple[Action, bool], int] = {}
@@ -228,7 +228,7 @@ class _Search:
             last[equal] = 1 << place
         return before
 
-    def _link_all(self) -> None:
+    def _reset_linked_list(self) -> None:
         end = len(self.known)
         self._next = [*range(1, end + 1), 0]
         self._previous = [end, *range(end)]
@@ -246,23 +246,23 @@ class _Search:
             return False
         reads = defaultdict[Hashable, list[int]](list)
         for place, operation in enumerate(self.known):
-            if isinstance(operation.result, Read) and operation.result.item is not None:
+            if isinstance(operation.result, ReadResult) and operation.result.item is not None:
                 seen = (operation.result.item.value,)
                 reads[seen].append(place)
-        self._link_all()
+        self._reset_linked_list()
         state: Hashable = self._model.initial
         for _ in self.known:
-            options = self._options(state, _NOTHING, try_unknown=False)
-            option = next((each for each in options if self._can_follow(each[0], reads[each[1]])), None)
+            options = self._iter_candidates(state, _NOTHING_LINEARIZED, try_unknown=False)
+            option = next((each for each in options if self._can_reads_follow(each[0], reads[each[1]])), None)
             if option is None:
                 return False
             place, state = option
             self._unlink(place)
         return True
 
-    def _can_follow(self, place: int, reads: list[int]) -> bool:
+    def _can_reads_follow(self, place: int, reads: list[int]) -> bool:
         """Whether no other operation has to come between the one at ``place`` and the ``reads``."""
-        if not self.known[place].changed:
+        if not self.known[place].has_changed_store:
             return True
         other = self._next[len(self.known)]
         while other == place or other in reads:
@@ -272,21 +272,21 @@ class _Search:
     def run(self, in_a_row: int) -> bool:
         """Whether there is an order with at most ``in_a_row`` adjacent unknown writes."""
         end = left = len(self.known)
-        self._link_all()
+        self._reset_linked_list()
         state: Hashable = self._model.initial
-        cache: set[tuple[_Done, Hashable]] = set()
+        cache: set[tuple[_LinearizedSet, Hashable]] = set()
         stack: list[_Frame] = []
-        done = _NOTHING
+        done = _NOTHING_LINEARIZED
         row = 0
         steps = 0
-        options = self._options(state, done, row < in_a_row)
+        options = self._iter_candidates(state, done, row < in_a_row)
         while left:
             steps += 1
             if steps % _STEPS_PER_LIMIT_CHECK == 0:
                 self._check_limits(len(cache))
             option = next(options, None)
             if option is None:
-                self._remember_longest(stack, done)
+                self._record_longest_order(stack, done)
                 if not stack:
                     return False
                 place, state, done, row, options = stack.pop()
@@ -295,7 +295,7 @@ class _Search:
                     left += 1
                 continue
             place, after = option
-            now_done = self._with(done, place)
+            now_done = self._mark_linearized(done, place)
             if (now_done, after) in cache:
                 continue
             cache.add((now_done, after))
@@ -306,10 +306,10 @@ class _Search:
             state = after
             done = now_done
             row = 0 if place < end else row + 1
-            options = self._options(state, done, row < in_a_row)
+            options = self._iter_candidates(state, done, row < in_a_row)
         return True
 
-    def _with(self, done: _Done, place: int) -> _Done:
+    def _mark_linearized(self, done: _LinearizedSet, place: int) -> _LinearizedSet:
         """Returns ``done`` with ``place`` added. ``place`` must still be in the linked list."""
         first, window, lost, chained = done
         if place >= len(self.known):
@@ -318,18 +318,20 @@ class _Search:
         chained += self._rank[place] is not None
         return left, (window | 1 << (place - first)) >> (left - first), lost, chained
 
-    def _options(self, state: Hashable, done: _Done, try_unknown: bool) -> Iterator[tuple[int, Hashable]]:
+    def _iter_candidates(
+        self, state: Hashable, done: _LinearizedSet, try_unknown: bool
+    ) -> Iterator[tuple[int, Hashable]]:
         """Yields the candidates for the next place and the state after each, ordered by their returns."""
         step = self._model.step
         end = len(self.known)
         _, _, lost, chained = done
         changing = []
-        for place in self._next_in_time():
+        for place in self._iter_eligible_operations():
             if self._rank[place] in (None, chained):
                 after = step(state, self.known[place])
                 # An operation that writes nothing may as well be here as later. That isn't so for a put
                 # of the current value, which would change something after a deletion.
-                if after == state and not self.known[place].changed:
+                if after == state and not self.known[place].has_changed_store:
                     yield place, after
                     return
                 if after is not None:
@@ -350,7 +352,7 @@ class _Search:
             if after is not None and (following is None or self._model.leaves_room(after, following)):
                 yield end + place, after
 
-    def _next_in_time(self) -> Iterator[int]:
+    def _iter_eligible_operations(self) -> Iterator[int]:
         """Yields the answered operations that were called before the first remaining return."""
         end = len(self.known)
         place = self._next[end]
@@ -360,19 +362,19 @@ class _Search:
                 yield place
             place = self._next[place]
 
-    def _remember_longest(self, stack: list[_Frame], done: _Done) -> None:
+    def _record_longest_order(self, stack: list[_Frame], done: _LinearizedSet) -> None:
         """Remember the longest order for the report."""
-        if self.stuck and len(stack) <= len(self.longest):
+        if self.stuck and len(stack) <= len(self.longest_order):
             return
         every = [*self.known, *self.unknown]
-        self.longest = tuple(every[frame[0]] for frame in stack)
-        stuck = [self.known[place] for place in self._next_in_time()]
+        self.longest_order = tuple(every[frame[0]] for frame in stack)
+        stuck = [self.known[place] for place in self._iter_eligible_operations()]
         # The next operation by revision may have been called later.
         chained = done[3]
         self.stuck = tuple(dict.fromkeys([*stuck, *self._chain[chained : chained + 1]]))
 
     def _check_limits(self, cached: int) -> None:
         if time.monotonic() >= self._deadline_s:
-            raise _LimitReached("the time limit was reached before the search ended")
+            raise _SearchLimitReached("the time limit was reached before the search ended")
         if cached > self._max_cached:
-            raise _LimitReached(f"the memory limit was reached at {cached:,} states")
+            raise _SearchLimitReached(f"the memory limit was reached at {cached:,} states")

@@ -18,12 +18,12 @@ from raftkv.verify.history import (
     ConditionKind,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     Operation,
     Put,
-    Read,
-    Written,
+    ReadResult,
+    WriteResult,
 )
 
 
@@ -58,7 +58,7 @@ class Register:
 
     def step(self, state: tuple[bytes, ...], operation: Operation) -> tuple[bytes, ...] | None:
         match operation.action, operation.result:
-            case Put(_, value, None), Written() | None:
+            case Put(_, value, None), WriteResult() | None:
                 return (value,)
             case Cas(_, expected, value), result:
                 if state == (expected,):
@@ -66,11 +66,11 @@ class Register:
                 return state if isinstance(result, ConditionNotMet) else None
             case Delete(_, None), None:
                 return () if state else None
-            case Delete(_, None), Deleted(deleted):
+            case Delete(_, None), DeleteResult(deleted):
                 return () if deleted == len(state) else None
-            case Get(), Read(None):
+            case Get(), ReadResult(None):
                 return state if not state else None
-            case Get(), Read(item) if item is not None:
+            case Get(), ReadResult(item) if item is not None:
                 return state if state and item.value in (None, state[0]) else None
         raise ValueError(f"not an operation of a register: {operation.action}")
 
@@ -93,11 +93,11 @@ class KeyState(NamedTuple):
     floor: int
 
     @property
-    def absent(self) -> bool:
+    def is_absent(self) -> bool:
         return self.version == 0
 
 
-_FRESH = KeyState(b"", 0, 0, 0, 0)
+_INITIAL_STATE = KeyState(b"", 0, 0, 0, 0)
 
 
 class KeyValue:
@@ -110,17 +110,23 @@ class KeyValue:
     """
 
     by_revision = True
-    initial = _FRESH
+    initial = _INITIAL_STATE
 
     def __init__(self, taken: Collection[int] = ()) -> None:
-        self._last = max(taken, default=0)
+        self._last_revision = max(taken, default=0)
         taken = frozenset(taken)
-        self._free = [revision for revision in range(1, self._last) if revision not in taken]
+        self._free_revisions = [
+            revision for revision in range(1, self._last_revision) if revision not in taken
+        ]
 
-    def _first_free(self, floor: int) -> int:
+    def _next_free_revision(self, floor: int) -> int:
         """The first revision above ``floor`` that isn't taken."""
-        place = bisect_right(self._free, floor)
-        return self._free[place] if place < len(self._free) else max(floor, self._last) + 1
+        place = bisect_right(self._free_revisions, floor)
+        return (
+            self._free_revisions[place]
+            if place < len(self._free_revisions)
+            else max(floor, self._last_revision) + 1
+        )
 
     def step(self, state: KeyState, operation: Operation) -> KeyState | None:
         action = operation.action
@@ -129,24 +135,28 @@ class KeyValue:
         if revision is not None and revision < state.floor:
             return None
         match action, result:
-            case Get(), Read():
-                return _read(state, result)
+            case Get(), ReadResult():
+                return _apply_read(state, result)
             case (Put() | Delete()) as write, ConditionNotMet():
-                return _refused(state, write.condition, result)
-            case Put(), (Written() | None) as written:
-                given = _given(state, action.condition)
-                return None if given is None else _put(given, action.value, written, self._first_free)
-            case Delete(), (Deleted() | None) as deleted:
-                given = _given(state, action.condition)
-                return None if given is None else _delete(given, deleted, self._first_free)
+                return _apply_failed_condition(state, write.condition, result)
+            case Put(), (WriteResult() | None) as written:
+                given = _assume_condition(state, action.condition)
+                return (
+                    None
+                    if given is None
+                    else _apply_put(given, action.value, written, self._next_free_revision)
+                )
+            case Delete(), (DeleteResult() | None) as deleted:
+                given = _assume_condition(state, action.condition)
+                return None if given is None else _apply_delete(given, deleted, self._next_free_revision)
         raise ValueError(f"not an operation of a key-value store: {action}")
 
     def leaves_room(self, state: KeyState, following: Operation) -> bool:
-        return following.revision is None or state.floor + following.changed <= following.revision
+        return following.revision is None or state.floor + following.has_changed_store <= following.revision
 
 
-def _put(
-    state: KeyState, value: bytes, written: Written | None, first_free: Callable[[int], int]
+def _apply_put(
+    state: KeyState, value: bytes, written: WriteResult | None, first_free: Callable[[int], int]
 ) -> KeyState | None:
     revision = written.revision if written else None
     version = state.version + 1
@@ -156,37 +166,41 @@ def _put(
         return None
     floor = first_free(state.floor) if revision is None else revision
     mod = -floor if revision is None else revision
-    return KeyState(value, mod if state.absent else state.create, mod, version, floor)
+    return KeyState(value, mod if state.is_absent else state.create, mod, version, floor)
 
 
-def _delete(state: KeyState, deleted: Deleted | None, first_free: Callable[[int], int]) -> KeyState | None:
+def _apply_delete(
+    state: KeyState, deleted: DeleteResult | None, first_free: Callable[[int], int]
+) -> KeyState | None:
     revision = deleted.revision if deleted else None
     if deleted and deleted.deleted == 0:
-        return _at_least(state, revision) if state.absent else None
-    if state.absent or (revision is not None and revision <= state.floor):
+        return _raise_revision_floor(state, revision) if state.is_absent else None
+    if state.is_absent or (revision is not None and revision <= state.floor):
         return None
-    return _FRESH._replace(floor=first_free(state.floor) if revision is None else revision)
+    return _INITIAL_STATE._replace(floor=first_free(state.floor) if revision is None else revision)
 
 
-def _read(state: KeyState, read: Read) -> KeyState | None:
+def _apply_read(state: KeyState, read: ReadResult) -> KeyState | None:
     item = read.item
-    if item is None or state.absent:
-        return _at_least(state, read.revision) if item is None and state.absent else None
+    if item is None or state.is_absent:
+        return _raise_revision_floor(state, read.revision) if item is None and state.is_absent else None
     if item.value not in (None, state.value) or item.version not in (None, state.version):
         return None
-    seen = _with_mod(state, item.mod_revision, read.revision)
+    seen = _observe_mod_revision(state, item.mod_revision, read.revision)
     if seen is None or item.create_revision is None:
         return seen
     create = item.create_revision
-    if not _may_be(seen.create, create) or (seen.mod >= 0 and create > seen.mod):
+    if not _is_revision_compatible(seen.create, create) or (seen.mod >= 0 and create > seen.mod):
         return None
     return seen._replace(create=create)
 
 
-def _refused(state: KeyState, condition: Condition | None, result: ConditionNotMet) -> KeyState | None:
+def _apply_failed_condition(
+    state: KeyState, condition: Condition | None, result: ConditionNotMet
+) -> KeyState | None:
     if condition is None:
         return None
-    seen = _with_mod(state, result.mod_revision, result.revision)
+    seen = _observe_mod_revision(state, result.mod_revision, result.revision)
     if seen is None:
         return None
     if seen.mod < 0 and condition.kind not in (ConditionKind.EXISTS, ConditionKind.ABSENT):
@@ -195,7 +209,7 @@ def _refused(state: KeyState, condition: Condition | None, result: ConditionNotM
     return None if condition.holds(seen.mod) else seen
 
 
-def _given(state: KeyState, condition: Condition | None) -> KeyState | None:
+def _assume_condition(state: KeyState, condition: Condition | None) -> KeyState | None:
     """Returns the state with what follows from ``condition`` having held, or None if it can't have."""
     if condition is None:
         return state
@@ -204,25 +218,27 @@ def _given(state: KeyState, condition: Condition | None) -> KeyState | None:
     if condition.kind is ConditionKind.REVISION_NOT_IN:
         # The state is kept as it is, which is lenient: a state can't remember which revisions are excluded.
         return state
-    possible = [revision for revision in condition.revisions if _may_be(state.mod, revision)]
+    possible = [revision for revision in condition.revisions if _is_revision_compatible(state.mod, revision)]
     if len(possible) == 1:
-        return _with_mod(state, possible[0], None)
+        return _observe_mod_revision(state, possible[0], None)
     return state if possible else None
 
 
-def _with_mod(state: KeyState, mod: int | None, revision: int | None) -> KeyState | None:
+def _observe_mod_revision(state: KeyState, mod: int | None, revision: int | None) -> KeyState | None:
     """The state after its mod_revision was observed to be ``mod`` in a store at ``revision``."""
     if mod is None:
-        return _at_least(state, revision)
-    if not _may_be(state.mod, mod) or (revision is not None and mod > revision):
+        return _raise_revision_floor(state, revision)
+    if not _is_revision_compatible(state.mod, mod) or (revision is not None and mod > revision):
         return None
     create = mod if state.version == 1 else state.create
-    return _at_least(state._replace(mod=mod, create=create, floor=max(state.floor, mod)), revision)
+    return _raise_revision_floor(
+        state._replace(mod=mod, create=create, floor=max(state.floor, mod)), revision
+    )
 
 
-def _may_be(held: int, seen: int) -> bool:
+def _is_revision_compatible(held: int, seen: int) -> bool:
     return seen == held if held >= 0 else seen >= -held
 
 
-def _at_least(state: KeyState, revision: int | None) -> KeyState:
+def _raise_revision_floor(state: KeyState, revision: int | None) -> KeyState:
     return state if revision is None or revision <= state.floor else state._replace(floor=revision)

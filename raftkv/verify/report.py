@@ -15,16 +15,16 @@ from raftkv.verify.history import (
     Condition,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     Item,
     List,
-    Listed,
+    ListResult,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
-    Written,
+    WriteResult,
 )
 from raftkv.verify.verdict import Verdict
 
@@ -35,15 +35,18 @@ _BAR_COLUMNS = 60
 _REASON_COLUMNS = 110
 
 
-def text(history: Iterable[Operation], verdict: Verdict) -> str:
+def render_text(history: Iterable[Operation], verdict: Verdict) -> str:
     """Returns the report as text, which ends with a newline.
 
     It has the reason, one line per operation with its interval as a bar, and the end of the longest order
     that fits. ``!`` marks operations that don't fit, and ``~`` a missing response.
     """
-    shown = window(history, verdict)
-    place = _Columns(shown)
-    rows = [((o.client, asked(o), answered(o)), place.bar(o), o in verdict.culprits) for o in shown]
+    shown = select_relevant_operations(history, verdict)
+    place = _TimelineLayout(shown)
+    rows = [
+        ((o.client, format_operation(o), format_result(o)), place.render_bar(o), o in verdict.culprits)
+        for o in shown
+    ]
     widths = [max(map(len, column)) for column in zip(*(words for words, *_ in rows), strict=True)]
     lines = [*textwrap.wrap(verdict.reason, _REASON_COLUMNS), ""]
     for words, bar, culprit in rows:
@@ -54,24 +57,29 @@ def text(history: Iterable[Operation], verdict: Verdict) -> str:
         if len(verdict.order) > MAX_ORDER_OPERATIONS:
             lines.append(f"  ... {len(verdict.order) - MAX_ORDER_OPERATIONS:,} before")
         for operation in verdict.order[-MAX_ORDER_OPERATIONS:]:
-            lines.append(f"  {operation.client}  {asked(operation)}  {answered(operation)}")
+            lines.append(f"  {operation.client}  {format_operation(operation)}  {format_result(operation)}")
     return "\n".join(lines) + "\n"
 
 
-def page(history: Iterable[Operation], verdict: Verdict) -> str:
+def render_html(history: Iterable[Operation], verdict: Verdict) -> str:
     """Returns the report as one HTML page."""
-    shown = window(history, verdict)
-    place = _Columns(shown)
+    shown = select_relevant_operations(history, verdict)
+    place = _TimelineLayout(shown)
     rows = []
     for operation in shown:
-        left, right = place.span(operation)
+        left, right = place.column_range(operation)
         kind = "culprit" if operation in verdict.culprits else operation.outcome.value
         style = f"margin-left:{left / _BAR_COLUMNS:.1%};width:{(right - left + 1) / _BAR_COLUMNS:.1%}"
-        cells = (html.escape(cell) for cell in (operation.client, asked(operation), answered(operation)))
+        cells = (
+            html.escape(cell)
+            for cell in (operation.client, format_operation(operation), format_result(operation))
+        )
         times = f"{operation.call:.6f} to {operation.end:.6f} s"
         bar = f'<td class="t"><div class="{kind}" title="{times}" style="{style}"></div></td>'
         rows.append("<tr>" + "".join(f"<td>{cell}</td>" for cell in cells) + bar + "</tr>")
-    last = [f"{o.client}: {asked(o)} {answered(o)}" for o in verdict.order[-MAX_ORDER_OPERATIONS:]]
+    last = [
+        f"{o.client}: {format_operation(o)} {format_result(o)}" for o in verdict.order[-MAX_ORDER_OPERATIONS:]
+    ]
     order = "".join(f"<li>{html.escape(line)}</li>" for line in last)
     after = f"<p>The longest order that fits (its end):</p><ol>{order}</ol>" if order else ""
     return (
@@ -83,7 +91,7 @@ def page(history: Iterable[Operation], verdict: Verdict) -> str:
     )
 
 
-def window(history: Iterable[Operation], verdict: Verdict) -> list[Operation]:
+def select_relevant_operations(history: Iterable[Operation], verdict: Verdict) -> list[Operation]:
     """Returns the operations to show, ordered by their calls.
 
     These are the operations that don't fit, and the closest overlapping or earlier operations on their keys.
@@ -105,7 +113,7 @@ def window(history: Iterable[Operation], verdict: Verdict) -> list[Operation]:
     return sorted([*culprits, *near[: MAX_SHOWN_OPERATIONS - len(culprits)]], key=lambda o: (o.call, o.end))
 
 
-class _Columns:
+class _TimelineLayout:
     """Converts times to columns. Only the order of events matters, so the distances are not to scale."""
 
     def __init__(self, operations: list[Operation]) -> None:
@@ -114,70 +122,81 @@ class _Columns:
         step = (_BAR_COLUMNS - 1) / max(1, len(times) - 1)
         self._column = {moment: round(place * step) for place, moment in enumerate(times)}
 
-    def span(self, operation: Operation) -> tuple[int, int]:
+    def column_range(self, operation: Operation) -> tuple[int, int]:
         """The first and last column, both included."""
         left = self._column[operation.call]
         if operation.outcome is not RecordedOutcome.OK:
             return left, _BAR_COLUMNS - 1
         return left, self._column[operation.end]
 
-    def bar(self, operation: Operation) -> str:
-        left, right = self.span(operation)
+    def render_bar(self, operation: Operation) -> str:
+        left, right = self.column_range(operation)
         width = right - left + 1
         if operation.outcome is not RecordedOutcome.OK:
             return " " * left + "|" + "~" * (width - 1)
         return " " * left + ("|" if width == 1 else "|" + "-" * (width - 2) + "|")
 
 
-def asked(operation: Operation) -> str:
+def format_operation(operation: Operation) -> str:
     match operation.action:
         case Put(key, value, condition):
-            return f"put {_name(key)}={_name(value)}{_given(condition)}"
+            return f"put {_format_bytes(key)}={_format_bytes(value)}{_format_condition(condition)}"
         case Delete(key, condition):
-            return f"delete {_name(key)}{_given(condition)}"
+            return f"delete {_format_bytes(key)}{_format_condition(condition)}"
         case Get(key, stale):
-            return f"get {_name(key)}" + " (stale)" * stale
+            return f"get {_format_bytes(key)}" + " (stale)" * stale
         case Cas(key, expected, value):
-            return f"cas {_name(key)}: {_name(expected)} to {_name(value)}"
+            return f"cas {_format_bytes(key)}: {_format_bytes(expected)} to {_format_bytes(value)}"
         case List(start, end, limit, reverse, stale):
-            to = "" if end is None else _name(end)
-            return f"list {_name(start)}..{to} limit {limit}" + " reverse" * reverse + " (stale)" * stale
+            to = "" if end is None else _format_bytes(end)
+            return (
+                f"list {_format_bytes(start)}..{to} limit {limit}" + " reverse" * reverse + " (stale)" * stale
+            )
 
 
-def answered(operation: Operation) -> str:
+def format_result(operation: Operation) -> str:
     match operation.result:
         case None:
             return f"{operation.outcome.value}"
-        case Written(revision, version):
-            words = ["done", _number("v", version)]
-        case Deleted(deleted, revision):
+        case WriteResult(revision, version):
+            words = ["done", _format_labeled_number("v", version)]
+        case DeleteResult(deleted, revision):
             words = ["done" if deleted else "nothing to delete"]
         case ConditionNotMet(mod, revision):
-            words = ["refused", _number("mod", mod)]
-        case Read(item, revision):
-            words = ["none"] if item is None else [_item(item)]
-        case Listed(items, more, revision):
-            shown = " ".join(_name(key) for key, _ in items[:4])
+            words = ["refused", _format_labeled_number("mod", mod)]
+        case ReadResult(item, revision):
+            words = ["none"] if item is None else [_format_item(item)]
+        case ListResult(items, more, revision):
+            shown = " ".join(_format_bytes(key) for key, _ in items[:4])
             words = [f"{len(items)} keys: {shown}", "..." * (len(items) > 4), "more" * bool(more)]
-    return " ".join(filter(None, [*words, _number("@", revision)]))
+    return " ".join(filter(None, [*words, _format_labeled_number("@", revision)]))
 
 
-def _item(item: Item) -> str:
-    value = "there" if item.value is None else _name(item.value)
-    return " ".join(filter(None, [value, _number("mod", item.mod_revision), _number("v", item.version)]))
+def _format_item(item: Item) -> str:
+    value = "there" if item.value is None else _format_bytes(item.value)
+    return " ".join(
+        filter(
+            None,
+            [
+                value,
+                _format_labeled_number("mod", item.mod_revision),
+                _format_labeled_number("v", item.version),
+            ],
+        )
+    )
 
 
-def _number(name: str, number: int | None) -> str:
+def _format_labeled_number(name: str, number: int | None) -> str:
     return "" if number is None else f"{name}{number}"
 
 
-def _given(condition: Condition | None) -> str:
+def _format_condition(condition: Condition | None) -> str:
     if condition is None:
         return ""
     return f" if {condition.kind.value} {','.join(map(str, condition.revisions))}".rstrip()
 
 
-def _name(raw: bytes) -> str:
+def _format_bytes(raw: bytes) -> str:
     """Returns bytes as shortened ASCII on one line."""
     shown = ascii(raw.decode("utf-8", "surrogateescape"))[1:-1]
     return shown if len(shown) <= _MAX_VALUE_CHARS else shown[: _MAX_VALUE_CHARS - 3] + "..."

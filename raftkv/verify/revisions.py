@@ -21,66 +21,72 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from raftkv.verify.gaps import Gaps, assign
+from raftkv.verify.gaps import RevisionGaps, match_missing_revisions
 from raftkv.verify.history import (
     Condition,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Item,
     List,
-    Listed,
+    ListResult,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
-    Written,
-    split_keys,
+    WriteResult,
+    split_keys_at_page_end,
 )
-from raftkv.verify.verdict import LINEARIZABLE, Contradiction, Verdict
+from raftkv.verify.verdict import LINEARIZABLE, LinearizabilityViolation, Verdict
 
 
 def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -> Verdict:
     """Checks what revisions can show. ``others`` are revisions of writes that aren't in the history."""
     operations = list(history)
     answered = [o for o in operations if o.outcome is RecordedOutcome.OK and o.revision is not None]
-    unknown = [o for o in operations if o.outcome is RecordedOutcome.UNKNOWN and not o.reads_only]
+    unknown = [o for o in operations if o.outcome is RecordedOutcome.UNKNOWN and not o.is_read_only]
     # An answered write whose revision wasn't observed is treated as an unknown write.
-    unknown += [o for o in operations if o.outcome is RecordedOutcome.OK and o.revision is None and o.changed]
+    unknown += [
+        o
+        for o in operations
+        if o.outcome is RecordedOutcome.OK and o.revision is None and o.has_changed_store
+    ]
     try:
-        writes = _writes(answered)
-        _check_real_time(answered)
+        writes = _index_writes_by_revision(answered)
+        _check_real_time_order(answered)
         for revision in writes.keys() & set(others):
             reason = f"a write has revision {revision}, which is another client's"
-            raise Contradiction(reason, writes[revision])
-        gaps = assign(writes, answered, unknown, others)
-        replay = _Replay(gaps)
-        reads = deque(sorted((o for o in answered if not o.changed), key=lambda o: o.revision or 0))
+            raise LinearizabilityViolation(reason, writes[revision])
+        gaps = match_missing_revisions(writes, answered, unknown, others)
+        replay = _HistoryReplayer(gaps)
+        reads = deque(sorted((o for o in answered if not o.has_changed_store), key=lambda o: o.revision or 0))
         for revision in sorted({*writes, *gaps.puts}):
             while reads and (reads[0].revision or 0) < revision:
-                replay.read(reads.popleft())
-            replay.write(revision, writes.get(revision))
+                replay.check_read(reads.popleft())
+            replay.apply_write(revision, writes.get(revision))
         for operation in reads:
-            replay.read(operation)
-    except Contradiction as found:
+            replay.check_read(operation)
+    except LinearizabilityViolation as found:
         return found.verdict
     return LINEARIZABLE
 
 
-def _writes(answered: list[Operation]) -> dict[int, Operation]:
+def _index_writes_by_revision(answered: list[Operation]) -> dict[int, Operation]:
     writes: dict[int, Operation] = {}
     for operation in answered:
-        if operation.changed:
+        if operation.has_changed_store:
             revision = operation.revision or 0
             if revision < 1:
-                raise Contradiction("a write has revision 0, that of the empty store", operation)
+                raise LinearizabilityViolation("a write has revision 0, that of the empty store", operation)
             if revision in writes:
-                raise Contradiction(f"two writes have revision {revision}", writes[revision], operation)
+                raise LinearizabilityViolation(
+                    f"two writes have revision {revision}", writes[revision], operation
+                )
             writes[revision] = operation
     return writes
 
 
-def _check_real_time(answered: list[Operation]) -> None:
+def _check_real_time_order(answered: list[Operation]) -> None:
     by_end = sorted(answered, key=lambda o: o.end)
     highest: Operation | None = None
     position = 0
@@ -89,20 +95,20 @@ def _check_real_time(answered: list[Operation]) -> None:
             if highest is None or (by_end[position].revision or 0) > (highest.revision or 0):
                 highest = by_end[position]
             position += 1
-        if highest is None or operation.stale:
+        if highest is None or operation.is_stale_read:
             continue
         revision = operation.revision or 0
         before = highest.revision or 0
-        if operation.changed and revision <= before:
+        if operation.has_changed_store and revision <= before:
             reason = f"a write has revision {revision}, but {before} was returned before it was called"
-            raise Contradiction(reason, highest, operation)
+            raise LinearizabilityViolation(reason, highest, operation)
         if revision < before:
             reason = f"a response has revision {revision}, but {before} was returned before its call"
-            raise Contradiction(reason, highest, operation)
+            raise LinearizabilityViolation(reason, highest, operation)
 
 
 @dataclass(slots=True)
-class _Known:
+class _KnownKeyState:
     """What is known of a key: its ``item`` since revision ``since``, and the last response that showed it."""
 
     item: Item | None
@@ -110,138 +116,146 @@ class _Known:
     source: Operation | None
 
 
-class _Replay:
+class _HistoryReplayer:
     """The store according to the writes, revision by revision."""
 
-    def __init__(self, gaps: Gaps) -> None:
+    def __init__(self, gaps: RevisionGaps) -> None:
         self._gaps = gaps
-        self._keys: dict[bytes, _Known] = {}
+        self._keys: dict[bytes, _KnownKeyState] = {}
         # These keys exist, in ascending order.
-        self._present: list[bytes] = []
+        self._existing_keys: list[bytes] = []
 
-    def write(self, revision: int, operation: Operation | None) -> None:
+    def apply_write(self, revision: int, operation: Operation | None) -> None:
         """Apply the write of this revision; None means an observed put of unknown outcome."""
         if operation is None:
             seen = self._gaps.puts[revision]
-            item = self._new_version(seen.key, seen.item, revision, seen.source)
-            self._set(seen.key, item, revision, seen.source)
+            item = self._infer_new_version(seen.key, seen.item, revision, seen.source)
+            self._set_key_state(seen.key, item, revision, seen.source)
             return
         action = operation.action
         result = operation.result
         if not isinstance(action, Put | Delete):
             raise ValueError(f"not an operation of a key-value store: {action}")
-        known = self._known(action.key)
-        hidden = self._gaps.may_hide(action.key, known.since, revision - 1)
-        if not hidden and not _holds(action.condition, known.item):
-            raise self._contradiction(operation, known, "a write was applied, but its condition didn't hold")
+        known = self._get_key_state(action.key)
+        hidden = self._gaps.may_hide_write(action.key, known.since, revision - 1)
+        if not hidden and not _condition_holds(action.condition, known.item):
+            raise self._make_violation(operation, known, "a write was applied, but its condition didn't hold")
         if isinstance(action, Delete):
             if known.item is None and not hidden:
-                raise self._contradiction(operation, known, "a delete removed a key that didn't exist")
-            self._set(action.key, None, revision, operation)
-        elif isinstance(result, Written):
+                raise self._make_violation(operation, known, "a delete removed a key that didn't exist")
+            self._set_key_state(action.key, None, revision, operation)
+        elif isinstance(result, WriteResult):
             item = Item(action.value, None, revision, result.version)
-            item = self._new_version(action.key, item, revision, operation)
-            self._set(action.key, item, revision, operation)
+            item = self._infer_new_version(action.key, item, revision, operation)
+            self._set_key_state(action.key, item, revision, operation)
 
-    def _new_version(self, key: bytes, item: Item, revision: int, operation: Operation) -> Item:
+    def _infer_new_version(self, key: bytes, item: Item, revision: int, operation: Operation) -> Item:
         """Returns ``item``, put at ``revision``, completed with what follows from the previous state."""
-        known = self._known(key)
+        known = self._get_key_state(key)
         old = known.item
         version = item.version
         create = item.create_revision
-        if not self._gaps.may_hide(key, known.since, revision - 1):
+        if not self._gaps.may_hide_write(key, known.since, revision - 1):
             expected = 1 if old is None else None if old.version is None else old.version + 1
             if None not in (version, expected) and version != expected:
                 reason = f"a put made version {version} of a key whose next version was {expected}"
-                raise self._contradiction(operation, known, reason)
+                raise self._make_violation(operation, known, reason)
             version = expected if version is None else version
             create = old.create_revision if old is not None and create is None else create
         if version == 1:
             create = revision
         return Item(item.value, create, revision, version)
 
-    def read(self, operation: Operation) -> None:
+    def check_read(self, operation: Operation) -> None:
         """Check a response that changed nothing, at its revision."""
         action = operation.action
         result = operation.result
         revision = operation.revision or 0
         match result:
-            case Read(item):
-                self._see(operation.key or b"", item, revision, operation)
-            case Deleted():
-                self._see(operation.key or b"", None, revision, operation)
+            case ReadResult(item):
+                self._observe_key(operation.key or b"", item, revision, operation)
+            case DeleteResult():
+                self._observe_key(operation.key or b"", None, revision, operation)
             case ConditionNotMet(mod):
                 key = operation.key or b""
                 if mod is not None:
-                    self._see(key, Item(mod_revision=mod) if mod else None, revision, operation)
-                known = self._known(key)
+                    self._observe_key(key, Item(mod_revision=mod) if mod else None, revision, operation)
+                known = self._get_key_state(key)
                 condition = getattr(action, "condition", None)
-                hidden = self._gaps.may_hide(key, known.since, revision)
-                if not hidden and (condition is None or _holds(condition, known.item, unknown=False)):
-                    raise self._contradiction(operation, known, "rejected, although its condition held")
-            case Listed():
+                hidden = self._gaps.may_hide_write(key, known.since, revision)
+                if not hidden and (
+                    condition is None or _condition_holds(condition, known.item, unknown=False)
+                ):
+                    raise self._make_violation(operation, known, "rejected, although its condition held")
+            case ListResult():
                 assert isinstance(action, List)
-                self._see_page(action, result, revision, operation)
+                self._observe_page(action, result, revision, operation)
 
-    def _see(self, key: bytes, item: Item | None, revision: int, operation: Operation) -> None:
-        known = self._known(key)
+    def _observe_key(self, key: bytes, item: Item | None, revision: int, operation: Operation) -> None:
+        known = self._get_key_state(key)
         # Only these responses can reveal a hidden write: a put whose revision was observed isn't hidden.
         may_reveal = item is None or item.mod_revision is None
-        if may_reveal and self._gaps.may_hide(key, known.since, revision, deletes=item is None):
-            self._set(key, item, revision, operation)
+        if may_reveal and self._gaps.may_hide_write(key, known.since, revision, deletes=item is None):
+            self._set_key_state(key, item, revision, operation)
             return
-        merged = _merged(known.item, item)
+        merged = _merge_items(known.item, item)
         if merged is None and not known.item is item is None:
-            reason = f"a response at revision {revision} shows {_describe(item)} for the key {_text(key)}, "
-            raise self._contradiction(operation, known, f"{reason}but others imply {_describe(known.item)}")
-        self._set(key, merged, revision, operation)
+            reason = f"a response at revision {revision} shows {_describe_item(item)} for the key {_format_bytes(key)}, "
+            raise self._make_violation(
+                operation, known, f"{reason}but others imply {_describe_item(known.item)}"
+            )
+        self._set_key_state(key, merged, revision, operation)
 
-    def _see_page(self, page: List, listed: Listed, revision: int, operation: Operation) -> None:
+    def _observe_page(self, page: List, listed: ListResult, revision: int, operation: Operation) -> None:
         keys = [key for key, _ in listed.items]
         if keys != sorted(set(keys), reverse=page.reverse):
-            raise Contradiction("a page's keys are out of order or repeated", operation)
-        if len(keys) > page.limit or any(not _within(page, key) for key in keys):
-            raise Contradiction("a page has keys outside its range, or too many", operation)
+            raise LinearizabilityViolation("a page's keys are out of order or repeated", operation)
+        if len(keys) > page.limit or any(not _is_in_page_range(page, key) for key in keys):
+            raise LinearizabilityViolation("a page has keys outside its range, or too many", operation)
         for key, item in listed.items:
-            self._see(key, item, revision, operation)
+            self._observe_key(key, item, revision, operation)
         keys_listed = set(keys)
-        covered, beyond = split_keys(page, listed, self._present)
+        covered, beyond = split_keys_at_page_end(page, listed, self._existing_keys)
         for key in covered:
             if key not in keys_listed:
-                self._see(key, None, revision, operation)
+                self._observe_key(key, None, revision, operation)
         if listed.more and not beyond and not self._gaps.missing:
-            raise Contradiction("a page says that there are more keys, but there are none", operation)
+            raise LinearizabilityViolation(
+                "a page says that there are more keys, but there are none", operation
+            )
         if listed.more is False and beyond:
-            known = self._known(beyond[0])
-            if not self._gaps.may_hide(beyond[0], known.since, revision, deletes=True):
+            known = self._get_key_state(beyond[0])
+            if not self._gaps.may_hide_write(beyond[0], known.since, revision, deletes=True):
                 reason = f"a page says that there are no more keys, but {beyond[0]!r} follows"
-                raise self._contradiction(operation, known, reason)
+                raise self._make_violation(operation, known, reason)
 
-    def _known(self, key: bytes) -> _Known:
-        return self._keys.get(key) or _Known(None, 0, None)
+    def _get_key_state(self, key: bytes) -> _KnownKeyState:
+        return self._keys.get(key) or _KnownKeyState(None, 0, None)
 
-    def _set(self, key: bytes, item: Item | None, revision: int, source: Operation | None) -> None:
-        was = self._known(key).item is not None
-        self._keys[key] = _Known(item, revision, source)
+    def _set_key_state(self, key: bytes, item: Item | None, revision: int, source: Operation | None) -> None:
+        was = self._get_key_state(key).item is not None
+        self._keys[key] = _KnownKeyState(item, revision, source)
         if item is not None and not was:
-            insort(self._present, key)
+            insort(self._existing_keys, key)
         elif item is None and was:
-            del self._present[bisect_left(self._present, key)]
+            del self._existing_keys[bisect_left(self._existing_keys, key)]
 
-    def _contradiction(self, operation: Operation, known: _Known, reason: str) -> Contradiction:
+    def _make_violation(
+        self, operation: Operation, known: _KnownKeyState, reason: str
+    ) -> LinearizabilityViolation:
         sources = [] if known.source is None or known.source is operation else [known.source]
-        return Contradiction(reason, *sources, operation)
+        return LinearizabilityViolation(reason, *sources, operation)
 
 
-def _merged(known: Item | None, seen: Item | None) -> Item | None:
+def _merge_items(known: Item | None, seen: Item | None) -> Item | None:
     """Combines both items. Returns None if they contradict each other, or the key doesn't exist."""
     if known is None or seen is None:
         return None
-    merged = known.completed_by(seen)
-    return merged if merged == seen.completed_by(known) else None
+    merged = known.fill_missing_from(seen)
+    return merged if merged == seen.fill_missing_from(known) else None
 
 
-def _holds(condition: Condition | None, item: Item | None, *, unknown: bool = True) -> bool:
+def _condition_holds(condition: Condition | None, item: Item | None, *, unknown: bool = True) -> bool:
     """Whether ``condition`` holds for ``item``. Returns ``unknown`` if its revision isn't known."""
     if condition is None:
         return True
@@ -249,18 +263,18 @@ def _holds(condition: Condition | None, item: Item | None, *, unknown: bool = Tr
     return unknown if mod is None else condition.holds(mod)
 
 
-def _within(page: List, key: bytes) -> bool:
+def _is_in_page_range(page: List, key: bytes) -> bool:
     return page.start <= key and (page.end is None or key < page.end)
 
 
-def _describe(item: Item | None) -> str:
+def _describe_item(item: Item | None) -> str:
     if item is None:
         return "no value"
-    known = [] if item.value is None else [f"value {_text(item.value)}"]
+    known = [] if item.value is None else [f"value {_format_bytes(item.value)}"]
     revisions = ((name, getattr(item, name)) for name in ("create_revision", "mod_revision", "version"))
     known += (f"{name} {number}" for name, number in revisions if number is not None)
     return ", ".join(known) or "a value"
 
 
-def _text(raw: bytes) -> str:
+def _format_bytes(raw: bytes) -> str:
     return ascii(raw.decode("utf-8", "surrogateescape"))

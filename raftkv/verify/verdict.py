@@ -37,7 +37,7 @@ class Verdict:
 LINEARIZABLE = Verdict(CheckResult.LINEARIZABLE)
 
 
-class Contradiction(Exception):
+class LinearizabilityViolation(Exception):
     """The history isn't linearizable: the ``culprits`` contradict each other."""
 
     def __init__(self, reason: str, *culprits: Operation) -> None:

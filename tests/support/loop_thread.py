@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from raftkv.server.os_environment import client_acceptor
+from raftkv.server.os_environment import create_client_acceptor
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.tls.reloading import Certificates
 from tests.support.waiting import DEADLINE_S
@@ -44,7 +44,7 @@ class LoopThread:
         certificates: Certificates | None = None,
         on_shortage: Callable[[], object] = lambda: None,
     ) -> TcpAcceptor:
-        acceptor = client_acceptor(protocol, certificates, on_shortage)
+        acceptor = create_client_acceptor(protocol, certificates, on_shortage)
         self.run(acceptor.open("127.0.0.1", port))
         return acceptor
 

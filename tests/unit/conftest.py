@@ -16,7 +16,7 @@ import urllib3  # noqa: F401
 
 from raftkv.database import large_requests
 from raftkv.server.snapshots import backup
-from raftkv.server.snapshots.throttle import Throttle
+from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.transport.tls import listener
 from tests.support.virtual_time import MemoryLoop
 
@@ -85,7 +85,7 @@ def _steady_processor() -> Iterator[None]:
     with (
         patch.object(large_requests, "perf_counter", clock),
         patch.object(listener, "perf_counter", clock),
-        patch.object(backup, "Throttle", partial(Throttle, clock=clock)),
+        patch.object(backup, "EventLoopThrottle", partial(EventLoopThrottle, clock=clock)),
     ):
         yield
 

@@ -22,8 +22,8 @@ from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.state_machine.commands.commands import BatchId, encode
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.bootstrap import write_starting_data
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.bootstrap import write_seed_data
+from raftkv.storage.disk import OsFileSystem
 from tests.support.cluster.harness import Node
 from tools.bench.common.harness import (
     Cluster,
@@ -75,9 +75,9 @@ def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) ->
             peer_listen=Address(node.host, node.peer_port),
             cluster=parse_cluster(node.cluster),
         )
-        files = OsFiles()
+        files = OsFileSystem()
         files.make_directory(config.data_dir)
-        write_starting_data(files, config.data_dir, config.node_id, last=last, cluster_ids=(), chunks=chunks)
+        write_seed_data(files, config.data_dir, config.node_id, last=last, cluster_ids=(), chunks=chunks)
     say(f"Wrote {len(nodes)} snapshots, {sum(map(len, chunks)) / 1e6:.0f} MB each")
 
 

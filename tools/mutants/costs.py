@@ -84,7 +84,7 @@ ALL: dict[str, Patch] = {
     "slices change the rows that readers see": (CopyOnWriteRows, "find_bucket", OrderedRows.find_bucket),
     "slices change the leases that readers see": (LeasedKeyIndex, "create_draft", lambda self: self),
     "a key's lease is visible without it": (MachineState, "is_lease_visible", lambda *_: True),
-    "a snapshot begins between two slices": (Driver, "until_between_entries", _at_any_time),
+    "a snapshot begins between two slices": (Driver, "wait_for_entry_boundary", _at_any_time),
     "what costs too much is done in part": _done_in_part(),
     "each node goes by its own work limit": _own_limit(),
     "an entry may cost any amount": (KvMachine, "_execute_budgeted", _never_postponed),

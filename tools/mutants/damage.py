@@ -9,18 +9,18 @@ from pathlib import Path
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, AddLearner, Remove, Term
-from raftkv.server.bootstrap import start
-from raftkv.server.monitors.damage import DamageMonitor
+from raftkv.server.bootstrap import startup
+from raftkv.server.monitors.corruption import CorruptionMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import SECTOR_BYTES, Tear
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.operations import Put
 from raftkv.storage import manifest, wal
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.manifest import Manifest
-from raftkv.storage.repair import Repair, plan_repair
+from raftkv.storage.repair import RepairPlan, plan_repair
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import FileOwner
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
@@ -323,23 +323,23 @@ SCENARIOS = {
 }
 
 
-def _in_the_same_term(files: Files, directory: Path, identity: NodeIdentity) -> Repair:
+def _in_the_same_term(files: FileSystem, directory: Path, identity: NodeIdentity) -> RepairPlan:
     repair = plan_repair(files, directory, identity)
     return replace(repair, term=Term(repair.term - 1))
 
 
 def _lost_end_in_memory_only() -> Patch:
-    original = wal.Wal._rewrite
+    original = wal.Wal._rewrite_last_segment
 
     def rewrite(self: wal.Wal, last: SegmentScan) -> None:
         self._lost_end = NOTHING_LOST
         original(self, last)
 
-    return wal.Wal, "_rewrite", rewrite
+    return wal.Wal, "_rewrite_last_segment", rewrite
 
 
 def _with_manifest(change: Callable[[Manifest], Manifest]) -> Patch:
-    def write_manifest(files: Files, directory: Path, owner: FileOwner, written: Manifest) -> None:
+    def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, written: Manifest) -> None:
         manifest.write_manifest(files, directory, owner, change(written))
 
     return wal, "write_manifest", write_manifest
@@ -370,23 +370,23 @@ def _new_segments_not_recorded() -> Patch:
 
 
 def _next_segment_unchecked() -> Patch:
-    original = wal.Wal._next_segment
+    original = wal.Wal._rotate_segment
 
     def next_segment(self: wal.Wal, room_bytes: int) -> None:
-        self._opened = self._path, self._files.file_id(self._path)
+        self._open_file_identity = self._path, self._files.file_id(self._path)
         original(self, room_bytes)
 
-    return wal.Wal, "_next_segment", next_segment
+    return wal.Wal, "_rotate_segment", next_segment
 
 
-async def _nothing(self: DamageMonitor) -> None:
+async def _nothing(self: CorruptionMonitor) -> None:
     pass
 
 
 ALL = (
     Mutant(
         "a node runs on without its log file",
-        ((DataDirMonitor, "_check", lambda self: None),),
+        ((DataDirMonitor, "_check_wal_and_lock", lambda self: None),),
         scenario=log_deleted_while_running,
     ),
     Mutant(
@@ -396,12 +396,12 @@ ALL = (
     ),
     Mutant(
         "a shortened segment counts as an incomplete write",
-        ((SegmentScan, "ends_in_data", property(lambda self: False)),),
+        ((SegmentScan, "lacks_trailing_zeros", property(lambda self: False)),),
         scenario=shortened_after_a_crash,
     ),
     Mutant(
         "an orderly stop counts as a crash",
-        ((wal.Wal, "stop", lambda self: True),),
+        ((wal.Wal, "close_cleanly", lambda self: True),),
         scenario=zeros_after_a_stop,
     ),
     Mutant(
@@ -420,7 +420,7 @@ ALL = (
         scenario=votes_are_lost,
     ),
     Mutant("terms may exceed the manifest's limit", (_term_limit_never_raised(),), scenario=votes_are_lost),
-    Mutant("segments grow with their batches", ((wal.Wal, "_extend", _not_extended),)),
+    Mutant("segments grow with their batches", ((wal.Wal, "_extend_file", _not_extended),)),
     Mutant(
         "a damaged node votes by what is left of its log",
         ((RaftElection, "_may_lack_lost_entries", lambda self, request: False),),
@@ -438,10 +438,12 @@ ALL = (
     ),
     Mutant(
         "a damaged node stays in its term",
-        ((start, "plan_repair", _in_the_same_term),),
+        ((startup, "plan_repair", _in_the_same_term),),
         scenario=leader_remembers_acknowledgements,
     ),
     Mutant(
-        "scrubbing replaces no files", ((DamageMonitor, "_replace", _nothing),), scenario=damage_while_all_run
+        "scrubbing replaces no files",
+        ((CorruptionMonitor, "_replace_corrupt_files", _nothing),),
+        scenario=damage_while_all_run,
     ),
 )

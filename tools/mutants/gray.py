@@ -11,8 +11,8 @@ from raftkv.consensus.progress import Progress
 from raftkv.consensus.step_down import StepDownPolicy
 from raftkv.consensus.types import Entry, Index, NodeId
 from raftkv.server.monitors import disk_space
-from raftkv.server.monitors.disk_space import OwnSpace
-from raftkv.storage.datadir import Reserve
+from raftkv.server.monitors.disk_space import LocalDiskSpace
+from raftkv.storage.datadir import DiskSpaceReserve
 
 Patch = tuple[Any, str, Any]
 
@@ -57,7 +57,7 @@ def _forget_all(self: Progress, boundary: Index) -> None:
     self.proposed_indexes.clear()
 
 
-def _own_free_bytes(voters: object, me: object, own: OwnSpace, views: object) -> float:
+def _own_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: object) -> float:
     """A node with a full disk takes no writes, whatever the others have."""
     return own.free_bytes
 
@@ -69,7 +69,7 @@ ALL: dict[str, Patch] = {
     "small entries overtake large ones": _small_ones_overtake(),
     "large entries overtake small ones": (Progress, "must_wait_for_ordering", _at_once),
     "a leader appends copies of what it has": (Progress, "prune_proposed_indexes", _forget_all),
-    "a leader stays though its disk is nearly full": (OwnSpace, "is_short", property(_never)),
+    "a leader stays though its disk is nearly full": (LocalDiskSpace, "is_low", property(_never)),
     "a full disk is a full cluster": (disk_space, "majority_free_bytes", _own_free_bytes),
-    "no room is kept for a full disk": (Reserve, "release", _never),
+    "no room is kept for a full disk": (DiskSpaceReserve, "release", _never),
 }

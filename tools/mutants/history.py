@@ -106,7 +106,7 @@ ALL = (
     ),
     Mutant(
         "a member leaves with the only history",
-        ((handover, "obstacle", _nothing),),
+        ((handover, "find_removal_blocker", _nothing),),
         scenario=scenarios.only_member_replaced,
     ),
     Mutant(

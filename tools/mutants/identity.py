@@ -12,12 +12,12 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership
 from raftkv.server import runtime as runtime_module
 from raftkv.server.bootstrap import initial_members
-from raftkv.server.bootstrap.initial_members import Bootstrap
+from raftkv.server.bootstrap.initial_members import ClusterBootstrap
 from raftkv.server.bootstrap.rules import InitialMember
-from raftkv.server.monitors import eviction as rejection_module
 from raftkv.server.monitors import members as members_module
-from raftkv.server.monitors.eviction import RejectionMonitor
-from raftkv.storage.bootstrap import NewCluster
+from raftkv.server.monitors import rejection as rejection_module
+from raftkv.server.monitors.rejection import RejectionMonitor
+from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
 
@@ -31,11 +31,11 @@ def _everybody_let_in(
     *,
     log: Log,
     **_: object,
-) -> NewCluster:
+) -> InitialClusterState:
     """A member doesn't look whose directory it is, nor whether it was started before."""
     first = () if log.boundary.index else log.slice(Index(1), 1 << 15)
     entries = tuple((each.kind, each.data) for each in first if each.term == first[0].term)
-    return NewCluster(cluster_id, dict(memberships[-1].addresses), entries)
+    return InitialClusterState(cluster_id, dict(memberships[-1].addresses), entries)
 
 
 def _no_contradiction() -> tuple[Patch, ...]:
@@ -47,16 +47,16 @@ def _no_contradiction() -> tuple[Patch, ...]:
 
 
 def _told_ones_call_themselves_empty() -> Patch:
-    original = Bootstrap.answer
+    original = ClusterBootstrap.handle_bootstrap_request
 
-    def answer(self: Bootstrap, question: bytes) -> bytes | None:
-        told, self._told = self._told, None
+    def answer(self: ClusterBootstrap, question: bytes) -> bytes | None:
+        told, self._announced_cluster = self._announced_cluster, None
         try:
             return original(self, question)
         finally:
-            self._told = told or self._told
+            self._announced_cluster = told or self._announced_cluster
 
-    return Bootstrap, "answer", answer
+    return ClusterBootstrap, "handle_bootstrap_request", answer
 
 
 def _progress_kept() -> Patch:
@@ -74,19 +74,21 @@ def _progress_kept() -> Patch:
 
 ALL: dict[str, tuple[Patch, ...]] = {
     "a cluster created without all its initial members": (
-        (initial_members, "missing", lambda own, answers: {}),
+        (initial_members, "find_blocking_members", lambda own, answers: {}),
     ),
     "an initial member takes a beginning without its directory": (
-        (initial_members, "lists", lambda beginning, initial_member: True),
+        (initial_members, "is_listed_in_cluster", lambda beginning, initial_member: True),
     ),
     "told initial members call themselves empty": (_told_ones_call_themselves_empty(),),
-    "every initial member is let in later": ((runtime_module, "admission", _everybody_let_in),),
+    "every initial member is let in later": ((runtime_module, "decide_admission", _everybody_let_in),),
     "starts of members are not compared": _no_contradiction(),
-    "acknowledgements of members are forgotten": ((RejectionMonitor, "acknowledged", lambda self, node: 0),),
+    "acknowledgements of members are forgotten": (
+        (RejectionMonitor, "acknowledged_index", lambda self, node: 0),
+    ),
     "one peer's rejection ends a node": ((rejection_module, "majority", lambda voters: 1),),
     "a new member inherits a removed one's progress": (_progress_kept(),),
     "replaced members are rejected by those that were away": (
-        (members_module, "replaced_members", lambda node, peers: {}),
+        (members_module, "find_replaced_members", lambda node, peers: {}),
     ),
     "a learner votes before its start is registered": (
         (MembershipChanger, "_is_registered", lambda self, node: True),

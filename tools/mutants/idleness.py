@@ -17,8 +17,8 @@ from raftkv.consensus.types import Timing
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency
 from raftkv.server.driver import Driver
-from raftkv.server.monitors import idleness
-from raftkv.server.monitors.idleness import Idleness
+from raftkv.server.monitors import idle
+from raftkv.server.monitors.idle import IdleMonitor
 from raftkv.sim.node.server import SimServer
 from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import PLAN, Request, ScriptedCluster, checked_scenario, scenario
@@ -35,7 +35,7 @@ _LONG_MS = 1_200
 _NETWORK = replace(PLAN.network, min_delay_ms=0.1, mean_delay_ms=0.02)
 _FAST = {"timing": _TIMING, "network": _NETWORK, "fsync_ms": 0.05}
 
-_INIT = Idleness.__init__
+_INIT = IdleMonitor.__init__
 
 
 class _Writer:
@@ -170,7 +170,7 @@ def needed_follower_hangs(cluster: ScriptedCluster) -> None:
 def followers_report_nothing(cluster: ScriptedCluster) -> None:
     """A node without a report may have watches."""
     writer = _Writer(cluster)
-    with patch.object(Idleness, "report", lambda _: {}):
+    with patch.object(IdleMonitor, "update_and_report", lambda _: {}):
         cluster.wait(600)
         writer.expect_prompt(cluster.nodes, 200)
 
@@ -179,15 +179,15 @@ def _nothing(*_: Any) -> None:
     pass
 
 
-def _without_waiters(self: Idleness, core: Any, has_waiters: Any) -> None:
+def _without_waiters(self: IdleMonitor, core: Any, has_waiters: Any) -> None:
     _INIT(self, core, lambda: False)
 
 
-async def _without_waiting(self: Idleness, deadline: float) -> None:
-    self.note_client()
+async def _without_waiting(self: IdleMonitor, deadline: float) -> None:
+    self.on_client_activity()
 
 
-def _all_are_idle(self: Idleness) -> None:
+def _all_are_idle(self: IdleMonitor) -> None:
     self._node.set_idle_followers(dict.fromkeys(self._node.membership.members, self._core.clock() * 1000))
 
 
@@ -198,22 +198,22 @@ def _until_the_heartbeat(self: SendPacer, now_ms: float, timing: Timing) -> None
 ALL = (
     Mutant(
         "an idle follower hides a new watch",
-        ((Idleness, "note_client", _nothing),),
+        ((IdleMonitor, "on_client_activity", _nothing),),
         scenario=watch_on_an_idle_follower,
     ),
     Mutant(
         "an idle follower forgets its watches",
-        ((Idleness, "__init__", _without_waiters),),
+        ((IdleMonitor, "__init__", _without_waiters),),
         scenario=watch_on_an_idle_follower,
     ),
     Mutant(
         "an idle follower reads before it catches up",
-        ((Idleness, "before_stale_read", _without_waiting),),
+        ((IdleMonitor, "before_stale_read", _without_waiting),),
         scenario=stale_reads_on_an_idle_follower,
     ),
     Mutant(
         "an idle follower reads only with a leader",
-        ((idleness, "_CATCH_UP_PACES", 1_000),),
+        ((idle, "_CATCH_UP_PACES", 1_000),),
         scenario=stale_read_without_the_leader,
     ),
     Mutant(
@@ -233,7 +233,7 @@ ALL = (
     ),
     Mutant(
         "an idle follower needn't say so",
-        ((Idleness, "check", _all_are_idle),),
+        ((IdleMonitor, "update_idle_peers", _all_are_idle),),
         scenario=followers_report_nothing,
     ),
 )

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
-from raftkv.server.monitors.housekeeping import Housekeeping
+from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.sim.node.checked_node import CheckedMachine
 from raftkv.state_machine.commands.commands import Tick
 from raftkv.state_machine.commands.interface import ApplyResult
@@ -97,12 +97,12 @@ def _only_says_so(self: LeaseTable, lease: int, time_ms: int) -> Lease | None:
 
 
 def _nobody_lets_time_pass() -> Patch:
-    original = Housekeeping._next_command
+    original = LeaderHousekeeper._next_command
 
-    def next_command(self: Housekeeping) -> object:
+    def next_command(self: LeaderHousekeeper) -> object:
         return None if isinstance(command := original(self), Tick) else command
 
-    return Housekeeping, "_next_command", next_command
+    return LeaderHousekeeper, "_next_command", next_command
 
 
 # -- commands ----------------------------------------------------------------------------------------------

@@ -15,8 +15,8 @@ from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
 from raftkv.server.bootstrap import initial_members
-from raftkv.server.bootstrap.rules import InitialMember, missing
-from raftkv.server.snapshots.retention import Retention
+from raftkv.server.bootstrap.rules import InitialMember, find_blocking_members
+from raftkv.server.snapshots.retention import LogRetention
 from raftkv.state_machine.commands.results import RejectionReason
 from raftkv.state_machine.engine.txn import TxnExecutor
 from raftkv.state_machine.idempotency.keys import RETENTION_MS, IdempotencyTable
@@ -69,7 +69,7 @@ def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | s
         node: answer if isinstance(answer, str) else replace(answer, checksum=own.checksum)
         for node, answer in answers.items()
     }
-    return missing(own, same)
+    return find_blocking_members(own, same)
 
 
 def _by_number_alone(known: Run, claimed: Run, *earlier: Mapping[int, str]) -> str:
@@ -82,12 +82,12 @@ def _by_number_alone(known: Run, claimed: Run, *earlier: Mapping[int, str]) -> s
 ALL = (
     Mutant(
         "no log is kept for a slow follower",
-        ((Retention, "needed_after", lambda self, role, begin: {}),),
+        ((LogRetention, "retention_indexes", lambda self, role, begin: {}),),
         scenario=scenarios.slow_follower,
     ),
     Mutant(
         "no log is kept while a snapshot is sent",
-        ((Retention, "sending", lambda self, peer, index: nullcontext()),),
+        ((LogRetention, "retain_while_sending", lambda self, peer, index: nullcontext()),),
         scenario=scenarios.slow_snapshot,
     ),
     Mutant(
@@ -112,7 +112,7 @@ ALL = (
     ),
     Mutant(
         "initial members don't compare their restored data",
-        ((initial_members, "missing", _any_checksum),),
+        ((initial_members, "find_blocking_members", _any_checksum),),
         scenario=scenarios.restore_of_different_backups,
     ),
     Mutant(

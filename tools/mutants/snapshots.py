@@ -19,7 +19,7 @@ from raftkv.state_machine.commands.commands import AppliedBatches
 from raftkv.state_machine.commands.interface import SnapshotChunkStream
 from raftkv.state_machine.store.store_snapshot import StoreSnapshot
 from raftkv.storage.snapshot import SnapshotWriter
-from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.snapshot_files import SnapshotStore
 
 Patch = tuple[Any, str, Any]
 
@@ -28,7 +28,7 @@ def installed_before_durable() -> Patch:
     """The node is told when all pieces are here; the file gets durable later."""
 
     async def finish(self: _IncomingSnapshot) -> None:
-        self._check()
+        self._raise_if_superseded()
         await self.receiver.install(self, self.received_bytes)
         await self.file.finish()
 
@@ -45,12 +45,12 @@ def older_one_cannot_be_used() -> Patch:
 
 
 def only_the_newest_kept() -> Patch:
-    original = SnapshotFiles.keep_newest
+    original = SnapshotStore.retain_newest
 
-    def keep_newest(self: SnapshotFiles, number: int) -> int:
+    def keep_newest(self: SnapshotStore, number: int) -> int:
         return original(self, 1)
 
-    return SnapshotFiles, "keep_newest", keep_newest
+    return SnapshotStore, "retain_newest", keep_newest
 
 
 def sessions_left_out() -> Patch:
@@ -149,11 +149,11 @@ def stale_one_used() -> Patch:
 def damage_not_noticed() -> Patch:
     """A start takes the newest snapshot for whole without having read it."""
 
-    def check_path(self: SnapshotFiles, path: Any) -> SnapshotMeta:
-        with self.read(path) as reader:
+    def check_path(self: SnapshotStore, path: Any) -> SnapshotMeta:
+        with self.open_path(path) as reader:
             return reader.meta
 
-    return SnapshotFiles, "check_path", check_path
+    return SnapshotStore, "verify_path", check_path
 
 
 def boundary_not_written() -> Patch:
@@ -171,10 +171,10 @@ def boundary_not_written() -> Patch:
 
 def pieces_of_two() -> Patch:
     """Two snapshots of one position are written to one temporary file."""
-    original = SnapshotFiles.begin
+    original = SnapshotStore.create_writer
 
-    def begin(self: SnapshotFiles, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
+    def begin(self: SnapshotStore, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
         self._numbers = count(1)
         return original(self, meta, extra)
 
-    return SnapshotFiles, "begin", begin
+    return SnapshotStore, "create_writer", begin

@@ -7,14 +7,14 @@ from typing import Any
 from raftkv.consensus.health import HealthTracker
 from raftkv.consensus.types import Limits
 from raftkv.server.monitors import disk_space as disk_space_module
-from raftkv.server.monitors.disk_space import DiskSpace
-from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.server.monitors.disk_space import DiskSpaceMonitor
+from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import Tear
 from raftkv.state_machine.commands.commands import UserCommand
 from raftkv.state_machine.commands.operations import DeleteRange, Put
-from raftkv.storage.discarding import Discarding
-from raftkv.storage.files import Space
+from raftkv.storage.discard_marker import DiscardMarker
+from raftkv.storage.files import DiskUsage
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
 
@@ -187,7 +187,7 @@ def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
     _restart_behind_the_leaders_log(cluster, small)
     _recover(cluster)
     assert small.node is not None
-    assert not small.node._damage.status()["found"], f"{small.name} reports damage"
+    assert not small.node._corruption.status()["found"], f"{small.name} reports damage"
 
 
 @checked_scenario(limits=_WINDOW, repairs=True)
@@ -229,7 +229,7 @@ def majority_counts_on_a_full_member(cluster: ScriptedCluster) -> None:
     leader.put(b"waits", bytes(VALUE_BYTES), _PATIENCE_MS)
     cluster.wait(_PATIENCE_MS)
     assert small.node is not None
-    assert small.node.service.own_space.is_log_waiting, f"the log of {small.name} doesn't wait for space"
+    assert small.node.service.local_space.is_log_blocked, f"the log of {small.name} doesn't wait for space"
 
 
 @checked_scenario()
@@ -242,22 +242,22 @@ def disk_is_full_for_a_moment(cluster: ScriptedCluster) -> None:
     cluster.until_healthy(lambda: cluster.nodes)
 
 
-def _no_room_left(self: DiskSpace, space: Space, reserve_bytes: int) -> int:
+def _no_room_left(self: DiskSpaceMonitor, space: DiskUsage, reserve_bytes: int) -> int:
     return space.free_bytes + reserve_bytes
 
 
 def _writes_after_discarding() -> Patch:
-    original = DiskSpace._log_room_bytes
+    original = DiskSpaceMonitor._max_log_growth_bytes
 
-    def log_room_bytes(self: DiskSpace, space: Space, reserve_bytes: int) -> int:
-        return space.free_bytes if self._snapshots.is_discarded else original(self, space, reserve_bytes)
+    def log_room_bytes(self: DiskSpaceMonitor, space: DiskUsage, reserve_bytes: int) -> int:
+        return space.free_bytes if self._snapshots.is_log_discarded else original(self, space, reserve_bytes)
 
-    return DiskSpace, "_log_room_bytes", log_room_bytes
+    return DiskSpaceMonitor, "_max_log_growth_bytes", log_room_bytes
 
 
 def _discards_only_applied() -> Patch:
-    original = Snapshots.discard_log
-    return Snapshots, "discard_log", lambda self, index: original(self, self._replica.last_applied)
+    original = SnapshotCoordinator.discard_log
+    return SnapshotCoordinator, "discard_log", lambda self, index: original(self, self._replica.last_applied)
 
 
 def _reasons_stay() -> Patch:
@@ -273,42 +273,48 @@ def _reasons_stay() -> Patch:
 ALL = (
     Mutant(
         "the log leaves no room for a snapshot",
-        ((DiskSpace, "_log_room_bytes", _no_room_left),),
+        ((DiskSpaceMonitor, "_max_log_growth_bytes", _no_room_left),),
         scenario=keys_of_a_full_member_are_deleted,
     ),
     Mutant(
         "a member with a full disk gets no snapshot",
-        ((DiskSpace, "_is_relieved_by_snapshot", lambda self, view: False),),
+        ((DiskSpaceMonitor, "_would_snapshot_unblock", lambda self, view: False),),
         scenario=keys_of_a_full_member_are_deleted,
     ),
     Mutant(
         "a member that is needed keeps its disk space",
-        ((DiskSpace, "_is_needed", lambda self: False),),
+        ((DiskSpaceMonitor, "_is_needed_for_quorum", lambda self: False),),
         scenario=full_member_is_needed,
     ),
     Mutant(
         "the history keeps a full member from recovering",
-        ((DiskSpace, "_maybe_trim", lambda self: None),),
+        ((DiskSpaceMonitor, "_maybe_trim_history", lambda self: None),),
         scenario=keys_of_a_full_member_are_deleted,
     ),
     Mutant(
         "a full member waits for a pause in the writes",
-        ((DiskSpace, "_was_committed_without_me", lambda self, index: index >= self._node.promised_index),),
+        (
+            (
+                DiskSpaceMonitor,
+                "_was_committed_by_others",
+                lambda self, index: index >= self._node.promised_index,
+            ),
+        ),
         scenario=writes_continue_beside_a_full_member,
     ),
     Mutant(
         "a full member never discards its log",
-        ((Snapshots, "discard_log", lambda self, index: None),),
+        ((SnapshotCoordinator, "discard_log", lambda self, index: None),),
         scenario=power_fails_after_the_log_was_discarded,
     ),
     Mutant(
         "a full member discards entries that the majority counts on",
-        ((DiskSpace, "_was_committed_without_me", lambda self, commit_index: True),),
+        ((DiskSpaceMonitor, "_was_committed_by_others", lambda self, commit_index: True),),
         scenario=majority_counts_on_a_full_member,
     ),
     Mutant(
         "a full member discards its log in vain",
-        ((disk_space_module, "_SNAPSHOTS_AT_ONCE", 1),),
+        ((disk_space_module, "_COEXISTING_SNAPSHOTS", 1),),
         scenario=too_many_keys_remain,
     ),
     Mutant(
@@ -318,7 +324,7 @@ ALL = (
     ),
     Mutant(
         "a member hides that the leader's snapshot doesn't fit",
-        ((Snapshots, "note_rejected", lambda self: None),),
+        ((SnapshotCoordinator, "record_disk_full_rejection", lambda self: None),),
         scenario=repair_needs_a_smaller_snapshot,
     ),
     Mutant(
@@ -328,12 +334,12 @@ ALL = (
     ),
     Mutant(
         "a start keeps the rest of a discarded log",
-        ((Discarding, "remove_segments", lambda self: None),),
+        ((DiscardMarker, "remove_segments", lambda self: None),),
         scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(
         "a start takes a discarded log for damage",
-        ((Discarding, "announce", lambda self: None),),
+        ((DiscardMarker, "create", lambda self: None),),
         scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(

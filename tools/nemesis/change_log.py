@@ -16,7 +16,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.verify.history import Delete, Deleted, History, Put, RecordedOutcome, Written
+from raftkv.verify.history import Delete, DeleteResult, History, Put, RecordedOutcome, WriteResult
 from tests.support.cluster.access import credentials, tls
 from tests.support.cluster.harness import Node
 from tools.nemesis.request_log import FIRST_KEY, RevisionTimes
@@ -157,7 +157,7 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
         key = action.key.decode()
         if operation.outcome is RecordedOutcome.UNKNOWN:
             unknown.add((key, value))
-        if not operation.changed or revision is None:
+        if not operation.has_changed_store or revision is None:
             continue
         acknowledged.add(revision)
         found = log.of_revision.get(revision, [])
@@ -178,6 +178,6 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
 
 
 def _same_version(result: Any, found: Iterable[Change]) -> bool:
-    return isinstance(result, Deleted) or all(
-        isinstance(result, Written) and result.version in (None, change.version) for change in found
+    return isinstance(result, DeleteResult) or all(
+        isinstance(result, WriteResult) and result.version in (None, change.version) for change in found
     )

@@ -12,15 +12,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftkv.verify.history import (
-    Deleted,
+    DeleteResult,
     History,
     Item,
     List,
-    Listed,
+    ListResult,
     Operation,
     Put,
     RecordedOutcome,
-    Written,
+    WriteResult,
 )
 from tests.support.cluster.connection import Connection
 from tests.support.cluster.harness import Cluster, Node
@@ -108,7 +108,7 @@ async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, 
             if end is not None:
                 history.append(operation)
             result = operation.result
-            assert isinstance(result, Listed), f"{node.name} can't list its keys: {operation.outcome}"
+            assert isinstance(result, ListResult), f"{node.name} can't list its keys: {operation.outcome}"
             items.update(result.items)
             more, revision = bool(result.more), result.revision or 0
             start = max(items, default=b"") + b"\0"
@@ -143,12 +143,12 @@ def find_lost_writes(history: History, data: Data) -> list[str]:
     unknown: defaultdict[bytes, int] = defaultdict(int)
     for operation in history:
         key = operation.key
-        if key is None or operation.reads_only:
+        if key is None or operation.is_read_only:
             continue
         if operation.outcome is RecordedOutcome.UNKNOWN:
             unknown[key] += 1
         revision = operation.revision
-        if operation.changed and revision is not None and revision > last.get(key, (0,))[0]:
+        if operation.has_changed_store and revision is not None and revision > last.get(key, (0,))[0]:
             last[key] = (revision, operation)
     violations = []
     for key, (revision, operation) in sorted(last.items()):
@@ -162,10 +162,10 @@ def find_lost_writes(history: History, data: Data) -> list[str]:
 
 
 def _is_result(item: Item | None, revision: int, operation: Operation) -> bool:
-    if isinstance(operation.result, Deleted):
+    if isinstance(operation.result, DeleteResult):
         return item is None
     assert isinstance(operation.action, Put)
-    assert isinstance(operation.result, Written)
+    assert isinstance(operation.result, WriteResult)
     return item is not None and (item.mod_revision, item.value, item.version) == (
         revision,
         operation.action.value,

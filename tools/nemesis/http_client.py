@@ -19,17 +19,17 @@ from raftkv.verify.history import (
     ConditionKind,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     Item,
     List,
-    Listed,
+    ListResult,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
     Result,
-    Written,
+    WriteResult,
 )
 from tests.support.cluster.connection import Connection, NoResponse, NotSent, Response
 
@@ -114,9 +114,9 @@ def _result(action: Action, response: Response) -> Result:
             body = response.json
             if body["created"] != (status == 201) or body["created"] != (body["version"] == 1):
                 raise UnexpectedResponse(f"{action}: {status} {response.body!r}")
-            return Written(body["revision"], body["version"])
+            return WriteResult(body["revision"], body["version"])
         case Delete() if status == 200:
-            return Deleted(response.json["deleted"], response.json["revision"])
+            return DeleteResult(response.json["deleted"], response.json["revision"])
         case Put() | Delete() if status == 412:
             return ConditionNotMet(response.json["mod_revision"], response.json["revision"])
         case Get() if status == 200:
@@ -124,13 +124,13 @@ def _result(action: Action, response: Response) -> Result:
                 int(headers[f"raftkv-{name}"]) for name in ("create-revision", "mod-revision", "version")
             )
             item = Item(response.body, created, modified, version)
-            return Read(item, int(headers["raftkv-revision"]))
+            return ReadResult(item, int(headers["raftkv-revision"]))
         case Get() if status == 404:
-            return Read(None, response.json["revision"])
+            return ReadResult(None, response.json["revision"])
         case List() if status == 200:
             body = response.json
             items = tuple(_item(item) for item in body["items"])
-            return Listed(items, body["cursor"] is not None, body["revision"])
+            return ListResult(items, body["cursor"] is not None, body["revision"])
     raise UnexpectedResponse(f"{action}: {status} {response.body[:300]!r}")
 
 

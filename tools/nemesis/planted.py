@@ -144,7 +144,7 @@ def min_revision_ignored() -> Iterator[None]:
     async def reached(self: RevisionWaiters, revision: int, deadline: float) -> None:
         pass
 
-    with mock.patch.object(RevisionWaiters, "reached", reached):
+    with mock.patch.object(RevisionWaiters, "wait_for_revision", reached):
         yield
 
 

@@ -23,7 +23,7 @@ from raftkv import verify
 from raftkv.launcher import kill_all
 from raftkv.verify import report as pictures
 from raftkv.verify import write_history
-from raftkv.verify.history import History, Listed, Operation
+from raftkv.verify.history import History, ListResult, Operation
 from tests.support.cluster.access import TOKEN_VARIABLE, tls
 from tests.support.cluster.disk_faults import mount_tmpfs, unmount
 from tests.support.cluster.harness import Cluster
@@ -132,8 +132,8 @@ async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -
         verdict = verify.check(history, timeout_s=VERIFY_TIMEOUT_S, others=log.workload_revisions())
     report.verify_s = time.monotonic() - started
     if not verdict:
-        (directory / "picture.html").write_text(pictures.page(history, verdict), encoding="utf-8")
-        (directory / "picture.txt").write_text(pictures.text(history, verdict), encoding="utf-8")
+        (directory / "picture.html").write_text(pictures.render_html(history, verdict), encoding="utf-8")
+        (directory / "picture.txt").write_text(pictures.render_text(history, verdict), encoding="utf-8")
         report.violations.append(f"{HISTORY}{verdict.result.value}: {verdict.reason}")
     return report
 
@@ -142,7 +142,9 @@ def _without_revision(operation: Operation) -> Operation:
     """A page's revision is that of one of the groups. Without it, the page is a read of each of its keys."""
     result = operation.result
     return (
-        replace(operation, result=replace(result, revision=None)) if isinstance(result, Listed) else operation
+        replace(operation, result=replace(result, revision=None))
+        if isinstance(result, ListResult)
+        else operation
     )
 
 

@@ -25,14 +25,14 @@ from raftkv.verify.history import (
     ConditionKind,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     List,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
-    Written,
+    WriteResult,
 )
 from tools.nemesis.client import Client, follow_members, run_process
 from tools.nemesis.http_client import perform
@@ -96,14 +96,14 @@ class SingleKeyClient(Client):
 
     def _learn(self, operation: Operation) -> None:
         key = operation.key
-        if key is None or operation.outcome is not RecordedOutcome.OK or operation.stale:
+        if key is None or operation.outcome is not RecordedOutcome.OK or operation.is_stale_read:
             return
         match operation.result:
-            case Written(int(revision)) | ConditionNotMet(int(revision)):
+            case WriteResult(int(revision)) | ConditionNotMet(int(revision)):
                 self._mod_revisions[key] = revision
-            case Deleted():
+            case DeleteResult():
                 self._mod_revisions[key] = 0
-            case Read(item):
+            case ReadResult(item):
                 self._mod_revisions[key] = 0 if item is None else item.mod_revision or 0
 
 

@@ -127,16 +127,16 @@ class SharedClient:
         ended_s = inf if outcome is RecordedOutcome.UNKNOWN else self._now()
         self._record(Operation(self.name, action, began_s, ended_s, outcome, result))
         match result:
-            case history.Written(int(revision)) | history.ConditionNotMet(int(revision)):
+            case history.WriteResult(int(revision)) | history.ConditionNotMet(int(revision)):
                 self._mod_revisions[action.key] = revision
-            case history.Deleted():
+            case history.DeleteResult():
                 self._mod_revisions[action.key] = 0
 
     async def send(self, action: Action, timeout_s: float) -> history.Result:
         """Makes the call for ``action``, without recording it. Raises ``RaftkvError``."""
         if isinstance(action, history.Get):
             item = await self.client.get(action.key, timeout=timeout_s)
-            return history.Read(
+            return history.ReadResult(
                 item and history.Item(item.value, item.create_revision, item.mod_revision, item.version)
             )
         options: dict[str, Any] = {"timeout": timeout_s}
@@ -145,9 +145,9 @@ class SharedClient:
         try:
             if isinstance(action, history.Put):
                 written = await self.client.put(action.key, action.value, **options)
-                return history.Written(written.revision, written.version)
+                return history.WriteResult(written.revision, written.version)
             deleted = await self.client.delete(action.key, **options)
-            return history.Deleted(deleted.deleted, deleted.revision)
+            return history.DeleteResult(deleted.deleted, deleted.revision)
         except errors.ConditionFailed as error:
             extra: Any = error.extra
             return history.ConditionNotMet(extra["mod_revision"], extra["revision"])

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 class ApiLimits:
     """The limits of a node's APIs.
 
-    The fields without a default come from ``config.Config``, which describes them (see ``limits_of``).
+    The fields without a default come from ``config.Config``, which describes them (see ``build_api_limits``).
     """
 
     max_key_bytes: int

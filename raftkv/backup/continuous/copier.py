@@ -26,7 +26,7 @@ from raftkv.base.threads import in_background
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import RevisionCompacted
 from raftkv.replica.excerpt import LogExcerpt
-from raftkv.storage.files import ReadFile
+from raftkv.storage.files import ReadableFile
 from raftkv.storage.snapshot import SnapshotReader
 
 # While there are no writes, an empty segment is stored at this interval to record that.
@@ -43,7 +43,7 @@ class Source(Protocol):
 
     def read_log(self, after: int) -> bytes: ...
 
-    def snapshot(self) -> AbstractContextManager[ReadFile]: ...
+    def snapshot(self) -> AbstractContextManager[ReadableFile]: ...
 
 
 class Diverged(BackupError):

@@ -27,7 +27,7 @@ from raftkv.client.setbacks import is_temporary
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED
 from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
-from raftkv.storage.files import ReadFile
+from raftkv.storage.files import ReadableFile
 from raftkv.storage.snapshot import SnapshotReader
 
 POLL_S = 1.0
@@ -55,7 +55,7 @@ class _Remote:
         return self._ask(lambda reader: reader.read_log(after))
 
     @contextmanager
-    def snapshot(self) -> Iterator[ReadFile]:
+    def snapshot(self) -> Iterator[ReadableFile]:
         with closing(self._connect()) as reader, closing(reader.download("linearizable")) as download:
             yield download
 

@@ -314,9 +314,9 @@ class _Replay:
                 note_changes()
                 advance(1)
         encoder = SnapshotEncoder(source.owner, meta)
-        file.write(encoder.begin(source.extra))
-        file.writelines(map(encoder.chunk, filter(None, machine.export())))
-        file.write(encoder.end())
+        file.write(encoder.encode_header(source.extra))
+        file.writelines(map(encoder.encode_chunk, filter(None, machine.export())))
+        file.write(encoder.encode_trailer())
         return part
 
     def _load(self, chain: Chain, snapshot: Snapshot) -> tuple[KvMachine, SnapshotReader]:

@@ -16,8 +16,8 @@ import time
 from pathlib import Path
 
 from raftkv.cli import main
-from raftkv.storage.disk import OsAppendFile, OsFiles
-from raftkv.storage.files import Space
+from raftkv.storage.disk import OsAppendFile, OsFileSystem
+from raftkv.storage.files import DiskUsage
 
 SLOW_SYNC_S = 0.25
 
@@ -30,7 +30,7 @@ def install_faults(data_dir: Path) -> None:
     is_full = data_dir.with_suffix(".full").exists
     sync = OsAppendFile.sync
     append = OsAppendFile.append
-    space = OsFiles.space
+    space = OsFileSystem.disk_usage
 
     def faulty_sync(self: OsAppendFile) -> None:
         if is_slow():
@@ -42,11 +42,11 @@ def install_faults(data_dir: Path) -> None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         append(self, data)
 
-    def faulty_space(self: OsFiles, path: Path) -> Space:
-        return Space(0, space(self, path).total_bytes) if is_full() else space(self, path)
+    def faulty_space(self: OsFileSystem, path: Path) -> DiskUsage:
+        return DiskUsage(0, space(self, path).total_bytes) if is_full() else space(self, path)
 
     OsAppendFile.sync, OsAppendFile.append = faulty_sync, faulty_append  # type: ignore[method-assign]
-    OsFiles.space = faulty_space  # type: ignore[method-assign]
+    OsFileSystem.disk_usage = faulty_space  # type: ignore[method-assign]
 
 
 def _exit_without(parent: int) -> None:

@@ -47,8 +47,8 @@ def verify(history: BinaryIO, model: str, html: Path | None, timeout_s: float) -
     if verdict:
         click.echo(f"{len(operations):,} operations: linearizable")
         return
-    click.echo(report.text(operations, verdict), nl=False)
+    click.echo(report.render_text(operations, verdict), nl=False)
     if html is not None:
         with os_errors_reported(f"{html} can't be written"):
-            html.write_text(report.page(operations, verdict), encoding="utf-8")
+            html.write_text(report.render_html(operations, verdict), encoding="utf-8")
     raise Failure(f"{history.name}: {verdict.result.value}")

@@ -40,7 +40,7 @@ def dump(directory: Path, output: str) -> None:
     empty = True
     file = ""
     with start_errors_reported():
-        for line in inspect.dump(directory):
+        for line in inspect.dump_wal(directory):
             empty = False
             if output == "json":
                 print_json(record_as_json(line))
@@ -65,7 +65,7 @@ def verify(directory: Path, output: str) -> None:
     from raftkv.storage import inspect  # noqa: PLC0415
 
     with start_errors_reported():
-        report = inspect.verify(directory)
+        report = inspect.verify_data_dir(directory)
     if report["segments"] == 0 and report["damage"] is None:
         raise _no_log(directory)
     if output == "json":

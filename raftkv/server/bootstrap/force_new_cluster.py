@@ -13,19 +13,19 @@ from pathlib import Path
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
 from raftkv.errors import StartError
-from raftkv.server.bootstrap.start import restore_machine
+from raftkv.server.bootstrap.startup import restore_machine
 from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KeysOnlyMachine
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover
-from raftkv.storage.segment import EXIT_CONFIG, EXIT_DAMAGED, FileOwner
-from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import choose_snapshot, recover_whole
+from raftkv.storage.segment import EXIT_CONFIG, EXIT_CORRUPT, FileOwner
+from raftkv.storage.snapshot_files import SnapshotStore
+from raftkv.storage.startup import choose_snapshot, recover_complete_log
 
 
 @dataclass(frozen=True, slots=True)
-class Survivor:
+class SurvivingNodeState:
     owner: FileOwner
 
     # The ids of the node's cluster, and of the clusters that its data came from.
@@ -35,19 +35,21 @@ class Survivor:
     machine: KvMachine
 
     # The last entry that was applied.
-    last: SnapshotMeta
+    last_applied: SnapshotMeta
 
-    # If this is above ``last.term``, there were elections after the last entry.
+    # If this is above ``last_applied.term``, there were elections after the last entry.
     current_term: Term
 
 
-def read_survivor(files: Files, directory: Path, *, allow_shortened_log: bool = False) -> Survivor:
+def read_surviving_node(
+    files: FileSystem, directory: Path, *, allow_shortened_log: bool = False
+) -> SurvivingNodeState:
     """Read a data directory that the caller has locked. Raises ``StartError``: 65 for damage, 73 or 74,
     and 78 for a cluster with a state machine of its own. With ``allow_shortened_log``, a log that has lost
     its end doesn't count as damaged.
     """
     try:
-        return _read(files, directory, allow_shortened_log)
+        return _replay_data_dir(files, directory, allow_shortened_log)
     except CustomStateUnsupported:
         raise StartError(
             f"{directory}: this cluster has a state machine of its own, and recoveries only support keys. "
@@ -56,23 +58,23 @@ def read_survivor(files: Files, directory: Path, *, allow_shortened_log: bool = 
         ) from None
 
 
-def _read(files: Files, directory: Path, allow_shortened_log: bool) -> Survivor:
+def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bool) -> SurvivingNodeState:
     identity = read_identity(files, directory)
     if identity is None or not identity.cluster_id:
         what = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
-        raise StartError(f"{directory}: {what}", EXIT_DAMAGED)
+        raise StartError(f"{directory}: {what}", EXIT_CORRUPT)
     owner = identity.owner
     if allow_shortened_log:
         recovery = recover(files, directory, owner)
     else:
-        recovery, _ = recover_whole(files, directory, owner)
-    snapshots = SnapshotFiles(files, directory, owner)
+        recovery, _ = recover_complete_log(files, directory, owner)
+    snapshots = SnapshotStore(files, directory, owner)
     log = recovery.log
     if log.is_repairing:
         raise StartError(
             f"{directory}: this node has lost entries to damage, and hasn't got them back yet. Nothing was "
             "changed. Recover from another node, or restore a backup",
-            EXIT_DAMAGED,
+            EXIT_CORRUPT,
         )
     choice = choose_snapshot(snapshots, recovery)
     machine = KeysOnlyMachine()
@@ -82,17 +84,17 @@ def _read(files: Files, directory: Path, allow_shortened_log: bool) -> Survivor:
         applied = choice.snapshot
         membership, _ = restore_machine(machine, snapshots, applied)
         cluster_ids = membership.cluster_ids or cluster_ids
-    for entry in _after(log, applied):
+    for entry in _entries_after_snapshot(log, applied):
         applied = SnapshotMeta(entry.index, entry.term, entry.time_ms)
         if entry.kind is EntryKind.BATCH:
             machine.apply(entry.time_ms, entry.data)
         elif entry.kind is EntryKind.CONFIG:
             cluster_ids = decode_membership(entry.data).cluster_ids or cluster_ids
     current_term = max(log.hard_state.current_term, applied.term)
-    return Survivor(owner, cluster_ids, machine, applied, current_term)
+    return SurvivingNodeState(owner, cluster_ids, machine, applied, current_term)
 
 
-def _after(log: RecoveredLog, applied: SnapshotMeta) -> Sequence[Entry]:
+def _entries_after_snapshot(log: RecoveredLog, applied: SnapshotMeta) -> Sequence[Entry]:
     """Return the entries after the snapshot, as a start would use them. There are none if the log lacks the
     snapshot's last entry.
     """

@@ -21,34 +21,40 @@ from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError, one_line
-from raftkv.server.bootstrap.discovery import Discovery
-from raftkv.server.bootstrap.initial_members import Bootstrap, Rejected, Waiting
-from raftkv.server.bootstrap.rules import RestoredMoment
+from raftkv.server.bootstrap.discovery import ClusterDiscovery
+from raftkv.server.bootstrap.initial_members import BootstrapPhase, ClusterBootstrap, ClusterExistsError
+from raftkv.server.bootstrap.rules import RestorePoint
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
-from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, leave_cluster, open_identity
+from raftkv.storage.bootstrap import (
+    InitialClusterState,
+    has_empty_log,
+    initialize_log,
+    leave_cluster,
+    load_or_create_identity,
+)
 from raftkv.storage.cluster_conflict import check_no_conflict
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, random_id, write_identity
 from raftkv.storage.segment import FileOwner
 
 logger = get_logger(__name__)
 
-_PAUSE_S = 1.0
+_RETRY_DELAY_S = 1.0
 
 _Result = TypeVar("_Result")
 
 
-async def enter(
+async def join_or_bootstrap(
     config: Config,
-    files: Files,
-    discovery: AbstractAsyncContextManager[Discovery],
-    on_waiting: Callable[[Waiting], None] = lambda bootstrap: None,
+    files: FileSystem,
+    discovery: AbstractAsyncContextManager[ClusterDiscovery],
+    on_waiting: Callable[[BootstrapPhase], None] = lambda bootstrap: None,
 ) -> NodeIdentity:
     """Return the identity of the data directory (locked by the caller) once it belongs to a cluster.
     ``on_waiting`` is called when the node waits for other initial members. Raises ``StartError``.
     """
     check_no_conflict(files, config.data_dir)
-    identity = open_identity(files, config.data_dir, config.node_id)
+    identity = load_or_create_identity(files, config.data_dir, config.node_id)
     if identity.cluster_id and not _may_change_cluster(config, files, identity):
         return identity
     async with discovery as others:
@@ -56,39 +62,43 @@ async def enter(
         can_create = len(config.cluster) > 1 and not identity.cluster_id
         # Joining would delete the data that raftkv restore has left for a new cluster.
         may_join = bool(config.join) and not (config.cluster and identity.starting_data)
-        if may_join and (not can_create or await _ask_each(config.join, others, None)):
-            return await _join(config, files, identity, others)
+        if may_join and (not can_create or await _discover_cluster(config.join, others, None)):
+            return await _join_via_urls(config, files, identity, others)
         try:
-            return await found(config, files, identity, others, on_waiting, directory=config.data_dir)
-        except Rejected as rejected:
+            return await bootstrap_cluster(
+                config, files, identity, others, on_waiting, directory=config.data_dir
+            )
+        except ClusterExistsError as rejected:
             if not may_join:
                 raise
-            return join_existing(config, files, identity, rejected.cluster_id, config.data_dir)
+            return join_existing_cluster(config, files, identity, rejected.cluster_id, config.data_dir)
 
 
-def _may_change_cluster(config: Config, files: Files, identity: NodeIdentity) -> bool:
+def _may_change_cluster(config: Config, files: FileSystem, identity: NodeIdentity) -> bool:
     # A node that has added itself may have learned a term, and then waited in vain for the data.
     return bool(config.join) and has_empty_log(files, config.data_dir, identity, any_term=config.add_self)
 
 
-def join_existing(
-    config: Config, files: Files, identity: NodeIdentity, cluster_id: str, directory: Path
+def join_existing_cluster(
+    config: Config, files: FileSystem, identity: NodeIdentity, cluster_id: str, directory: Path
 ) -> NodeIdentity:
     """Let ``directory`` wait to be added to the cluster that runs at the addresses in ``config.cluster``."""
     contacts = {node: str(address) for node, address in config.cluster.items() if node != config.node_id}
     logger.info("Found the cluster to join", cluster_id=cluster_id, members=contacts)
-    return begin_log(files, directory, identity, NewCluster(cluster_id, contacts))
+    return initialize_log(files, directory, identity, InitialClusterState(cluster_id, contacts))
 
 
-async def _join(config: Config, files: Files, identity: NodeIdentity, others: Discovery) -> NodeIdentity:
+async def _join_via_urls(
+    config: Config, files: FileSystem, identity: NodeIdentity, others: ClusterDiscovery
+) -> NodeIdentity:
     """Ask the nodes in ``config.join`` for their cluster and its members. A node that was told already, but
     was never added, asks them once: the option may have been corrected.
     """
     logged: dict[str, str] = {}
-    while (answer := await _ask_each(config.join, others, logged)) is None:
+    while (answer := await _discover_cluster(config.join, others, logged)) is None:
         if identity.cluster_id:
             return identity
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_DELAY_S)
     cluster_id, contacts = answer
     contacts.pop(config.node_id, None)
     if cluster_id == identity.cluster_id:
@@ -97,49 +107,51 @@ async def _join(config: Config, files: Files, identity: NodeIdentity, others: Di
         return identity
     if identity.cluster_id:
         identity = leave_cluster(files, config.data_dir, identity)
-    return begin_log(files, config.data_dir, identity, NewCluster(cluster_id, contacts))
+    return initialize_log(files, config.data_dir, identity, InitialClusterState(cluster_id, contacts))
 
 
-async def found(
+async def bootstrap_cluster(
     config: Config,
-    files: Files,
+    files: FileSystem,
     identity: NodeIdentity,
-    others: Discovery,
-    on_waiting: Callable[[Waiting], None],
+    others: ClusterDiscovery,
+    on_waiting: Callable[[BootstrapPhase], None],
     *,
     directory: Path,
-    moment: RestoredMoment | None = None,
+    restore_point: RestorePoint | None = None,
     replaces: tuple[str, ...] = (),
 ) -> NodeIdentity:
     """Create the cluster of ``config.cluster`` with the other initial members, in ``directory``. For
-    ``moment``, ``replaces`` and the errors, see ``Bootstrap``.
+    ``restore_point``, ``replaces`` and the errors, see ``ClusterBootstrap``.
     """
 
-    async def begin(beginning: NewCluster) -> NodeIdentity:
+    async def begin(beginning: InitialClusterState) -> NodeIdentity:
         def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
             return (
                 convert_for_new_cluster(chunks, beginning.min_revision) if beginning.min_revision else chunks
             )
 
-        return await to_its_end(lambda: begin_log(files, directory, identity, beginning, raised))
+        return await run_in_thread_shielded(
+            lambda: initialize_log(files, directory, identity, beginning, raised)
+        )
 
-    bootstrap = Bootstrap(
+    bootstrap = ClusterBootstrap(
         config,
         identity,
-        ask=others.ask_initial_member,
-        begin=begin,
+        query_member=others.query_initial_member,
+        create_log=begin,
         new_id=lambda: random_id(files),
-        moment=moment,
+        restore_point=restore_point,
         replaces=replaces,
     )
     if len(config.cluster) == 1:
         return await bootstrap.run()
-    async with others.open_to(bootstrap):
+    async with others.serve_while_waiting(bootstrap):
         on_waiting(bootstrap)
         return await bootstrap.run()
 
 
-async def to_its_end(work: Callable[[], _Result]) -> _Result:
+async def run_in_thread_shielded(work: Callable[[], _Result]) -> _Result:
     """Run ``work`` in a thread. If this is cancelled, wait for it anyway: it uses the data directory."""
     working = asyncio.ensure_future(asyncio.to_thread(work))
     try:
@@ -149,15 +161,15 @@ async def to_its_end(work: Callable[[], _Result]) -> _Result:
         raise
 
 
-async def _ask_each(
-    urls: Sequence[str], others: Discovery, logged: dict[str, str] | None
+async def _discover_cluster(
+    urls: Sequence[str], others: ClusterDiscovery, logged: dict[str, str] | None
 ) -> tuple[str, dict[NodeId, str]] | None:
     """Return the cluster id and the peer addresses from the first node that answers. ``logged`` has the last
     logged failure of each URL. If it is None, nothing is logged.
     """
     for url in urls:
         try:
-            cluster_id, members = read_cluster(await others.ask_cluster(url))
+            cluster_id, members = parse_cluster_response(await others.fetch_cluster(url))
         except (OSError, ValueError) as error:
             reason = one_line(error)
             if logged is not None and logged.get(url) != reason:
@@ -170,7 +182,7 @@ async def _ask_each(
     return None
 
 
-def read_cluster(raw: bytes) -> tuple[str, dict[NodeId, str]]:
+def parse_cluster_response(raw: bytes) -> tuple[str, dict[NodeId, str]]:
     """Decode a response to ``GET /v1/cluster``. Raises ValueError."""
     try:
         document = msgspec.json.decode(raw)

@@ -8,7 +8,7 @@
 - The backup is restored next to the old data (``storage/staging.py``), which stays as it is until all initial
   members have the same restored data, and have created the cluster.
 - An age, or the end of a backup that grows, is another moment for each member. If their data differs, they
-  restore a common moment (``rules.common_moment``).
+  restore a common moment (``rules.choose_common_restore_time``).
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from raftkv.config import Config
 from raftkv.consensus.lineage import MAX_REPLACED_IDS
 from raftkv.errors import StartError
 from raftkv.server.bootstrap import joining
-from raftkv.server.bootstrap.discovery import Discovery
-from raftkv.server.bootstrap.initial_members import OtherMoment, Rejected, Waiting
+from raftkv.server.bootstrap.discovery import ClusterDiscovery
+from raftkv.server.bootstrap.initial_members import BootstrapPhase, ClusterExistsError, RestorePointMismatch
 from raftkv.server.bootstrap.rules import (
-    Answer,
+    BootstrapMessage,
     BootstrapRejected,
     InitialMember,
-    RestoredMoment,
-    decode_answer,
-    encode_answer,
-    own_initial_member,
+    RestorePoint,
+    build_local_member,
+    decode_bootstrap_message,
+    encode_bootstrap_message,
 )
-from raftkv.storage.bootstrap import open_identity
-from raftkv.storage.files import Files
+from raftkv.storage.bootstrap import load_or_create_identity
+from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, random_id, read_identity
-from raftkv.storage.segment import EXIT_UNUSABLE, disk_errors
+from raftkv.storage.segment import EXIT_UNUSABLE, translate_disk_errors
 from raftkv.storage.staging import (
     STAGING_NAME,
     discard_staged,
-    maybe_install,
+    maybe_install_staged,
     recent_cluster_ids,
     replaced_cluster_ids,
 )
@@ -54,18 +54,18 @@ logger = get_logger(__name__)
 
 EXIT_NO_BACKUP = 66  # sysexits EX_NOINPUT
 
-_NOTE_NAME = "RESTORE"
+_MARKER_NAME = "RESTORE"
 _RECEIPT_TIMEOUT_S = 20.0
 
 
-class _Note(msgspec.Struct, frozen=True):
+class _RestoreMarker(msgspec.Struct, frozen=True):
     """What the staged data was restored from. It is written last."""
 
     mark: str
-    moment: RestoredMoment
+    moment: RestorePoint
 
 
-class _ChildFailed(ChildProcessError):
+class _SubprocessFailed(ChildProcessError):
     def __init__(self, reason: str, exit_code: int) -> None:
         super().__init__(reason)
         self.exit_code = exit_code
@@ -79,29 +79,29 @@ class RestoreInProgress:
     def __init__(self) -> None:
         self.waiting_for = {"the backup": "it is being restored"}
 
-    def answer(self, question: bytes) -> None:
+    def handle_bootstrap_request(self, request: bytes) -> None:
         return None
 
 
-async def enter(
+async def restore_or_join(
     config: Config,
-    files: Files,
-    discovery: AbstractAsyncContextManager[Discovery],
-    on_waiting: Callable[[Waiting], None] = lambda waiting: None,
+    files: FileSystem,
+    discovery: AbstractAsyncContextManager[ClusterDiscovery],
+    on_waiting: Callable[[BootstrapPhase], None] = lambda waiting: None,
 ) -> NodeIdentity:
-    """Like ``joining.enter``, after the restore that ``config`` asks for, unless that is done already."""
-    maybe_install(files, config.data_dir)
+    """Like ``joining.join_or_bootstrap``, after the restore that ``config`` asks for, unless that is done already."""
+    maybe_install_staged(files, config.data_dir)
     identity = read_identity(files, config.data_dir)
     if not config.restore_from or (identity and identity.cluster_id.startswith(config.restore_mark)):
         discard_staged(config.data_dir)
-        return await joining.enter(config, files, discovery, on_waiting)
+        return await joining.join_or_bootstrap(config, files, discovery, on_waiting)
     async with discovery as others:
-        identity = await _Restore(config, files, others, on_waiting).run()
-    maybe_install(files, config.data_dir)
+        identity = await _StartupRestore(config, files, others, on_waiting).run()
+    maybe_install_staged(files, config.data_dir)
     return identity
 
 
-async def read_backup(config: Config, directory: Path, moment: str) -> str:
+async def restore_in_subprocess(config: Config, directory: Path, moment: str) -> str:
     """Fill ``directory`` from the backup at ``moment``; "" means its end. Returns the restored moment, or ""
     if the backup has only one. Raises ``StartError``: 73 if the disk is full, else 66.
 
@@ -119,10 +119,10 @@ async def read_backup(config: Config, directory: Path, moment: str) -> str:
     }
     arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
     try:
-        output = await _run("raftkv", "restore", *arguments, "--", config.restore_from)
-    except _ChildFailed as error:
+        output = await _run_python_module("raftkv", "restore", *arguments, "--", config.restore_from)
+    except _SubprocessFailed as error:
         is_disk_full = error.exit_code == EXIT_UNUSABLE
-        raise _refusal(str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP) from None
+        raise _restore_error(str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP) from None
     done = msgspec.json.decode(output)
     for warning in done["warnings"]:
         text = warning.replace("--bump-revision", "--restore-bump-revision")
@@ -130,11 +130,11 @@ async def read_backup(config: Config, directory: Path, moment: str) -> str:
     return str(done["backup"].get("moment", ""))
 
 
-async def leave_receipt(config: Config) -> None:
+async def write_restore_receipt(config: Config) -> None:
     """Record next to the backup that the restore is done, or log why that failed."""
     try:
         async with asyncio.timeout(_RECEIPT_TIMEOUT_S):
-            await _run("raftkv.backup.receipts", config.restore_from, _receipt_name(config))
+            await _run_python_module("raftkv.backup.receipts", config.restore_from, _receipt_name(config))
     except OSError as error:
         logger.warning(
             "The restore can't be recorded next to the backup. Remove the restore options, because they "
@@ -151,8 +151,8 @@ def _receipt_name(config: Config) -> str:
     return f"{config.restore_mark}-{crc32(address.encode()):08x}"
 
 
-async def _run(module: str, *arguments: str) -> bytes:
-    """Return the output of a Python module. Raises ``_ChildFailed`` with its message if it fails."""
+async def _run_python_module(module: str, *arguments: str) -> bytes:
+    """Return the output of a Python module. Raises ``_SubprocessFailed`` with its message if it fails."""
     command = [sys.executable, "-P", "-m", module, *arguments]
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
@@ -164,26 +164,30 @@ async def _run(module: str, *arguments: str) -> bytes:
         await child.wait()
     if child.returncode:
         reason = errors.decode(errors="replace").strip().rpartition("Error: ")[2]
-        raise _ChildFailed(reason or f"{module} ended with status {child.returncode}", child.returncode)
+        raise _SubprocessFailed(reason or f"{module} ended with status {child.returncode}", child.returncode)
     return output
 
 
-def _refusal(reason: str, exit_code: int = EXIT_NO_BACKUP) -> StartError:
+def _restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> StartError:
     return StartError(
         f"the backup can't be restored, so this node doesn't start. Its data wasn't changed. {reason}",
         exit_code,
     )
 
 
-class _Restore:
+class _StartupRestore:
     def __init__(
-        self, config: Config, files: Files, others: Discovery, on_waiting: Callable[[Waiting], None]
+        self,
+        config: Config,
+        files: FileSystem,
+        others: ClusterDiscovery,
+        on_waiting: Callable[[BootstrapPhase], None],
     ) -> None:
         self._config = config
         self._files = files
-        self._others = others
+        self._discovery = others
         self._on_waiting = on_waiting
-        self._staging = config.data_dir / STAGING_NAME
+        self._staging_dir = config.data_dir / STAGING_NAME
 
     async def run(self) -> NodeIdentity:
         """Return the identity of the staged directory, once it belongs to the restored cluster."""
@@ -191,52 +195,60 @@ class _Restore:
         files = self._files
         replaces = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
         try:
-            moment = self._staged_moment() or await self._stage(await self._first_moment())
+            moment = self._read_staged_restore_point() or await self._restore_to_staging(
+                await self._choose_restore_time()
+            )
             while True:
-                identity = open_identity(files, self._staging, config.node_id)
+                identity = load_or_create_identity(files, self._staging_dir, config.node_id)
                 try:
-                    identity = await joining.found(
+                    identity = await joining.bootstrap_cluster(
                         config,
                         files,
                         identity,
-                        self._others,
+                        self._discovery,
                         self._on_waiting,
-                        directory=self._staging,
-                        moment=moment,
+                        directory=self._staging_dir,
+                        restore_point=moment,
                         replaces=replaces,
                     )
-                except OtherMoment as other:
-                    moment = await self._stage(other.moment)
+                except RestorePointMismatch as other:
+                    moment = await self._restore_to_staging(other.restore_time)
                 else:
-                    await leave_receipt(config)
+                    await write_restore_receipt(config)
                     return identity
-        except Rejected as rejected:
+        except ClusterExistsError as rejected:
             logger.info("The restore was done earlier, so this node joins its cluster")
             discard_staged(config.data_dir)
-            with disk_errors(self._staging, "creating the directory"):
-                files.make_directory(self._staging)
-            identity = open_identity(files, self._staging, config.node_id)
-            return joining.join_existing(config, files, identity, rejected.cluster_id, self._staging)
+            with translate_disk_errors(self._staging_dir, "creating the directory"):
+                files.make_directory(self._staging_dir)
+            identity = load_or_create_identity(files, self._staging_dir, config.node_id)
+            return joining.join_existing_cluster(
+                config, files, identity, rejected.cluster_id, self._staging_dir
+            )
 
-    def _staged_moment(self) -> RestoredMoment | None:
+    def _read_staged_restore_point(self) -> RestorePoint | None:
         """Return the moment of the data that an earlier start has staged for this restore, or None."""
         with suppress(OSError, ValueError):
-            note = msgspec.json.decode(self._files.read(self._staging / _NOTE_NAME), type=_Note)
-            if note.mark == self._config.restore_mark and read_identity(self._files, self._staging):
+            note = msgspec.json.decode(
+                self._files.read(self._staging_dir / _MARKER_NAME), type=_RestoreMarker
+            )
+            if note.mark == self._config.restore_mark and read_identity(self._files, self._staging_dir):
                 return note.moment
         return None
 
-    async def _first_moment(self) -> str:
-        """Return the moment to restore, or "" for the end. Raises ``Rejected`` if the restored cluster
+    async def _choose_restore_time(self) -> str:
+        """Return the moment to restore, or "" for the end. Raises ``ClusterExistsError`` if the restored cluster
         exists.
         """
         config = self._config
         mark = self._config.restore_mark
-        own = own_initial_member(config, NodeIdentity(config.node_id, random_id(self._files)))
+        own = build_local_member(config, NodeIdentity(config.node_id, random_id(self._files)))
 
-        async def ask(address: str) -> Answer | None:
+        async def ask(address: str) -> BootstrapMessage | None:
             try:
-                return decode_answer(await self._others.ask_initial_member(address, encode_answer(own)))
+                return decode_bootstrap_message(
+                    await self._discovery.query_initial_member(address, encode_bootstrap_message(own))
+                )
             except (OSError, ValueError):
                 return None
 
@@ -244,34 +256,36 @@ class _Restore:
         addresses = [str(address) for node, address in config.cluster.items() if node != own.node]
         for answer in await asyncio.gather(*map(ask, addresses)):
             if isinstance(answer, BootstrapRejected) and answer.cluster_id.startswith(mark):
-                raise Rejected(answer, own)
+                raise ClusterExistsError(answer, own)
             if isinstance(answer, InitialMember) and answer.restore == mark and answer.moment:
                 moments.append(answer.moment)
         return "" if config.restores_latest else min(moments, default=config.restore_at)
 
-    async def _stage(self, wanted: str) -> RestoredMoment:
+    async def _restore_to_staging(self, wanted: str) -> RestorePoint:
         config = self._config
         reading = RestoreInProgress()
         replaced = replaced_cluster_ids(self._files, config.data_dir)
         if any(each.startswith(config.restore_mark) for each in replaced):
-            raise _refusal(
+            raise _restore_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
                 "to a new value on all members"
             )
         logger.info("Restoring the backup", backup=config.restore_from, moment=wanted or "latest")
         discard_staged(config.data_dir)
-        async with self._others.open_to(reading):
+        async with self._discovery.serve_while_waiting(reading):
             self._on_waiting(reading)
-            moment = RestoredMoment(await read_backup(config, self._staging, wanted), is_end=not wanted)
-        path = self._staging / _NOTE_NAME
-        with disk_errors(path, "writing the file"):
+            moment = RestorePoint(
+                await restore_in_subprocess(config, self._staging_dir, wanted), is_end=not wanted
+            )
+        path = self._staging_dir / _MARKER_NAME
+        with translate_disk_errors(path, "writing the file"):
             file = self._files.create(path)
             try:
-                file.append(msgspec.json.encode(_Note(config.restore_mark, moment)))
+                file.append(msgspec.json.encode(_RestoreMarker(config.restore_mark, moment)))
                 file.sync()
             finally:
                 file.close()
-            self._files.sync_directory(self._staging)
+            self._files.sync_directory(self._staging_dir)
         logger.info("Restored the backup", moment=moment.time or "its only one")
         return moment

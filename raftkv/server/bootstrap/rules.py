@@ -38,10 +38,10 @@ from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, Run
 from raftkv.state_machine.commands.commands import BatchId, Level, encode, encode_batch
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.store.row import MAX_REVISION
-from raftkv.storage.bootstrap import NewCluster
+from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.storage.identity import NodeIdentity
 
-_MAX_TEXT = 2048
+_MAX_TEXT_CHARS = 2048
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +68,11 @@ class InitialMember:
     restore: str = ""
     """The mark of the restore that it has made by itself (``restoring.py``), or ""."""
     moment: str = ""
-    """The ``time`` of that restore's ``RestoredMoment``."""
+    """The ``time`` of that restore's ``RestorePoint``."""
 
 
 @dataclass(frozen=True, slots=True)
-class RestoredMoment:
+class RestorePoint:
     """The moment of a backup that a node has restored by itself."""
 
     time: str
@@ -95,14 +95,14 @@ class BootstrapRejected:
     is_member: bool
 
 
-Answer = InitialMember | NewCluster | BootstrapRejected
+BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
 
 
 # -- initial members among themselves --------------------------------------------------------------------
 
 
-def own_initial_member(
-    config: Config, identity: NodeIdentity, moment: RestoredMoment | None = None
+def build_local_member(
+    config: Config, identity: NodeIdentity, moment: RestorePoint | None = None
 ) -> InitialMember:
     """Return the description of this node for the other initial members."""
     data = identity.starting_data
@@ -118,11 +118,13 @@ def own_initial_member(
     )
 
 
-def creator_of(initial_member: InitialMember) -> NodeId:
+def cluster_creator_id(initial_member: InitialMember) -> NodeId:
     return initial_member.initial_members[0]
 
 
-def missing(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -> dict[NodeId, str]:
+def find_blocking_members(
+    own: InitialMember, answers: Mapping[NodeId, InitialMember | str]
+) -> dict[NodeId, str]:
     """Return the reason for each initial member that delays the creation of the cluster. ``answers`` has each
     other member's answer, or the reason why there is none.
     """
@@ -146,8 +148,8 @@ def missing(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -
     return reasons
 
 
-def common_moment(
-    initial_members: Sequence[InitialMember], own: RestoredMoment, *, latest: bool
+def choose_common_restore_time(
+    initial_members: Sequence[InitialMember], own: RestorePoint, *, latest: bool
 ) -> str | None:
     """Return the moment that this node must restore instead of its ``own``, or None. ``initial_members`` are
     all initial members, which have made the same restore. With ``latest``, the restore is of the backup's
@@ -160,13 +162,13 @@ def common_moment(
     return common if own.is_end or own.time != common else None
 
 
-def make_beginning(
+def build_new_cluster(
     initial_members: Sequence[InitialMember],
     cluster_id: str,
     former_ids: Sequence[str],
     min_revision: int = 0,
     replaces: Sequence[str] = (),
-) -> NewCluster:
+) -> InitialClusterState:
     """Return the new cluster of all ``initial_members``, with its first entries. ``former_ids`` is the
     lineage of their starting data. ``replaces`` has the clusters that ran on these nodes, newest first.
     """
@@ -185,10 +187,10 @@ def make_beginning(
     # the same id.
     name = BatchId(min(initial_members, key=lambda each: each.node).directory, 0, 1, 1)
     entries.append((EntryKind.BATCH, encode_batch(name, [encode(Level(level))])))
-    return NewCluster(cluster_id, dict(plain.addresses), tuple(entries), min_revision)
+    return InitialClusterState(cluster_id, dict(plain.addresses), tuple(entries), min_revision)
 
 
-def lists(beginning: NewCluster, initial_member: InitialMember) -> bool:
+def is_listed_in_cluster(beginning: InitialClusterState, initial_member: InitialMember) -> bool:
     """Whether ``initial_member`` may accept ``beginning``: either the first entries name its directory, or
     there are no entries, which leaves that check to the members.
     """
@@ -201,7 +203,7 @@ def lists(beginning: NewCluster, initial_member: InitialMember) -> bool:
 # -- a member, asked by an initial member ----------------------------------------------------------------
 
 
-def admission(
+def decide_admission(
     initial_member: InitialMember,
     memberships: Sequence[Membership],
     cluster_id: str,
@@ -209,7 +211,7 @@ def admission(
     client_url: str,
     has_started: bool,
     log: Log,
-) -> NewCluster | BootstrapRejected | None:
+) -> InitialClusterState | BootstrapRejected | None:
     """Return a member's answer to an initial member. ``memberships`` are those that may be the committed
     membership, with the latest last. ``has_started`` says whether the member has met the initial member's
     directory in this cluster.
@@ -218,20 +220,23 @@ def admission(
     be undone isn't enough to reject it.
     """
     membership = memberships[-1]
-    found = _obstacle(initial_member, membership, has_started=has_started)
+    found = _find_rejection_reason(initial_member, membership, has_started=has_started)
     if found is not None:
-        if any(_obstacle(initial_member, each, has_started=has_started) is None for each in memberships):
+        if any(
+            _find_rejection_reason(initial_member, each, has_started=has_started) is None
+            for each in memberships
+        ):
             return None
         reason, is_member = found
         return BootstrapRejected(cluster_id, reason, client_url, is_member=is_member)
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
     if not log.boundary.index and not initial_member.checksum:
-        first = log.slice(Index(1), _MAX_TEXT * 16)
+        first = log.slice(Index(1), _MAX_TEXT_CHARS * 16)
         entries = tuple((each.kind, each.data) for each in first if each.term == first[0].term)
-    return NewCluster(cluster_id, dict(membership.addresses), entries)
+    return InitialClusterState(cluster_id, dict(membership.addresses), entries)
 
 
-def _obstacle(
+def _find_rejection_reason(
     initial_member: InitialMember, membership: Membership, *, has_started: bool
 ) -> tuple[str, bool] | None:
     """Return why an initial member can't join, and whether its id is a member's. Returns None if
@@ -252,7 +257,9 @@ def _obstacle(
     return None
 
 
-def advice(rejected: BootstrapRejected, initial_member: InitialMember, former_ids: Sequence[str] = ()) -> str:
+def format_rejection_advice(
+    rejected: BootstrapRejected, initial_member: InitialMember, former_ids: Sequence[str] = ()
+) -> str:
     """Return what the operator of a rejected initial member must do. ``former_ids`` are the ids of the
     clusters that its data comes from.
     """
@@ -289,16 +296,16 @@ def advice(rejected: BootstrapRejected, initial_member: InitialMember, former_id
 
 
 # These names are sent to other nodes, so never change them.
-_KINDS: dict[type, str] = {
+_MESSAGE_KINDS: dict[type, str] = {
     InitialMember: "initial_member",
-    NewCluster: "beginning",
+    InitialClusterState: "beginning",
     BootstrapRejected: "rejected",
 }
 
 
-def encode_answer(answer: Answer) -> bytes:
-    document: dict[str, Any] = {"kind": _KINDS[type(answer)], **asdict(answer)}
-    if isinstance(answer, NewCluster):
+def encode_bootstrap_message(answer: BootstrapMessage) -> bytes:
+    document: dict[str, Any] = {"kind": _MESSAGE_KINDS[type(answer)], **asdict(answer)}
+    if isinstance(answer, InitialClusterState):
         document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in answer.entries]
         if not answer.min_revision:
             # The released format omits this field if it is 0.
@@ -308,23 +315,23 @@ def encode_answer(answer: Answer) -> bytes:
     return msgspec.json.encode(document)
 
 
-def decode_answer(data: bytes) -> Answer:
-    """Decode an answer. Raises ValueError for anything that ``encode_answer`` doesn't write."""
+def decode_bootstrap_message(data: bytes) -> BootstrapMessage:
+    """Decode an answer. Raises ValueError for anything that ``encode_bootstrap_message`` doesn't write."""
     try:
         document = msgspec.json.decode(data)
         kind = document.pop("kind")
         if kind == "initial_member":
-            return _initial_member(**document)
+            return _parse_initial_member(**document)
         if kind == "rejected":
-            return _rejected(**document)
+            return _parse_rejection(**document)
         if kind == "beginning":
-            return _beginning(**document)
+            return _parse_new_cluster(**document)
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"this is not an answer from a raftkv node: {error!r}") from None
     raise ValueError("this is not an answer from a raftkv node")
 
 
-def _initial_member(
+def _parse_initial_member(
     *,
     node: str,
     directory: str,
@@ -335,22 +342,31 @@ def _initial_member(
     restore: str = "",
     moment: str = "",
 ) -> InitialMember:
-    known = tuple(_name(each) for each in initial_members)
+    known = tuple(_validate_name(each) for each in initial_members)
     if type(level) is not int or not known or list(known) != sorted(set(known)) or node not in known:
         raise ValueError("an initial member names all initial members, sorted, and its level")
-    text = _text(checksum)
+    text = _validate_text(checksum)
     return InitialMember(
-        _name(node), _name(directory), _address(address), known, text, level, _text(restore), _text(moment)
+        _validate_name(node),
+        _validate_name(directory),
+        _validate_address(address),
+        known,
+        text,
+        level,
+        _validate_text(restore),
+        _validate_text(moment),
     )
 
 
-def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> BootstrapRejected:
-    return BootstrapRejected(_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
+def _parse_rejection(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> BootstrapRejected:
+    return BootstrapRejected(
+        _validate_name(cluster_id), _validate_text(reason), _validate_text(client_url), bool(is_member)
+    )
 
 
-def _beginning(
+def _parse_new_cluster(
     *, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]], min_revision: int = 0
-) -> NewCluster:
+) -> InitialClusterState:
     if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:
         raise ValueError("not a revision")
     found = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
@@ -359,19 +375,19 @@ def _beginning(
     for kind, data in found:
         if kind is EntryKind.CONFIG:
             decode_membership(data)
-    known = {_name(node): _address(address) for node, address in contacts.items()}
-    return NewCluster(_name(cluster_id), known, found, min_revision)
+    known = {_validate_name(node): _validate_address(address) for node, address in contacts.items()}
+    return InitialClusterState(_validate_name(cluster_id), known, found, min_revision)
 
 
-def _name(value: Any) -> NodeId:
-    return check_name(_text(value))
+def _validate_name(value: Any) -> NodeId:
+    return check_name(_validate_text(value))
 
 
-def _address(value: Any) -> str:
-    return check_address(_text(value))
+def _validate_address(value: Any) -> str:
+    return check_address(_validate_text(value))
 
 
-def _text(value: Any) -> str:
-    if type(value) is not str or len(value) > _MAX_TEXT or not value.isprintable():
+def _validate_text(value: Any) -> str:
+    if type(value) is not str or len(value) > _MAX_TEXT_CHARS or not value.isprintable():
         raise ValueError("not a single line of text")
     return value

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 from raftkv.base.logs import get_logger
 from raftkv.errors import StartError
-from raftkv.server.environment import NodeCore
+from raftkv.server.environment import NodeContext
 from raftkv.storage.cluster_conflict import record_conflict
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.transport.wire.reports import Hello
 
 logger = get_logger(__name__)
@@ -20,7 +20,12 @@ logger = get_logger(__name__)
 
 class ClusterConflictMonitor:
     def __init__(
-        self, core: NodeCore, files: Files, on_conflict: Callable[[StartError], None], *, is_first_start: bool
+        self,
+        core: NodeContext,
+        files: FileSystem,
+        on_conflict: Callable[[StartError], None],
+        *,
+        is_first_start: bool,
     ) -> None:
         """``on_conflict`` must stop the node. It is called at most once."""
         self._config = core.config

@@ -14,7 +14,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.database.status import ReleaseReport
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.environment import NodeCore
+from raftkv.server.environment import NodeContext
 from raftkv.state_machine.commands.commands import Level, Tick, Trim, encode
 from raftkv.state_machine.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
@@ -26,11 +26,11 @@ _TIMEOUT_S = 5.0
 _MAX_TIME_LOST_MS = 10_000
 
 # Members that are down for less than this time count as restarting.
-_RESTART_S = 30.0
+_RESTART_GRACE_S = 30.0
 
 
-class Housekeeping:
-    def __init__(self, core: NodeCore) -> None:
+class LeaderHousekeeper:
+    def __init__(self, core: NodeContext) -> None:
         # The history in memory may take this many bytes. ``monitors/memory.py`` sets the limit.
         self.max_history_bytes = float("inf")
 
@@ -42,7 +42,7 @@ class Housekeeping:
         # Whether the history is dropped because the disks are full.
         self._drops_history = False
 
-        self._short_since_s: float | None = None
+        self._low_space_since_s: float | None = None
 
         # The history up to this revision is trimmed, so that a snapshot fits on a member's full disk.
         self.trim_revision = 0
@@ -53,20 +53,22 @@ class Housekeeping:
             self._level = self._machine.feature_level
             logger.info("Enabled the features that all members support", feature_level=self._level)
 
-    def note_disk_space(self, *, is_short: bool) -> None:
+    def on_disk_space(self, *, is_low: bool) -> None:
         """Decide whether to drop the history, which is done if no majority of the members has disk space for
-        writes (``is_short``). If members are disconnected, it is done only after a while: the restart of one
+        writes (``is_low``). If members are disconnected, it is done only after a while: the restart of one
         member, while the disk of another is full, must not cost the history.
         """
         now_s = asyncio.get_running_loop().time()
-        if not is_short:
-            self._short_since_s = None
-        elif self._short_since_s is None:
-            self._short_since_s = now_s
-        since_s = self._short_since_s
+        if not is_low:
+            self._low_space_since_s = None
+        elif self._low_space_since_s is None:
+            self._low_space_since_s = now_s
+        since_s = self._low_space_since_s
         voters = self._node.membership.voters
-        is_away = any(not view.connected for view in self._core.network.views() if view.node in voters)
-        self._drops_history = since_s is not None and (not is_away or now_s - since_s >= _RESTART_S)
+        is_away = any(
+            not view.connected for view in self._core.network.get_peer_views() if view.node in voters
+        )
+        self._drops_history = since_s is not None and (not is_away or now_s - since_s >= _RESTART_GRACE_S)
 
     async def run(self, interval_s: float) -> None:
         """Propose the commands that are due every ``interval_s``, until cancelled."""
@@ -96,15 +98,15 @@ class Housekeeping:
             return None
         if machine.feature_level < FEATURE_LEVEL:
             others = [each for each in node.membership.members if each != node.node_id]
-            level = common_level(others, self._core.network.views())
+            level = common_feature_level(others, self._core.network.get_peer_views())
             if level > machine.feature_level:
                 return Level(level)
         if _tick_due_ms(machine) <= now_ms:
             return Tick()
         needs_stamp = machine.timeline.needs_timestamp(machine.wall_clock(), now_ms)
-        return self._trim(now_ms) or (Tick() if needs_stamp else None)
+        return self._next_trim_command(now_ms) or (Tick() if needs_stamp else None)
 
-    def _trim(self, now_ms: int) -> Trim | None:
+    def _next_trim_command(self, now_ms: int) -> Trim | None:
         machine = self._machine
         history = self._machine.store.history
         if self._drops_history:
@@ -131,12 +133,12 @@ def _tick_due_ms(machine: KvMachine) -> float:
     return machine.time_ms + min(left_ms / 4, _MAX_TIME_LOST_MS) if left_ms < float("inf") else left_ms
 
 
-def own_report() -> ReleaseReport:
+def build_version_report() -> ReleaseReport:
     """Return the part of the status report about what this node supports."""
     return {"version": __version__, "protocol": PROTOCOL_VERSION, "supported_level": FEATURE_LEVEL}
 
 
-def common_level(others: Iterable[NodeId], peers: Sequence[PeerView]) -> int:
+def common_feature_level(others: Iterable[NodeId], peers: Sequence[PeerView]) -> int:
     """Return the highest feature level that this node and ``others``, the other members, all support."""
     reports = {peer.node: peer.status or {} for peer in peers}
     levels = [reports.get(node, {}).get("supported_level") for node in others]

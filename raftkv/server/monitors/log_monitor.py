@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv.base.logs import get_logger
 from raftkv.database.status import StuckReport
-from raftkv.server.environment import NodeCore
+from raftkv.server.environment import NodeContext
 
 logger = get_logger(__name__)
 
@@ -22,11 +22,11 @@ _MIN_STUCK_S = 5.0
 _STUCK_TIMEOUTS = 2
 
 # This is a field of a node's status report.
-_STUCK: Final = "log_stuck"
+_STUCK_FIELD: Final = "log_stuck"
 
 
-class LogMonitor:
-    def __init__(self, core: NodeCore) -> None:
+class StuckLogMonitor:
+    def __init__(self, core: NodeContext) -> None:
         self._replica = core.replica
         self._node = core.replica.node
         self._network = core.network
@@ -46,14 +46,15 @@ class LogMonitor:
         leader = self._node.leader
         if leader == self._node.node_id:
             return self._waited_s >= self._limit_s and self._replica.last_applied == self._applied
-        reports = (view.status or {} for view in self._network.views() if view.node == leader)
+        reports = (view.status or {} for view in self._network.get_peer_views() if view.node == leader)
         return any(
-            report.get(_STUCK) is True and report.get("term") == self._node.current_term for report in reports
+            report.get(_STUCK_FIELD) is True and report.get("term") == self._node.current_term
+            for report in reports
         )
 
-    def report(self) -> StuckReport:
+    def status_fields(self) -> StuckReport:
         """Return the part of the status report that says whether the log is stuck."""
-        return {_STUCK: self.is_stuck}
+        return {_STUCK_FIELD: self.is_stuck}
 
     def check(self, interval_s: float) -> None:
         """Check for progress. Call this every ``interval_s``. It reads no clock, so that a pause of this

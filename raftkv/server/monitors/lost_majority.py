@@ -10,14 +10,14 @@ import shlex
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority
-from raftkv.server.environment import NodeCore
+from raftkv.server.environment import NodeContext
 from raftkv.transport.hello import wrong_data_prefix
 
 logger = get_logger(__name__)
 
 
 class LostMajorityMonitor:
-    def __init__(self, core: NodeCore) -> None:
+    def __init__(self, core: NodeContext) -> None:
         self._config = core.config
         self._node = core.replica.node
         self._network = core.network
@@ -33,7 +33,7 @@ class LostMajorityMonitor:
         voters = membership.voters
         lost = [
             peer.node
-            for peer in self._network.views()
+            for peer in self._network.get_peer_views()
             if peer.node in voters and peer.rejection_reason.startswith(wrong_data_prefix(me, peer.node))
         ]
         if self._has_logged or me not in voters or len(voters) - len(lost) >= majority(len(voters)):

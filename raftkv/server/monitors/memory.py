@@ -25,37 +25,39 @@ from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database.status import MemoryReport, MemoryStatus
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.environment import NodeCore
-from raftkv.server.memory import Budget
-from raftkv.server.monitors.housekeeping import Housekeeping
-from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.server.environment import NodeContext
+from raftkv.server.memory import MemoryBudget
+from raftkv.server.monitors.housekeeping import LeaderHousekeeper
+from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 
 logger = get_logger(__name__)
 
 
 # This is a field of a node's status report (``MemoryReport``).
-_AT_LIMIT: Final = "log_at_limit"
+_AT_LIMIT_FIELD: Final = "log_at_limit"
 
 # A report that is older than this is from a member that hangs.
-_RECENT_MS = 2_000.0
+_MAX_REPORT_AGE_MS = 2_000.0
 
 # A member is catching up if it lacks entries that were committed so many checks ago, which is two seconds.
 _BEHIND_CHECKS = 8
 
 
 class MemoryMonitor:
-    def __init__(self, core: NodeCore, snapshots: Snapshots, housekeeping: Housekeeping) -> None:
+    def __init__(
+        self, core: NodeContext, snapshots: SnapshotCoordinator, housekeeping: LeaderHousekeeper
+    ) -> None:
         self.quota = Quota(core.config.quota_bytes or inf)
         self._core = core
         self._snapshots = snapshots
         self._housekeeping = housekeeping
-        self._smallest: tuple[int, NodeId] | None = None
+        self._smallest_member: tuple[int, NodeId] | None = None
 
         # Whether this node's log was full when the logs were last judged.
-        self._is_full = False
+        self._is_log_full = False
 
         # Whether the writes on all nodes wait for this node.
-        self._holds_writes = False
+        self._blocks_writes = False
 
         # This has the commit index at each of the last checks.
         self._commit_indexes = deque([Index(0)], _BEHIND_CHECKS + 1)
@@ -63,17 +65,19 @@ class MemoryMonitor:
     def check(self) -> None:
         """Update the limits from the members' memory and reports. Called several times a second."""
         core = self._core
-        smallest = smallest_member(core.replica.node.membership, core.config.node_id, core.memory_bytes)
-        if smallest != self._smallest and smallest is not None:
-            self._smallest = smallest
-            self._divide(*smallest)
+        smallest = member_with_least_memory(
+            core.replica.node.membership, core.config.node_id, core.memory_bytes
+        )
+        if smallest != self._smallest_member and smallest is not None:
+            self._smallest_member = smallest
+            self._apply_budget(*smallest)
         self._commit_indexes.append(core.replica.node.commit_index)
-        self._judge_logs()
+        self._update_backpressure()
         self.after_turn()
 
-    def _divide(self, memory_bytes: int, member: NodeId) -> None:
-        budget = Budget.of(memory_bytes)
-        self._snapshots.limit_log(budget.log_bytes)
+    def _apply_budget(self, memory_bytes: int, member: NodeId) -> None:
+        budget = MemoryBudget.from_total(memory_bytes)
+        self._snapshots.set_log_budget(budget.log_bytes)
         self._housekeeping.max_history_bytes = budget.history_bytes
         if not self._core.config.quota_bytes:
             self.quota.limit_bytes, self.quota.member = budget.store_bytes, member
@@ -85,30 +89,33 @@ class MemoryMonitor:
         machine = self._core.machine
         if quota.member is not None:
             quota.overhead_bytes = KEY_BYTES * len(machine.store) + LEASE_BYTES * len(machine.leases)
-        if self._is_full or self._snapshots.is_log_full:
-            self._judge_logs()
+        if self._is_log_full or self._snapshots.is_log_full:
+            self._update_backpressure()
 
-    def _judge_logs(self) -> None:
+    def _update_backpressure(self) -> None:
         """Decide which member the writes wait for, and whether this node takes entries and should lead."""
         node = self._core.replica.node
         snapshots = self._snapshots
         me = node.node_id
-        self._is_full = snapshots.is_log_full
-        reports = {**_recent_reports(self._core.network.views()), me: {_AT_LIMIT: self._is_full}}
-        awaited = awaited_members(node.membership, node.leader, reports, self._commit_indexes[0])
-        self._holds_writes = me in awaited
+        self._is_log_full = snapshots.is_log_full
+        reports = {
+            **_recent_reports(self._core.network.get_peer_views()),
+            me: {_AT_LIMIT_FIELD: self._is_log_full},
+        }
+        awaited = members_blocking_writes(node.membership, node.leader, reports, self._commit_indexes[0])
+        self._blocks_writes = me in awaited
         if awaited:
             self.quota.waits_for = " and ".join(f"{member} ({why})" for member, why in awaited.items())
         else:
-            self.quota.waits_for = f"this node ({me})" if self._is_full else ""
+            self.quota.waits_for = f"this node ({me})" if self._is_log_full else ""
 
         # Under heavy load, all logs are full at times. So a leader only resigns if its snapshot is stalled.
         leads = node.leader == me
-        is_unfit = self._is_full and (snapshots.is_stalled or not leads)
+        is_unfit = self._is_log_full and (snapshots.is_stalled or not leads)
         node.avoid_leadership("memory", "its log is full" if is_unfit else None)
-        self._pause(snapshots.is_log_overfull and not leads)
+        self._set_replication_paused(snapshots.is_log_overfull and not leads)
 
-    def _pause(self, is_paused: bool) -> None:
+    def _set_replication_paused(self, is_paused: bool) -> None:
         if is_paused == self._core.replica.node.is_paused:
             return
         self._core.driver.pause_replication(is_paused)
@@ -117,12 +124,12 @@ class MemoryMonitor:
         else:
             logger.info("Replication resumed")
 
-    def report(self) -> MemoryReport:
+    def status_fields(self) -> MemoryReport:
         """Return the part of the status report for the other nodes."""
         report: MemoryReport = {}
-        if self._is_full:
-            report[_AT_LIMIT] = True
-        if self._holds_writes:
+        if self._is_log_full:
+            report[_AT_LIMIT_FIELD] = True
+        if self._blocks_writes:
             report["log_full"] = True
         return report
 
@@ -139,13 +146,13 @@ class MemoryMonitor:
         }
 
 
-def awaited_members(
+def members_blocking_writes(
     membership: Membership, leader: NodeId | None, reports: Mapping[NodeId, Mapping[str, Any]], due: Index
 ) -> dict[NodeId, str]:
     """Return the members whose full logs all writes wait for, each with the reason. ``reports`` has the
     status report of each member that responds. A member whose log ends before ``due`` is catching up.
     """
-    full = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT)]
+    full = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT_FIELD)]
     awaited: dict[NodeId, str] = {}
 
     # NB: a member that is catching up can't take the place of a full one. If that one paused, nothing could
@@ -156,7 +163,7 @@ def awaited_members(
     # If no majority responds at all, the logs aren't the problem.
     if full and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_room):
         awaited |= {node: "needed for a majority" for node in full if node in membership.all_voters}
-    if leader is not None and reports.get(leader, {}).get(_AT_LIMIT):
+    if leader is not None and reports.get(leader, {}).get(_AT_LIMIT_FIELD):
         awaited[leader] = "the leader"
     return awaited
 
@@ -171,11 +178,11 @@ def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]
     return {
         view.node: view.status or {}
         for view in views
-        if view.connected and (view.status_age_ms or 0) <= _RECENT_MS
+        if view.connected and (view.status_age_ms or 0) <= _MAX_REPORT_AGE_MS
     }
 
 
-def smallest_member(membership: Membership, me: NodeId, own_bytes: int) -> tuple[int, NodeId] | None:
+def member_with_least_memory(membership: Membership, me: NodeId, own_bytes: int) -> tuple[int, NodeId] | None:
     """Return the least memory that a member has, and that member. Returns None if no member is known to have
     a limit.
     """

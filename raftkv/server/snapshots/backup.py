@@ -10,7 +10,7 @@ from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, SnapshotFaile
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, LogExcerpt, entry_wall_ms
 from raftkv.replica.replica import Replica
 from raftkv.server.machine_errors import log_machine_error
-from raftkv.server.snapshots.throttle import Throttle
+from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.state_machine.engine.custom_machine import CompositeMachine, CustomMachineError
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import StateExporter
@@ -27,7 +27,7 @@ _RETRY_AFTER_MS = 1000
 _LOOP_SHARE = 0.2
 
 
-class MachineBackup(Iterator[bytes]):
+class StateMachineBackup(Iterator[bytes]):
     """Implements ``database.node_interface.Backup`` for the node ``owner``, which had applied the log up to
     ``meta``.
     """
@@ -39,26 +39,26 @@ class MachineBackup(Iterator[bytes]):
         self.revision = export.revision
         self.keys = export.keys
         self._export = export
-        self._pace = Throttle(_LOOP_SHARE)
-        self._pieces = _encoded(SnapshotEncoder(owner, meta), members, export)
+        self._throttle = EventLoopThrottle(_LOOP_SHARE)
+        self._chunks = _encode_snapshot(SnapshotEncoder(owner, meta), members, export)
 
     @property
     def kept_bytes(self) -> int:
         return self._export.retained_bytes
 
     def __next__(self) -> bytes:
-        with self._pace.work():
-            return next(self._pieces)
+        with self._throttle.measure_work():
+            return next(self._chunks)
 
     async def rest(self) -> None:
-        await self._pace.rest()
+        await self._throttle.pause()
 
     def close(self) -> None:
         self._export.close()
-        self._pieces.close()
+        self._chunks.close()
 
 
-def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> MachineBackup:
+def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine) -> StateMachineBackup:
     """Return a backup of ``machine``, the state machine of ``replica``, as it is now. Raises the same errors
     as ``NodeInterface.backup``.
     """
@@ -81,10 +81,10 @@ def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> Machine
         raise SnapshotFailed(message) from error
     except RuntimeError as error:
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
-    return MachineBackup(owner, meta, export, encode_membership(replica.node.membership_at(applied)))
+    return StateMachineBackup(owner, meta, export, encode_membership(replica.node.membership_at(applied)))
 
 
-def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> LogExcerpt:
+def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> LogExcerpt:
     """Return the applied entries that follow ``after``. Everything that was acknowledged before
     ``confirmed_ms`` (since 1970) must be applied. Raises the same errors as ``NodeInterface.read_log``.
     """
@@ -110,8 +110,10 @@ def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms:
     return LogExcerpt(log.meta_at(after), entries, machine.feature_level, confirmed_ms, has_more)
 
 
-def _encoded(encoder: SnapshotEncoder, extra: bytes, export: StateExporter) -> Generator[bytes, None, None]:
-    yield encoder.begin(extra)
+def _encode_snapshot(
+    encoder: SnapshotEncoder, extra: bytes, export: StateExporter
+) -> Generator[bytes, None, None]:
+    yield encoder.encode_header(extra)
     for chunk in export:
-        yield encoder.chunk(chunk) if chunk else b""
-    yield encoder.end()
+        yield encoder.encode_chunk(chunk) if chunk else b""
+    yield encoder.encode_trailer()

@@ -5,36 +5,36 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.consensus.ready import Ready
-from raftkv.server.bootstrap.start import Start
-from raftkv.server.environment import Environment, NodeCore
+from raftkv.server.bootstrap.startup import StartupState
+from raftkv.server.environment import NodeContext, NodeEnvironment
+from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.server.snapshots.receiving import SnapshotReceiver
 from raftkv.server.snapshots.sending import SnapshotSender
-from raftkv.server.snapshots.snapshots import Snapshots
 
 
 class SnapshotJobs:
-    def __init__(self, core: NodeCore, begin: Start, environment: Environment) -> None:
-        writer = environment.worker("raftkv-snapshots")
-        reader = environment.worker("raftkv-snapshot-reader")
+    def __init__(self, core: NodeContext, begin: StartupState, environment: NodeEnvironment) -> None:
+        writer = environment.create_io_thread("raftkv-snapshots")
+        reader = environment.create_io_thread("raftkv-snapshot-reader")
         self._workers = writer, reader
-        self.own = Snapshots(core, begin, writer)
-        self._sender = SnapshotSender(core, self.own, reader)
-        self.receiver = SnapshotReceiver(core, self.own)
+        self.local = SnapshotCoordinator(core, begin, writer)
+        self._sender = SnapshotSender(core, self.local, reader)
+        self.receiver = SnapshotReceiver(core, self.local)
 
     def after_turn(self, ready: Ready) -> None:
-        self.own.after_turn(ready)
+        self.local.after_turn(ready)
         self._sender.after_turn(ready)
 
     def status(self) -> dict[str, Any]:
         """Return the state of all snapshot jobs as JSON types."""
         return {
-            **self.own.status(),
+            **self.local.status(),
             "sending": self._sender.status(),
             "receiving": self.receiver.status(),
         }
 
     def stop(self) -> None:
-        for each in (self.own, self._sender, self.receiver):
+        for each in (self.local, self._sender, self.receiver):
             each.stop()
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ from raftkv.consensus.types import (
     SnapshotMeta,
     Term,
 )
-from raftkv.server.bootstrap.start import Start
+from raftkv.server.bootstrap.startup import StartupState
 from raftkv.sim.checks.paxos_checks import PaxosChecks
 from raftkv.sim.world.durable import DurableState, end_of
 from raftkv.sim.world.world import World
@@ -122,12 +122,12 @@ class Checks:
                 if not joins and run is not None and run.directory != identity.directory:
                     raise InvariantBroken(f"identity: {name} is admitted with another disk than the member's")
 
-    def restarted(self, name: NodeId, begin: Start, snapshot: SnapshotMeta | None) -> None:
+    def restarted(self, name: NodeId, begin: StartupState, snapshot: SnapshotMeta | None) -> None:
         """Checks that a node has recovered what was durable, and at most the batch that was being written."""
         durable = self._disks[name]
         log = begin.log
         incarnation = begin.incarnation
-        for boundary in (begin.log_begins, log.boundary):
+        for boundary in (begin.wal_boundary, log.boundary):
             self._check_boundary(name, boundary)
         first = log.boundary.index
         entries = [*self.committed[:first], *log.slice(Index(first + 1), 1 << 62)]
@@ -152,13 +152,13 @@ class Checks:
 
         # Snapshots before the beginning of the log on disk can't be used for later starts. ``floor`` may only
         # be a guess so far, if the previous start was interrupted (see ``DurableState.start_interrupted``).
-        durable.floor = begin.log_begins.index
+        durable.floor = begin.wal_boundary.index
         self._commits.pop(name, None)
         self._memberships.pop(name, None)
         self._boundaries[name] = log.boundary
         self.entries_replaced()
 
-    def repaired(self, name: NodeId, begin: Start) -> None:
+    def repaired(self, name: NodeId, begin: StartupState) -> None:
         """Checks a start that has found damage. Called before ``restarted``.
 
         Either the node has lost nothing, or it is in a later term and knows how far its log went.

@@ -77,7 +77,9 @@ class DiskReplacements:
 
     def _cluster_exists(self) -> bool:
         return any(
-            name.endswith(".log") for each in self._injector.servers for name in each.files.names(DIRECTORY)
+            name.endswith(".log")
+            for each in self._injector.servers
+            for name in each.files.list_directory(DIRECTORY)
         )
 
     def _replace(self, server: SimServer, disk: DiskCopy | None, what: str, *, is_foreign: bool) -> None:

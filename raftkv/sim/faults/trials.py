@@ -11,7 +11,7 @@ from typing import Protocol
 
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, InvariantBroken
-from raftkv.server.memory import Budget
+from raftkv.server.memory import MemoryBudget
 from raftkv.sim.checks.checks import Checks
 from raftkv.sim.faults.disk_faults import FREE_BYTES
 from raftkv.sim.faults.swarm import SLOW_MEMBER, narrow_bytes_per_ms
@@ -212,7 +212,7 @@ def _slow_member(sim: Cluster, core: Sequence[SimServer]) -> None:
         slow.fsyncs.hang()
     else:
         slow.slow_ms = 2 * sim.plan.timing.election_timeout_max_ms
-    limit_bytes = int(Budget.of(sim.plan.memory_bytes).log_bytes)
+    limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
     most_bytes = _log_bytes(slow) + _MAX_LOGS * limit_bytes
     for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
         _write_data(sim, core, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))

@@ -12,12 +12,12 @@ from typing import cast
 
 from raftkv.config import Address, Config, Consensus
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
-from raftkv.server.bootstrap.rules import InitialMember, make_beginning
+from raftkv.server.bootstrap.rules import InitialMember, build_new_cluster
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
 from raftkv.sim.world.plan import Plan
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from raftkv.storage.bootstrap import begin_log, open_identity
+from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
 DIRECTORY = Path("/data")
 
@@ -68,16 +68,16 @@ def config_of(
 
 def create(plan: Plan, disks: Mapping[NodeId, tuple[SimFiles, DurableState]]) -> None:
     """Creates the cluster on the disks of its initial members. The other disks get its contacts."""
-    identities = {name: open_identity(files, DIRECTORY, name) for name, (files, _) in disks.items()}
+    identities = {name: load_or_create_identity(files, DIRECTORY, name) for name, (files, _) in disks.items()}
     voters = plan.membership.voters
     directories = [(name, identities[name].directory) for name in voters]
     initial_members = [
         InitialMember(name, own, f"{name}:1", voters, "", FEATURE_LEVEL) for name, own in directories
     ]
-    beginning = make_beginning(initial_members, plan.cluster_id, plan.former_ids)
+    beginning = build_new_cluster(initial_members, plan.cluster_id, plan.former_ids)
     for name, (files, durable) in disks.items():
         own = beginning if name in voters else replace(beginning, entries=())
-        begin_log(files, DIRECTORY, identities[name], own)
+        initialize_log(files, DIRECTORY, identities[name], own)
         durable.cluster_id = plan.cluster_id
         if own.entries:
             durable.hard_state = HardState(Term(1), None)

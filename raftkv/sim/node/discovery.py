@@ -11,7 +11,7 @@ from typing import Protocol
 import msgspec
 
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.initial_members import Waiting
+from raftkv.server.bootstrap.initial_members import BootstrapPhase
 from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.host import Host
 from raftkv.sim.node.peers import Reply, SimPeers, request
@@ -23,7 +23,7 @@ class Discoverable(Host, Protocol):
     """A server, as it is seen by nodes that look for their cluster."""
 
     is_up: bool
-    bootstrap: Waiting | None
+    bootstrap: BootstrapPhase | None
     peers: SimPeers | None
     node: CheckedNode | None
 
@@ -36,7 +36,7 @@ class SimDiscovery:
         self._server = server
 
     @asynccontextmanager
-    async def open_to(self, bootstrap: Waiting) -> AsyncIterator[None]:
+    async def serve_while_waiting(self, bootstrap: BootstrapPhase) -> AsyncIterator[None]:
         """Lets ``bootstrap`` answer the questions of other initial members during the block."""
         self._server.bootstrap = bootstrap
         try:
@@ -44,10 +44,10 @@ class SimDiscovery:
         finally:
             self._server.bootstrap = None
 
-    async def ask_initial_member(self, address: str, question: bytes) -> bytes:
-        return await self._ask(address, lambda asked: _answer(asked, question))
+    async def query_initial_member(self, address: str, request: bytes) -> bytes:
+        return await self._ask(address, lambda asked: _answer(asked, request))
 
-    async def ask_cluster(self, url: str) -> bytes:
+    async def fetch_cluster(self, url: str) -> bytes:
         return await self._ask(url.removeprefix("http://"), _describe_cluster)
 
     async def _ask(self, address: str, question: Callable[[Discoverable], bytes | None]) -> bytes:
@@ -70,7 +70,7 @@ class SimDiscovery:
 def _answer(asked: Discoverable, question: bytes) -> bytes | None:
     """Returns the answer of ``asked`` to an initial member's question at the peer port, or None."""
     if asked.bootstrap is not None:
-        return asked.bootstrap.answer(question)
+        return asked.bootstrap.handle_bootstrap_request(question)
     return None if asked.peers is None else asked.peers.events.on_question(question)
 
 

@@ -1,4 +1,4 @@
-"""``server.environment.Peers``: the connections of one process to its peers, over the simulated network.
+"""``server.environment.PeerTransport``: the connections of one process to its peers, over the simulated network.
 
 Two processes are connected once each has accepted the other's hello, by the real rules
 (``transport/hello.py``, ``transport/peers.py``). They exchange hellos when the first frame of a connection
@@ -157,7 +157,7 @@ class SimPeers:
                 self._context.checks.messages_sent(self.server.name, envelopes)
             self._context.network.send(envelopes)
 
-    def publish(self, status: Mapping[str, Any]) -> None:
+    def publish_status(self, status: Mapping[str, Any]) -> None:
         name = self.server.name
         network = self._context.network
         for peer in self._addresses:
@@ -165,7 +165,7 @@ class SimPeers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)
                 network.send_piece((name, peer), network.links[name, peer].connection, 0.0, receive)
 
-    def views(self) -> list[PeerView]:
+    def get_peer_views(self) -> list[PeerView]:
         return self.register.views()
 
     def client_url(self, node: NodeId) -> str | None:
@@ -223,8 +223,8 @@ class SimPeers:
             self.register.link_down(peer, Direction.OUT, "lost")
         self.events.on_peer_lost(peer)
 
-    async def ask_archive(self, peer: NodeId, question: bytes) -> bytes:
-        if not any(view.node == peer and view.connected for view in self.views()):
+    async def query_archive(self, peer: NodeId, question: bytes) -> bytes:
+        if not any(view.node == peer and view.connected for view in self.get_peer_views()):
             raise OSError("it isn't connected")
         other = self.server.servers[peer]
 

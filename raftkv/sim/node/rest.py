@@ -12,7 +12,7 @@ from raftkv.client.requests import Reply, Request
 from raftkv.config import Config
 from raftkv.database import NodeDatabase
 from raftkv.errors import NoQuorum, Outcome, TimedOut
-from raftkv.server.os_environment import limits_of
+from raftkv.server.os_environment import build_api_limits
 from raftkv.sim.node.server import SimFrontEnd, SimServer
 from raftkv.sim.world.sockets import Sockets
 from raftkv.sim.world.transport import SimulatedTransport
@@ -28,7 +28,7 @@ class RestFrontEnd(SimFrontEnd):
         super().__init__(server)
         self._listeners = sockets.listeners
         self._host = config.listen.host
-        self._rest = RestServer(database, limits_of(config))
+        self._rest = RestServer(database, build_api_limits(config))
 
     async def open(self) -> None:
         await super().open()

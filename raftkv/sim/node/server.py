@@ -23,11 +23,11 @@ from raftkv.database import NodeDatabase
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import RaftkvError, StartError
 from raftkv.replica.replica import Replica
-from raftkv.server.bootstrap.initial_members import Waiting
-from raftkv.server.bootstrap.joining import enter
-from raftkv.server.bootstrap.start import Start, read
+from raftkv.server.bootstrap.initial_members import BootstrapPhase
+from raftkv.server.bootstrap.joining import join_or_bootstrap
+from raftkv.server.bootstrap.startup import StartupState, load_startup_state
 from raftkv.server.environment import FrontEnd
-from raftkv.server.secrets import Secrets
+from raftkv.server.secrets import NodeSecrets
 from raftkv.server.service import NodeService
 from raftkv.sim.node.archive import ArchiveDisk
 from raftkv.sim.node.bootstrap import DIRECTORY, config_of
@@ -50,7 +50,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.datadir import LOCK_NAME
 from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity
-from raftkv.storage.segment import EXIT_DAMAGED
+from raftkv.storage.segment import EXIT_CORRUPT
 from raftkv.storage.snapshot import SnapshotReader
 from raftkv.storage.wal import Wal
 from raftkv.transport.events import PeerEvents
@@ -131,7 +131,7 @@ class SimServer:
         self.front_end: FrontEnd | None = None
 
         # This is only set while the cluster is being created.
-        self.bootstrap: Waiting | None = None
+        self.bootstrap: BootstrapPhase | None = None
 
         # The disk was replaced by an empty disk or by an older copy.
         self.is_replaced = False
@@ -188,7 +188,7 @@ class SimServer:
         """Runs the node, and returns whether it must find its cluster again."""
         plan = self.context.plan
         try:
-            identity = await enter(config, self.files, nullcontext(SimDiscovery(self)))
+            identity = await join_or_bootstrap(config, self.files, nullcontext(SimDiscovery(self)))
         except StartError as error:
             self._check_not_admitted(error)
             raise
@@ -219,9 +219,9 @@ class SimServer:
         else:
             raise InvariantBroken(f"identity: {self.name} is rejected: {error}")
 
-    def _read_disk(self, config: Config, identity: NodeIdentity) -> Start:
+    def _read_disk(self, config: Config, identity: NodeIdentity) -> StartupState:
         damage = self.files.damaged_names()
-        names = self.files.names(DIRECTORY)
+        names = self.files.list_directory(DIRECTORY)
         can_start = self.durable.can_start(names, damage)
         self.machine = CheckedMachine(self._applied)
         self.setup.prepare(self.machine)
@@ -233,15 +233,15 @@ class SimServer:
         self.durable.is_being_repaired |= config.repair and not can_start
         can_start = can_start and not self.durable.is_being_repaired
         try:
-            begin = read(config, self.files, identity, self.machine)
+            begin = load_startup_state(config, self.files, identity, self.machine)
 
             # The limit is set on the machine directly, because it may be less than the option allows.
             self.machine.work_limit = work_limit
         except PowerCut:
-            self.durable.start_interrupted(self.files.names(DIRECTORY), damage)
+            self.durable.start_interrupted(self.files.list_directory(DIRECTORY), damage)
             raise
         except StartError as error:
-            is_damaged = error.exit_code == EXIT_DAMAGED
+            is_damaged = error.exit_code == EXIT_CORRUPT
             if error.exit_code not in BAD_DISK and (can_start or not is_damaged):
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
             self.context.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
@@ -251,7 +251,7 @@ class SimServer:
         snapshot = begin.applied if begin.applied.index else None
         if self.durable.is_being_repaired:
             self.context.checks.repaired(self.name, begin)
-        self.durable.check_start(self.files.names(DIRECTORY), damage, snapshot)
+        self.durable.check_start(self.files.list_directory(DIRECTORY), damage, snapshot)
         self.context.checks.restarted(self.name, begin, snapshot)
         self.context.time_checks.started(self.name)
         self._position = self.context.checks.batches[begin.applied.index]
@@ -535,32 +535,32 @@ class SimEnvironment:
     def __init__(self, server: SimServer, config: Config, lock: FileLock) -> None:
         self._server = server
         self._config = config
-        self.secrets = Secrets(config)
+        self.secrets = NodeSecrets(config)
         self.lock = lock
         self.random = server.context.world.random
         self.clock = server.loop.time
         self.wall_clock = server.wall_clock if server.context.plan.archives else None
         self.memory_bytes = server.context.plan.memory_bytes
 
-    def disk(
+    def create_log_writer(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
     ) -> SimDisk:
         self._server.disk = SimDisk(self._server, wal, on_failure)
         return self._server.disk
 
-    def peers(self, own: Hello, events: PeerEvents) -> SimPeers:
+    def create_peer_transport(self, own: Hello, events: PeerEvents) -> SimPeers:
         peers = self._server.peers = SimPeers(self._server, own, events)
         return peers
 
-    def worker(self, name: str) -> SimWorker:
+    def create_io_thread(self, name: str) -> SimWorker:
         return SimWorker(self._server, name)
 
-    def archive_file(self, path: Path, cluster_id: str) -> ArchiveFile:
+    def create_archive_file(self, path: Path, cluster_id: str) -> ArchiveFile:
         return self._server.archive.open(cluster_id)
 
-    def other_groups(self) -> OtherGroups | None:
+    def create_group_transport(self) -> OtherGroups | None:
         return self._server.setup.other_groups(self._server)
 
-    def front_end(self, database: NodeDatabase) -> FrontEnd:
+    def create_front_end(self, database: NodeDatabase) -> FrontEnd:
         self._server.front_end = self._server.setup.front_end(self._server, self._config, database)
         return self._server.front_end

@@ -1,4 +1,4 @@
-"""``server.environment.Worker`` in virtual time.
+"""``server.environment.IoThread`` in virtual time.
 
 Calls in other threads are events outside the node's event loop. Each takes some time, and anything can happen
 in between, even the end of the process. ``storage/`` is the real code, over ``files.SimFiles``.
@@ -32,12 +32,12 @@ class SimWorker:
         self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
         self._busy = False
 
-    async def do(self, call: Callable[[], T]) -> T:
+    async def run(self, call: Callable[[], T]) -> T:
         future: asyncio.Future[T] = self._loop.create_future()
         self._put(call, future)
         return await future
 
-    def later(self, call: Callable[[], object]) -> None:
+    def submit(self, call: Callable[[], object]) -> None:
         self._put(call, None)
 
     def close(self) -> None:

@@ -17,7 +17,7 @@ from raftkv.consensus.types import Entry, Timing
 from raftkv.database import Database, NodeDatabase
 from raftkv.errors import RaftkvError
 from raftkv.server.environment import FrontEnd, Intervals
-from raftkv.server.os_environment import limits_of
+from raftkv.server.os_environment import build_api_limits
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.checked_node import CheckedNode, Watched
 from raftkv.sim.node.server import SimFrontEnd, SimServer
@@ -94,7 +94,7 @@ class SimCluster(Simulation):
         return HostLoop(self._run, name)  # type: ignore[abstract]
 
     def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
-        rest = RestServer(database, limits_of(config))
+        rest = RestServer(database, build_api_limits(config))
         admit = rest._dispatcher._database_for
 
         async def admit_unless_refused(exchange: Exchange, route: Route | None) -> Database:

@@ -117,13 +117,13 @@ def _operation(call: ClientCall, action: history.Action) -> history.Operation:
     match found := call.result.item if isinstance(call.result, results.ReadResult) else call.result:
         case results.Item():
             item = history.Item(found.value, found.create_revision, found.mod_revision, found.version)
-            result = history.Read(item)
+            result = history.ReadResult(item)
         case None if call.ended_s < inf:
-            result = history.Read(None)
+            result = history.ReadResult(None)
         case results.PutResult():
-            result = history.Written(version=found.version)
+            result = history.WriteResult(version=found.version)
         case results.DeleteResult():
-            result = history.Deleted(found.deleted)
+            result = history.DeleteResult(found.deleted)
         case ConditionFailed():
             result = history.ConditionNotMet()
         case RaftkvError(outcome=Outcome.NOT_APPLIED):

@@ -3,7 +3,7 @@
 A restored cluster is created like any other, but its state machines begin with what ``raftkv restore`` makes
 of the backup. The files of a restore aren't simulated.
 
-Nodes serve the real REST API, and reach other groups with the real ``HttpGroups``, over simulated sockets.
+Nodes serve the real REST API, and reach other groups with the real ``HttpGroupTransport``, over simulated sockets.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.server.environment import FrontEnd
-from raftkv.server.sharding.other_groups import HttpGroups
+from raftkv.server.sharding.group_transport import HttpGroupTransport
 from raftkv.sim.checks.reference import Reference
 from raftkv.sim.faults.swarm import draw
 from raftkv.sim.node.rest import RestFrontEnd
@@ -210,7 +210,7 @@ class SimGroup(Simulation):
         return RestFrontEnd(server, self._sockets, config, database)
 
     def other_groups(self, server: SimServer) -> OtherGroups:
-        return HttpGroups(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
+        return HttpGroupTransport(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
 
     def backup(self) -> GroupBackup:
         return GroupBackup(list(self.machine.export()), (self.cluster_id, *self.plan.former_ids))

@@ -20,7 +20,7 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.storage.snapshot import snapshot_name
-from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX
+from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
 
 
 @dataclass(slots=True)
@@ -167,7 +167,7 @@ class DurableState:
 
         A damaged snapshot may have been renamed.
         """
-        renamed = {name.removesuffix(SET_ASIDE_SUFFIX) for name in names}
+        renamed = {name.removesuffix(QUARANTINE_SUFFIX) for name in names}
         gone = {
             name for name in sorted(self.snapshots)[-number:] if index_of(name) > self.discarded
         } - renamed

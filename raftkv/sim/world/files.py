@@ -20,7 +20,7 @@ from io import BytesIO
 from pathlib import Path
 from random import Random
 
-from raftkv.storage.files import LockHeldError, Space
+from raftkv.storage.files import DiskUsage, LockHeldError
 
 SECTOR_BYTES = 512
 
@@ -192,7 +192,7 @@ class SimFile:
 
 
 class SimReadFile:
-    """Implements ``storage.files.ReadFile``. Data that is appended while it is open can be read."""
+    """Implements ``storage.files.ReadableFile``. Data that is appended while it is open can be read."""
 
     def __init__(self, files: SimFiles, inode: Inode) -> None:
         self._files = files
@@ -222,7 +222,7 @@ class SimLock:
 
 
 class SimFiles:
-    """Implements ``storage.files.Files`` for one server."""
+    """Implements ``storage.files.FileSystem`` for one server."""
 
     def __init__(self, random: Random, on_names: Callable[[set[str], set[str]], None] | None = None) -> None:
         """``on_names`` is called after each ``sync_directory`` with all names, and those of new files."""
@@ -450,12 +450,12 @@ class SimFiles:
             return errno.EIO
         return 0
 
-    # -- storage.files.Files -------------------------------------------------------------------------------
+    # -- storage.files.FileSystem -------------------------------------------------------------------------------
 
     def make_directory(self, path: Path) -> None:
         pass
 
-    def names(self, directory: Path) -> list[str]:
+    def list_directory(self, directory: Path) -> list[str]:
         # Parts are faster to compare than paths.
         parts = directory.parts
         return sorted(path.name for path in self._names if path.parts[:-1] == parts)
@@ -474,7 +474,7 @@ class SimFiles:
     def open(self, path: Path) -> SimReadFile:
         return SimReadFile(self, self._inode(path))
 
-    def uncache(self, path: Path) -> None:
+    def drop_page_cache(self, path: Path) -> None:
         pass
 
     def inspect(self, path: Path) -> BytesIO:
@@ -504,8 +504,8 @@ class SimFiles:
         inode.dirty = [(0, len(data))]
         return SimFile(self, inode)
 
-    def space(self, path: Path) -> Space:
-        return Space(self.free_bytes, self._limit_bytes if self._is_shrunk else self.total_bytes)
+    def disk_usage(self, path: Path) -> DiskUsage:
+        return DiskUsage(self.free_bytes, self._limit_bytes if self._is_shrunk else self.total_bytes)
 
     def size_bytes(self, path: Path) -> int:
         inode = self._inode(path)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.database.sharding.mover import Mover
-from raftkv.server.sharding.other_groups import HttpGroups
+from raftkv.server.sharding.group_transport import HttpGroupTransport
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.node import LIMITS, RestNode
@@ -64,7 +64,7 @@ class Groups:
             cluster_id=cluster_id,
             root_token=root_token,
             audit_log=self._audit_logs and self._audit_logs / cluster_id,
-            other_groups=HttpGroups(None, lambda: (root_token,) if root_token else (), 64),
+            other_groups=HttpGroupTransport(None, lambda: (root_token,) if root_token else (), 64),
             archive=self._archives and self._archives / f"{cluster_id}.sqlite",
         )
         node.service.status_report = {"members": ["n1"]}

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import Conditions
-from raftkv.server.warnings import waiting_warnings, warnings_of
+from raftkv.server.warnings import bootstrap_warnings, collect_warnings
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 
@@ -72,7 +72,7 @@ _HEALTHY: Conditions = {
 def warnings_with(fields: dict[str, Any]) -> dict[str, str]:
     """The warnings of a node that is healthy, except for what ``fields`` of its status say."""
     status = cast(Conditions, _HEALTHY | fields)
-    return waiting_warnings(status["node"], fields.get("waiting_for", {})) | warnings_of(status)
+    return bootstrap_warnings(status["node"], fields.get("waiting_for", {})) | collect_warnings(status)
 
 
 def scraped(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:

@@ -10,10 +10,10 @@ from typing import NoReturn
 
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap import joining, start
+from raftkv.server.bootstrap import joining, startup
 from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER
 from tests.support.virtual_time import MemoryLoop
@@ -25,9 +25,9 @@ KEYS = 3_000
 def content(machine: KvMachine) -> bytes:
     """Return a backup of ``machine``."""
     encoder = SnapshotEncoder(OWNER, BACKED_UP)
-    parts = [encoder.begin(b"")]
-    parts += [encoder.chunk(chunk) for chunk in machine.export() if chunk]
-    return b"".join([*parts, encoder.end()])
+    parts = [encoder.encode_header(b"")]
+    parts += [encoder.encode_chunk(chunk) for chunk in machine.export() if chunk]
+    return b"".join([*parts, encoder.encode_trailer()])
 
 
 def sample(keys: int = KEYS) -> KvMachine:
@@ -47,16 +47,16 @@ def tar_file(directory: Path, **parts: bytes) -> Path:
     return path
 
 
-def started(directory: Path, node: str = "n1") -> start.Start:
+def started(directory: Path, node: str = "n1") -> startup.StartupState:
     """What a server would start with, if this were its cluster's only initial member; the log is closed."""
-    nowhere, files = Address("127.0.0.1", 1), OsFiles()
+    nowhere, files = Address("127.0.0.1", 1), OsFileSystem()
     config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
     loop = MemoryLoop()
     try:
-        identity = loop.run(joining.enter(config, files, http_discovery(config)))
+        identity = loop.run(joining.join_or_bootstrap(config, files, http_discovery(config)))
     finally:
         loop.finish()
-    begin = start.read(config, files, identity)
+    begin = startup.load_startup_state(config, files, identity)
     begin.wal.close()
     return begin
 

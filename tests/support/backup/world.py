@@ -22,7 +22,7 @@ from raftkv.backup.continuous.replay import backup_at
 from raftkv.backup.parts import parts_of
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
-from raftkv.server.snapshots.backup import MachineBackup, excerpt_of
+from raftkv.server.snapshots.backup import StateMachineBackup, read_log_excerpt
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.engine.machine import KvMachine
@@ -62,14 +62,14 @@ class Cluster(KvMachine):
 
     def read_log(self, after: int) -> bytes:
         replica: Any = SimpleNamespace(node=self, last_applied=self.log.last_index)
-        excerpt = excerpt_of(replica, self, Index(after), self.wall_clock())
+        excerpt = read_log_excerpt(replica, self, Index(after), self.wall_clock())
         self._world.now_ms += 1
         return excerpt.encode()
 
     @contextmanager
     def snapshot(self) -> Iterator[io.BytesIO]:
         meta = self.log.meta_at(self.log.last_index)
-        yield io.BytesIO(b"".join(MachineBackup(FileOwner(self.id, NodeId("n1")), meta, self.export())))
+        yield io.BytesIO(b"".join(StateMachineBackup(FileOwner(self.id, NodeId("n1")), meta, self.export())))
 
 
 class World:

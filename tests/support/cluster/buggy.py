@@ -56,7 +56,7 @@ if __name__ == "__main__":
     switches = Path(sys.argv.pop(1))
     plant(Driver, "barrier", switches / "reads-fail", fail)
     plant(ShardAdmin, "report", switches / "task-fails", fail)
-    plant(disk, "_sync", switches / "disk-hangs", hang)
+    plant(disk, "_fdatasync", switches / "disk-hangs", hang)
     plant(SnapshotWriter, "append", switches / "snapshots-hang", hang)
     if sys.argv[1] == "backup":
         plant(Directory, "create", switches / "destination-is-full", lack_space)

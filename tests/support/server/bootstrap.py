@@ -12,17 +12,17 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Entry, Index, NodeId
 from raftkv.errors import StartError
-from raftkv.server.bootstrap.initial_members import Bootstrap
+from raftkv.server.bootstrap.initial_members import ClusterBootstrap
 from raftkv.server.bootstrap.rules import (
     InitialMember,
-    admission,
-    decode_answer,
-    encode_answer,
+    decide_admission,
+    decode_bootstrap_message,
+    encode_bootstrap_message,
 )
 from raftkv.sim.world.files import SimFiles
-from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
+from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.identity import NodeIdentity, random_id
-from raftkv.storage.start import open_storage
+from raftkv.storage.startup import open_storage
 from tests.support.storage.samples import DIRECTORY
 
 NAMES = ("n1", "n2", "n3")
@@ -47,7 +47,7 @@ class Machine:
         cluster = {NodeId(each): Address(each, 1) for each in initial_members}
         self.config = Config(self.name, DIRECTORY, Address("h", 1), Address("h", 2), cluster)
         self.seed = Random(name)
-        self.bootstrap: Bootstrap | None = None
+        self.bootstrap: ClusterBootstrap | None = None
         self.task: asyncio.Task[NodeIdentity] | None = None
         self.begins: Callable[[], None] = lambda: None  # called before its log begins
         self.lose_disk()
@@ -58,22 +58,22 @@ class Machine:
 
     @property
     def identity(self) -> NodeIdentity:
-        return open_identity(self.files, DIRECTORY, self.name)
+        return load_or_create_identity(self.files, DIRECTORY, self.name)
 
     def start(self) -> None:
         identity = self.identity
         if identity.cluster_id:
             return
 
-        async def begin(beginning: NewCluster) -> NodeIdentity:
+        async def begin(beginning: InitialClusterState) -> NodeIdentity:
             self.begins()
-            return begin_log(self.files, DIRECTORY, identity, beginning)
+            return initialize_log(self.files, DIRECTORY, identity, beginning)
 
-        self.bootstrap = Bootstrap(
+        self.bootstrap = ClusterBootstrap(
             self.config,
             identity,
-            ask=self.ask,
-            begin=begin,
+            query_member=self.ask,
+            create_log=begin,
             new_id=lambda: random_id(self.files),
         )
         self.task = asyncio.create_task(self.bootstrap.run())
@@ -95,16 +95,16 @@ class Machine:
     def answer(self, question: bytes) -> bytes | None:
         if self.task is not None and not self.task.done():
             assert self.bootstrap is not None
-            return self.bootstrap.answer(question)
-        asked, identity = decode_answer(question), self.identity
+            return self.bootstrap.handle_bootstrap_request(question)
+        asked, identity = decode_bootstrap_message(question), self.identity
         if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMember):
             return None
         log = Log(self.log)  # as a member that runs
         members = decode_membership(log.slice(Index(1), 1 << 20)[0].data)
-        answer = admission(
+        answer = decide_admission(
             asked, [members], identity.cluster_id, client_url="http://n", has_started=False, log=log
         )
-        return None if answer is None else encode_answer(answer)
+        return None if answer is None else encode_bootstrap_message(answer)
 
     @property
     def log(self) -> tuple[Entry, ...]:

@@ -13,7 +13,7 @@ from raftkv import AsyncClient, Node, node_config
 from raftkv.client.requests import JSON, Request, json_bytes, json_request
 from raftkv.config import Config
 from raftkv.launcher import free_ports
-from raftkv.server.secrets import Secrets
+from raftkv.server.secrets import NodeSecrets
 from tests.support.certificates import node_files
 from tests.support.waiting import DEADLINE_S, until
 
@@ -60,8 +60,8 @@ async def running(config: Config) -> AsyncIterator[Node]:
         yield node
 
 
-def secrets_of(node: Node) -> Secrets:
-    return node._started._environment.secrets
+def secrets_of(node: Node) -> NodeSecrets:
+    return node._started_runtime._environment.secrets
 
 
 def with_token(directory: Path, size: int = 1) -> tuple[Config, Path]:
@@ -79,7 +79,7 @@ async def shard(other: Node, client: AsyncClient) -> None:
     """Add ``other`` as a group, and wait until it serves some shards."""
     await add_group(other, client)
     await client._caller.call(Request("POST", "/v1/moves"))
-    sharding = other._started.database.sharding
+    sharding = other._started_runtime.database.sharding
     await until(lambda: sharding.shards and sum(map(bool, sharding.shards.serving)) >= 8)
 
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import pytest
 
 from raftkv.consensus.types import Index, StorageWrite
-from raftkv.server.os_environment import RealEnvironment
+from raftkv.server.os_environment import OsEnvironment
 from raftkv.sim.world.loop import settle
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.wal import Wal
@@ -35,7 +35,7 @@ class MemoryWorker:
         self._loop = asyncio.get_running_loop()
         self._is_paused = False
 
-    async def do(self, call: Callable[[], T]) -> T:
+    async def run(self, call: Callable[[], T]) -> T:
         done: asyncio.Future[T] = self._loop.create_future()
 
         def run() -> None:
@@ -44,10 +44,10 @@ class MemoryWorker:
             except Exception as error:
                 settle(done, None, error)
 
-        self.later(run)
+        self.submit(run)
         return await done
 
-    def later(self, call: Callable[[], object]) -> None:
+    def submit(self, call: Callable[[], object]) -> None:
         self.waiting.append(call)
         self._loop.call_soon(self._work)
 
@@ -71,7 +71,7 @@ class MemoryWorker:
 
 
 class MemoryDisk:
-    """Stands in for ``Disk``. Each write completes after ``fsync_s``."""
+    """Stands in for ``WalWriterThread``. Each write completes after ``fsync_s``."""
 
     fsync_s = 0.0001
 
@@ -120,9 +120,9 @@ class MemoryDisk:
 def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Import this into a ``conftest.py``. Then nodes, aiohttp and ``free_ports`` need no sockets there."""
     seeds, servers = count(), dict[TcpAcceptor, Any]()
-    create_environment = RealEnvironment.__init__
+    create_environment = OsEnvironment.__init__
 
-    def with_virtual_clock(environment: RealEnvironment, *arguments: Any) -> None:
+    def with_virtual_clock(environment: OsEnvironment, *arguments: Any) -> None:
         create_environment(environment, *arguments)
         environment.clock, environment.random = asyncio.get_running_loop().time, Random(next(seeds))
 
@@ -137,16 +137,16 @@ def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     async def port_as_socket(addr_infos: list[Any], **options: object) -> int:
         return int(addr_infos[0][-1][1])
 
-    monkeypatch.setattr(RealEnvironment, "__init__", with_virtual_clock)
+    monkeypatch.setattr(OsEnvironment, "__init__", with_virtual_clock)
     monkeypatch.setattr(
-        RealEnvironment, "disk", lambda _, wal, on_failure, on_fsync: MemoryDisk(wal, on_fsync)
+        OsEnvironment, "create_log_writer", lambda _, wal, on_failure, on_fsync: MemoryDisk(wal, on_fsync)
     )
-    monkeypatch.setattr(RealEnvironment, "worker", lambda _, name: MemoryWorker())
+    monkeypatch.setattr(OsEnvironment, "create_io_thread", lambda _, name: MemoryWorker())
     monkeypatch.setattr(TcpAcceptor, "open", listen)
     monkeypatch.setattr(TcpAcceptor, "close", stop_listening)
     monkeypatch.setattr(TcpAcceptor, "port", property(lambda acceptor: servers[acceptor].port))
     monkeypatch.setattr("aiohappyeyeballs.start_connection", port_as_socket)
     monkeypatch.setattr("raftkv.launcher.is_free", lambda port: True)
     # No test cuts the power, and a real fsync takes real time.
-    monkeypatch.setattr("raftkv.storage.disk._sync", lambda fd: None)
-    monkeypatch.setattr("raftkv.storage.disk.OsFiles.sync_directory", lambda files, path: None)
+    monkeypatch.setattr("raftkv.storage.disk._fdatasync", lambda fd: None)
+    monkeypatch.setattr("raftkv.storage.disk.OsFileSystem.sync_directory", lambda files, path: None)

@@ -22,13 +22,13 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Membership, NodeId, Term
 from raftkv.replica.interfaces import PeerView
 from raftkv.replica.replica import Replica
-from raftkv.server.bootstrap import start
+from raftkv.server.bootstrap import startup
 from raftkv.server.driver import Driver
-from raftkv.server.environment import NodeCore
-from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.server.environment import NodeContext
+from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.state_machine.commands.results import PutResult
-from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import AppendFile
 from tests.support.server.in_memory import MemoryDisk, MemoryWorker
 from tests.support.state_machine.encoded import encode_put
@@ -36,7 +36,7 @@ from tests.support.virtual_time import after
 from tests.support.waiting import until
 
 
-class Reluctant(OsFiles):
+class Reluctant(OsFileSystem):
     """A file system that is full for snapshots when told. It records which snapshots were begun."""
 
     def __init__(self) -> None:
@@ -73,10 +73,10 @@ class Lone:
         loop = asyncio.get_running_loop()
         self.directory = directory
         self.fatal: list[BaseException] = []
-        identity = open_identity(files, directory, config.node_id)
+        identity = load_or_create_identity(files, directory, config.node_id)
         if not identity.cluster_id:
-            identity = begin_log(files, directory, identity, NewCluster("0" * 16, {}))
-        begin = self.begin = start.read(config, files, identity)
+            identity = initialize_log(files, directory, identity, InitialClusterState("0" * 16, {}))
+        begin = self.begin = startup.load_startup_state(config, files, identity)
         self.sent: list[Message] = []
         self.machine = begin.machine
         self.files = begin.snapshots
@@ -94,7 +94,7 @@ class Lone:
         self.disk = MemoryDisk(begin.wal)
         self.driver = Driver(self.replica, self.disk, self, on_fatal=self.fatal.append, on_turn=self._on_turn)
         self.worker = MemoryWorker()
-        self.core = NodeCore(
+        self.core = NodeContext(
             config=config,
             identity=begin.identity,
             replica=self.replica,
@@ -103,10 +103,10 @@ class Lone:
             disk=self.disk,
             network=cast(Any, self),
             clock=loop.time,
-            histograms=NodeHistograms(),
+            metrics=NodeHistograms(),
             certificates=None,
         )
-        self.snapshots = Snapshots(self.core, begin, self.worker)
+        self.snapshots = SnapshotCoordinator(self.core, begin, self.worker)
 
     def _on_turn(self, ready: Ready) -> None:
         self.snapshots.after_turn(ready)
@@ -114,7 +114,7 @@ class Lone:
     def send(self, envelopes: Sequence[Envelope]) -> None:
         self.sent += [envelope.message for envelope in envelopes]
 
-    def views(self) -> list[PeerView]:
+    def get_peer_views(self) -> list[PeerView]:
         return []
 
     def hear(self, sender: str, *messages: Message, term: int = 1) -> None:
@@ -150,6 +150,6 @@ async def lone(directory: Path, files: Reluctant | None = None, **fields: Any) -
     finally:
         node.snapshots.stop()
         node.driver.stop("the test is over")
-        await node.worker.do(lambda: None)
+        await node.worker.run(lambda: None)
         node.disk.close()
     assert node.fatal == []

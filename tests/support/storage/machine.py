@@ -5,27 +5,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftkv.consensus.types import Entry, EntryKind, Index, SnapshotMeta, Term
-from raftkv.storage.files import Files
-from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.files import FileSystem
+from raftkv.storage.snapshot_files import SnapshotStore
+from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE
 
 ONE_EACH = 600  # bytes a segment, so that a batch of one large entry fills it
 
 
-def start(files: Files, segment_bytes: int = ONE_EACH) -> OpenedStorage:
+def start(files: FileSystem, segment_bytes: int = ONE_EACH) -> OpenedStorage:
     return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=segment_bytes)
 
 
-def take(snapshots: SnapshotFiles, meta: SnapshotMeta, entries: Sequence[Entry], extra: bytes = b"") -> None:
+def take(snapshots: SnapshotStore, meta: SnapshotMeta, entries: Sequence[Entry], extra: bytes = b"") -> None:
     """A snapshot of the machine that was given ``entries``, a chunk each."""
-    writer = snapshots.begin(meta, extra)
+    writer = snapshots.create_writer(meta, extra)
     for each in entries:
         writer.append(b"%d %d %d %d " % (each.index, each.term, each.kind, each.time_ms) + each.data)
     writer.finish()
 
 
-def restored(snapshots: SnapshotFiles, meta: SnapshotMeta) -> list[Entry]:
+def restored(snapshots: SnapshotStore, meta: SnapshotMeta) -> list[Entry]:
     entries = []
     with snapshots.open(meta) as reader:
         for chunk in reader:

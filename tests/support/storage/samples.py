@@ -15,11 +15,11 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from raftkv.storage.files import Files
+from raftkv.storage.files import FileSystem
 from raftkv.storage.record import find_commits
-from raftkv.storage.recovery import RecoveredLog, Recovery
+from raftkv.storage.recovery import RecoveredLog, WalRecovery
 from raftkv.storage.segment import HEADER_BYTES, FileOwner, decode_header, segment_paths
-from raftkv.storage.start import recover_whole
+from raftkv.storage.startup import recover_complete_log
 from raftkv.storage.wal import Wal
 
 DIRECTORY = Path("/data")
@@ -47,25 +47,25 @@ def write(
 
 
 def open_wal(
-    files: Files,
+    files: FileSystem,
     directory: Path = DIRECTORY,
     segment_bytes: int = 16 << 10,
     *,
     cluster_id: str = CLUSTER,
     node_id: NodeId = NODE,
-) -> tuple[Wal, Recovery]:
+) -> tuple[Wal, WalRecovery]:
     """Open a log as ``open_storage`` does, but don't require snapshots of the entries that it has dropped."""
     owner = FileOwner(cluster_id, node_id)
-    recovery, _ = recover_whole(files, directory, owner)
+    recovery, _ = recover_complete_log(files, directory, owner)
     return Wal.resume(files, directory, owner, recovery, segment_bytes), recovery
 
 
-def segments_in(files: Files, directory: Path = DIRECTORY) -> list[Path]:
+def segments_in(files: FileSystem, directory: Path = DIRECTORY) -> list[Path]:
     """The oldest first."""
-    return segment_paths(directory, files.names(directory))
+    return segment_paths(directory, files.list_directory(directory))
 
 
-def written(files: Files, path: Path) -> bytes:
+def written(files: FileSystem, path: Path) -> bytes:
     """The content of an intact segment, without the unused space at its end."""
     data = files.read(path)
     *_, (last, _) = find_commits(data, HEADER_BYTES, decode_header(data, path).salt)
@@ -86,5 +86,5 @@ def apply(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
     return RecoveredLog(hard_state, boundary, entries)
 
 
-def indexes(recovered: Recovery) -> list[int]:
+def indexes(recovered: WalRecovery) -> list[int]:
     return [e.index for e in recovered.log.entries]

@@ -11,15 +11,15 @@ from raftkv.verify.history import (
     ConditionKind,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     List,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
     Result,
-    Written,
+    WriteResult,
 )
 from tests.support.verify.machine import Machine
 from tests.support.verify.notation import LOST, get, put
@@ -66,16 +66,16 @@ def history(random: Random, size: int, *, keys: int, lost: float, overlap: float
 
 def without_revisions(result: Result | None) -> Result | None:
     match result:
-        case Written():
-            return Written()
-        case Deleted(deleted):
-            return Deleted(deleted)
+        case WriteResult():
+            return WriteResult()
+        case DeleteResult(deleted):
+            return DeleteResult(deleted)
         case ConditionNotMet():
             return ConditionNotMet()
-        case Read(item) if item is not None:
-            return Read(replace(item, create_revision=None, mod_revision=None, version=None))
-        case Read():
-            return Read(None)
+        case ReadResult(item) if item is not None:
+            return ReadResult(replace(item, create_revision=None, mod_revision=None, version=None))
+        case ReadResult():
+            return ReadResult(None)
     return result
 
 

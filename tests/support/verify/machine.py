@@ -12,15 +12,15 @@ from raftkv.verify.history import (
     Condition,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     Item,
     List,
-    Listed,
+    ListResult,
     Put,
-    Read,
+    ReadResult,
     Result,
-    Written,
+    WriteResult,
 )
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
@@ -39,10 +39,10 @@ class Machine:
                 return self._write(encode_delete(key, _condition(condition)))
             case Get(key):
                 item = store.get(key)
-                return Read(None if item is None else _item(item), store.revision)
+                return ReadResult(None if item is None else _item(item), store.revision)
             case List(start, end, limit, reverse):
                 page = store.read_page(start, end, limit, reverse=reverse)
-                return Listed(tuple((k, _item(i)) for k, i in page.items), page.more, store.revision)
+                return ListResult(tuple((k, _item(i)) for k, i in page.items), page.more, store.revision)
             case Cas():
                 raise AssertionError("raftkv has none")
 
@@ -54,9 +54,9 @@ class Machine:
         assert applied.results is not None
         match applied.results[0]:
             case results.PutResult(revision, version):
-                return Written(revision, version)
+                return WriteResult(revision, version)
             case results.DeleteResult(deleted, revision):
-                return Deleted(deleted, revision)
+                return DeleteResult(deleted, revision)
             case results.ConditionNotMet(mod, revision):
                 return ConditionNotMet(mod, revision)
         raise AssertionError(applied)

@@ -10,17 +10,17 @@ from raftkv.verify.history import (
     ConditionKind,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     Item,
     List,
-    Listed,
+    ListResult,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
     Result,
-    Written,
+    WriteResult,
 )
 
 LOST = math.inf  # as an end: no answer came
@@ -50,14 +50,16 @@ def put(
 ) -> Operation:
     """``refused_at``: the mod_revision that a 412 told. An ``end`` of LOST makes the outcome unknown."""
     key, value = what.encode().split(b"=")
-    result: Result | None = Written(rev, version) if refused_at is None else ConditionNotMet(refused_at, rev)
+    result: Result | None = (
+        WriteResult(rev, version) if refused_at is None else ConditionNotMet(refused_at, rev)
+    )
     return operation(client, Put(key, value, given), call, end, None if end == LOST else result)
 
 
 def delete(
     client: str, key: str, call: float, end: float, rev: int | None = None, *, deleted: int = 1
 ) -> Operation:
-    result = None if end == LOST else Deleted(deleted, rev)
+    result = None if end == LOST else DeleteResult(deleted, rev)
     return operation(client, Delete(key.encode()), call, end, result)
 
 
@@ -75,7 +77,7 @@ def get(
     """``what``: ``a=1`` read 1, ``a`` found nothing."""
     key, there, value = what.encode().partition(b"=")
     item = Item(value, None, mod, version) if there else None
-    return operation(client, Get(key, stale), call, end, Read(item, rev))
+    return operation(client, Get(key, stale), call, end, ReadResult(item, rev))
 
 
 def page(
@@ -84,4 +86,4 @@ def page(
     """``what``: ``a=1 b=2`` is what it listed, of all keys."""
     pairs = [word.encode().split(b"=") for word in what.split()]
     items = tuple((key, Item(value)) for key, value in pairs)
-    return operation(client, List(limit=limit), call, end, Listed(items, more, rev))
+    return operation(client, List(limit=limit), call, end, ListResult(items, more, rev))

@@ -122,7 +122,7 @@ def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
     foreign = next_path(directory, datetime(2026, 1, 1, tzinfo=UTC))
     other = SnapshotEncoder(FileOwner("f" * 16, OWNER.node_id), BACKED_UP)
     with destination(str(foreign)) as sink:
-        sink.write(tar_file(tmp_path, g1=other.begin(b"") + other.end()).read_bytes())
+        sink.write(tar_file(tmp_path, g1=other.encode_header(b"") + other.encode_trailer()).read_bytes())
     saved: list[str] = []
 
     def end_if_told() -> None:

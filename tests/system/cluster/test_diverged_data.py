@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from raftkv.server.monitors.state_comparison import EXIT_DIVERGED
+from raftkv.server.monitors.divergence import EXIT_DIVERGED
 from tests.support.cluster.harness import Node, running
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from raftkv.database.sharding.sharding import Forwarded
-from raftkv.server.sharding.group_connections import Connections
+from raftkv.server.sharding.group_connections import GroupConnectionPool
 from tests.support.cluster.harness import Cluster, Node, running
 
 # The PID namespace ends all nodes if a scenario is killed.
@@ -81,11 +81,11 @@ async def slow_names(cluster: Cluster, name_server: NameServer) -> None:
         await cluster.put(first, f"key{number}", "value")
     second.start()
 
-    connections = Connections(None, 4)
+    connections = GroupConnectionPool(None, 4)
     request = Forwarded("GET", "/livez", {}, b"", is_repeatable=False)
     # The second connection has less time than a lookup takes.
     for timeout_s in (60, 9):
-        response = await connections.open(f"http://n1.test:{first.port}", request, timeout_s)
+        response = await connections.send_request(f"http://n1.test:{first.port}", request, timeout_s)
         response.close()
         assert response.status == 200
     await connections.close()

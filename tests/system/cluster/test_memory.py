@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.memory import Budget
+from raftkv.server.memory import MemoryBudget
 from tests.support.cluster.harness import Cluster, Node, Reply, running
 
 MIB = 1 << 20
@@ -27,7 +27,7 @@ def start_with(node: Node, memory_mib: int) -> None:
 async def until_quota(cluster: Cluster, node: Node, member: Node, memory_mib: int) -> None:
     async def has_it() -> bool:
         status = await cluster.status(node) or {}
-        wanted = Budget.of(memory_mib * MIB).store_bytes, member.name
+        wanted = MemoryBudget.from_total(memory_mib * MIB).store_bytes, member.name
         return (status.get("quota_bytes"), status.get("quota_member")) == wanted
 
     await cluster.until(has_it, f"the quota of {node.name} follows from {member.name}")

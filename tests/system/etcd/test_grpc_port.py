@@ -18,7 +18,7 @@ from raftkv import Node
 from raftkv.config import Address, Config
 from raftkv.errors import StartError
 from raftkv.launcher import free_ports
-from raftkv.server.os_environment import limits_of
+from raftkv.server.os_environment import build_api_limits
 from raftkv.transport.tls.listener import MAX_HANDSHAKES
 from tests.support.certificates import user_files
 from tests.support.etcd.grpc_client import fails, message_types
@@ -107,8 +107,8 @@ def test_its_handshakes_have_descriptors_of_their_own(
 ) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda kind: (4096, 4096))
     config, _ = secured(tmp_path, max_connections=4096)
-    without = limits_of(replace(config, grpc_listen=None)).max_connections
-    assert limits_of(config).max_connections == without - MAX_HANDSHAKES
+    without = build_api_limits(replace(config, grpc_listen=None)).max_connections
+    assert build_api_limits(config).max_connections == without - MAX_HANDSHAKES
 
 
 async def test_an_address_that_is_in_use(tmp_path: Path) -> None:

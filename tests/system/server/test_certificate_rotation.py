@@ -19,7 +19,7 @@ from raftkv import AsyncClient, Node
 from raftkv.base.certificate_names import common_name
 from raftkv.config import Config
 from raftkv.errors import StartError
-from raftkv.server.secrets import Secrets
+from raftkv.server.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.support.certificates import DAY_S, HOST, Minimal, install
 from tests.support.logs import capture_logs
@@ -195,8 +195,8 @@ async def test_a_node_waits_for_its_certificate_to_become_valid(
 ) -> None:
     ca = Minimal("ca")
     (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca, (2, DAY_S))], [ca]))
-    assert (await Secrets.load(config)).certificates is not None
+    assert (await NodeSecrets.load(config)).certificates is not None
     install(tmp_path / "node", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
     monkeypatch.setattr("raftkv.server.secrets._RETRY_S", 0)
     with pytest.raises(StartError, match=r"not yet valid.*\. Check this machine's clock"):
-        await Secrets.load(config)
+        await NodeSecrets.load(config)

@@ -13,7 +13,7 @@ from raftkv.cli.admin.certificates import TrialCa
 from raftkv.client.http.proxies import Proxy
 from raftkv.client.http.transport import NoReply, NotSent
 from raftkv.database.sharding.sharding import Forwarded
-from raftkv.server.sharding.group_connections import Connections
+from raftkv.server.sharding.group_connections import GroupConnectionPool
 from tests.support.server.other_group import GET, PUT, Node
 from tests.support.waiting import DEADLINE_S, until
 
@@ -25,21 +25,21 @@ async def node() -> AsyncIterator[Node]:
 
 
 @pytest.fixture
-async def connections() -> AsyncIterator[Connections]:
+async def connections() -> AsyncIterator[GroupConnectionPool]:
     """They trust the system's CAs."""
-    connections = Connections(None, 8)
+    connections = GroupConnectionPool(None, 8)
     yield connections
     await connections.close()
 
 
-async def body_of(connections: Connections, node: Node, request: Forwarded) -> bytes:
-    with closing(await connections.open(node.url, request, DEADLINE_S)) as response:
+async def body_of(connections: GroupConnectionPool, node: Node, request: Forwarded) -> bytes:
+    with closing(await connections.send_request(node.url, request, DEADLINE_S)) as response:
         return await response.read()
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
 async def test_a_write_whose_connection_breaks_is_sent_once(
-    connections: Connections, node: Node, method: str
+    connections: GroupConnectionPool, node: Node, method: str
 ) -> None:
     """By itself, aiohttp would repeat it. It doesn't get the idle connection either."""
     await body_of(connections, node, GET)
@@ -49,9 +49,13 @@ async def test_a_write_whose_connection_breaks_is_sent_once(
     assert (len(node.asked), len(node.writers)) == (2, 2)
 
 
-async def test_at_most_a_quarter_of_the_connections_stay_open(connections: Connections, node: Node) -> None:
+async def test_at_most_a_quarter_of_the_connections_stay_open(
+    connections: GroupConnectionPool, node: Node
+) -> None:
     # Each response is incomplete, and so keeps its connection, until all are open.
-    responses = [await connections.open(node.url, GET._replace(path="/watch"), DEADLINE_S) for _ in range(8)]
+    responses = [
+        await connections.send_request(node.url, GET._replace(path="/watch"), DEADLINE_S) for _ in range(8)
+    ]
     for writer in node.writers:
         writer.write(b"0\r\n\r\n")
     for response in responses:
@@ -61,7 +65,7 @@ async def test_at_most_a_quarter_of_the_connections_stay_open(connections: Conne
 
 
 async def test_proxies_of_the_environment_are_ignored(
-    connections: Connections, node: Node, monkeypatch: pytest.MonkeyPatch
+    connections: GroupConnectionPool, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Local addresses never have a proxy, so the test must replace the function that finds it."""
     async with Node().listening() as proxy:
@@ -70,12 +74,12 @@ async def test_proxies_of_the_environment_are_ignored(
     assert (len(node.asked), proxy.asked) == (1, [])
 
 
-async def test_a_node_needs_a_trusted_certificate(connections: Connections, tmp_path: Path) -> None:
+async def test_a_node_needs_a_trusted_certificate(connections: GroupConnectionPool, tmp_path: Path) -> None:
     issued = TrialCa(tmp_path).issue_node(["127.0.0.1"])
     incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     incoming.load_cert_chain(issued.certificate, issued.key)
     outgoing = ssl.create_default_context(cafile=issued.ca)
-    trusting = Connections(lambda: outgoing, 4)
+    trusting = GroupConnectionPool(lambda: outgoing, 4)
     async with Node().listening(incoming) as node:
         assert await body_of(trusting, node, GET) == b"\x07"
         await trusting.close()

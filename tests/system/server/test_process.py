@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from raftkv.server.process import StopSignals
+from raftkv.server.process import StopSignalHandler
 from tests.support.waiting import DEADLINE_S
 
 
@@ -16,9 +16,9 @@ async def test_a_signal_that_comes_twice_at_once_counts_once(monkeypatch: pytest
     """``timeout 30 raftkv serve`` sends it to the process, and to the process group. The second one would end
     the node without an answer to pending requests.
     """
-    monkeypatch.setattr("raftkv.server.process._REPEAT_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.server.process._SIGNAL_DEBOUNCE_S", DEADLINE_S)
     received: asyncio.Queue[str] = asyncio.Queue()
-    signals = StopSignals(received.put_nowait)
+    signals = StopSignalHandler(received.put_nowait)
     assert not signals.received
     for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
         os.kill(os.getpid(), number)
@@ -26,6 +26,6 @@ async def test_a_signal_that_comes_twice_at_once_counts_once(monkeypatch: pytest
     assert signals.received
     await asyncio.sleep(0)
     assert received.empty()
-    monkeypatch.setattr("raftkv.server.process._REPEAT_S", 0.0)
+    monkeypatch.setattr("raftkv.server.process._SIGNAL_DEBOUNCE_S", 0.0)
     os.kill(os.getpid(), signal.SIGINT)
     assert await received.get() == "SIGINT", "the user is impatient"

@@ -15,20 +15,20 @@ from tests.support.waiting import DEADLINE_S, until
 async def test_calls_are_made_in_order_even_if_their_caller_is_cancelled() -> None:
     made, goes_on = list[str](), threading.Event()
     with closing(ThreadWorker("test")) as worker:
-        worker.later(lambda: goes_on.wait(DEADLINE_S))
-        cancelled = asyncio.create_task(worker.do(lambda: made.append("cancelled")))
+        worker.submit(lambda: goes_on.wait(DEADLINE_S))
+        cancelled = asyncio.create_task(worker.run(lambda: made.append("cancelled")))
         await asyncio.sleep(0)
         cancelled.cancel()
-        worker.later(lambda: made.append("later"))
+        worker.submit(lambda: made.append("later"))
         await until(cancelled.done)
         assert made == []
         goes_on.set()
-        assert await worker.do(made.copy) == ["cancelled", "later"]
+        assert await worker.run(made.copy) == ["cancelled", "later"]
 
 
 async def test_the_caller_gets_the_error_of_its_call() -> None:
     with closing(ThreadWorker("test")) as worker:
         with pytest.raises(ZeroDivisionError):
-            await worker.do(lambda: 1 / 0)
+            await worker.run(lambda: 1 / 0)
         with pytest.raises(RuntimeError, match="StopIteration"):
-            await worker.do(lambda: next(iter(())))
+            await worker.run(lambda: next(iter(())))

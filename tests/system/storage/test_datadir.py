@@ -8,16 +8,16 @@ import sys
 from pathlib import Path
 
 from raftkv.storage.datadir import lock_data_dir
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from tests.support.waiting import DEADLINE_S
 
 
 def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path) -> None:
-    first = lock_data_dir(OsFiles(), tmp_path)
+    first = lock_data_dir(OsFileSystem(), tmp_path)
     program = (
         "import sys; from pathlib import Path; from raftkv.errors import StartError\n"
-        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFiles\n"
-        "try: lock_data_dir(OsFiles(), Path(sys.argv[1]))\n"
+        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFileSystem\n"
+        "try: lock_data_dir(OsFileSystem(), Path(sys.argv[1]))\n"
         "except StartError as error: print(error); sys.exit(error.exit_code)\n"
     )
     second = subprocess.run(
@@ -30,15 +30,15 @@ def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path
     assert (second.returncode, second.stderr) == (73, "")
     assert f"in use by process {os.getpid()};" in second.stdout
     first.release()
-    lock_data_dir(OsFiles(), tmp_path).release()
+    lock_data_dir(OsFileSystem(), tmp_path).release()
 
 
 def test_the_lock_dies_with_its_process(tmp_path: Path) -> None:
     program = (
         "import os, signal, sys; from pathlib import Path\n"
-        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFiles\n"
-        "lock_data_dir(OsFiles(), Path(sys.argv[1])); os.kill(os.getpid(), signal.SIGKILL)\n"
+        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFileSystem\n"
+        "lock_data_dir(OsFileSystem(), Path(sys.argv[1])); os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     killed = subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=False, timeout=DEADLINE_S)
     assert killed.returncode == -9
-    lock_data_dir(OsFiles(), tmp_path).release()
+    lock_data_dir(OsFileSystem(), tmp_path).release()

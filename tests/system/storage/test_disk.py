@@ -15,7 +15,7 @@ import pytest
 from raftkv.consensus.types import Index
 from raftkv.errors import StartError
 from raftkv.replica import interfaces
-from raftkv.storage.disk import Disk, OsFiles
+from raftkv.storage.disk import OsFileSystem, WalWriterThread
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import HEADER_BYTES
 from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
@@ -48,7 +48,9 @@ class Owner:
         self.failures: list[BaseException] = []
         self.fsyncs: list[float] = []
         wal, _ = open_wal(files, segment_bytes=segment_bytes)
-        self.disk = Disk(wal, self.posted.put, self.failures.append, on_fsync=self.fsyncs.append, **options)
+        self.disk = WalWriterThread(
+            wal, self.posted.put, self.failures.append, on_fsync=self.fsyncs.append, **options
+        )
 
     def write(self, index: int, data: bytes = b"value") -> None:
         self.disk.write(write(entry(index, data)), lambda: self.done.append(index))
@@ -93,7 +95,7 @@ def test_slow_fsyncs_are_counted_until_a_fast_one() -> None:
         owner.disk._slow_fsync_ms = limit_ms
         owner.write(index)
         owner.run_one()
-        counts.append(owner.disk.statistics().slow_in_a_row)
+        counts.append(owner.disk.statistics().consecutive_slow_fsyncs)
     owner.disk.close()
     assert counts == [1, 2, 0, 1]
     assert 0 < owner.disk.statistics().since_fsync_s < owner.disk.statistics().since_fsync_s
@@ -221,7 +223,7 @@ def test_segments_go_in_their_turn() -> None:
     owner.write(5)
     owner.disk.drop_before(Index(5), lambda: owner.done.append(-5))
     owner.write(6)
-    assert len(files.names(DIRECTORY)) > 3
+    assert len(files.list_directory(DIRECTORY)) > 3
     files.shut = False
     files.go.put(None)
     owner.disk.close()
@@ -286,7 +288,7 @@ def test_a_closed_loop_is_no_failure() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     failures: list[BaseException] = []
-    disk = Disk(wal, closed, failures.append)
+    disk = WalWriterThread(wal, closed, failures.append)
     disk.write(write(entry(1)), lambda: None)
     disk.close()
     files.crash(Tear.LOST)
@@ -296,9 +298,9 @@ def test_a_closed_loop_is_no_failure() -> None:
 
 async def test_with_asyncio_and_the_real_file_system(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
-    wal, _ = open_wal(OsFiles(), tmp_path)
+    wal, _ = open_wal(OsFileSystem(), tmp_path)
     failed: asyncio.Future[None] = loop.create_future()
-    disk = Disk(wal, loop.call_soon_threadsafe, failed.set_exception)
+    disk = WalWriterThread(wal, loop.call_soon_threadsafe, failed.set_exception)
     done: list[int] = []
     all_done = asyncio.Event()
     threads = set()
@@ -318,7 +320,7 @@ async def test_with_asyncio_and_the_real_file_system(tmp_path: Path) -> None:
     assert done == list(range(1, 301))
     assert threads == {threading.current_thread()}
     assert not failed.done()
-    wal, recovered = open_wal(OsFiles(), tmp_path)
+    wal, recovered = open_wal(OsFileSystem(), tmp_path)
     wal.close()
     assert indexes(recovered) == list(range(1, 301))
 
@@ -330,7 +332,7 @@ def test_a_waiting_log_makes_room_by_what_may_go() -> None:
     for index in range(1, 6):
         owner.write(index)
         owner.run_one()
-    segments = len(files.names(DIRECTORY))
+    segments = len(files.list_directory(DIRECTORY))
     files.is_full = True
     owner.write(6)
     owner.disk.drop_before(Index(3), lambda: owner.done.append(0))
@@ -339,7 +341,7 @@ def test_a_waiting_log_makes_room_by_what_may_go() -> None:
     owner.disk.close()
     assert owner.done == [1, 2, 3, 4, 5, 6, 0]
     assert owner.failures == []
-    assert len(files.names(DIRECTORY)) < segments
+    assert len(files.list_directory(DIRECTORY)) < segments
 
 
 def test_a_node_that_stops_does_not_wait_for_room() -> None:
@@ -381,7 +383,7 @@ def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> Non
         owner.run_one()
 
     def segments() -> int:
-        return sum(name.endswith(".log") for name in files.names(DIRECTORY))
+        return sum(name.endswith(".log") for name in files.list_directory(DIRECTORY))
 
     assert segments() > 1
     if is_waiting:

@@ -16,10 +16,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv.errors import NoQuorum, TooManyRequests
-from raftkv.server.snapshots.backup import MachineBackup
+from raftkv.server.snapshots.backup import StateMachineBackup
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
-from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
+from raftkv.storage.backup import BackupSummary, CorruptBackupError, check_backup
 from tests.support.api.client import Connection, request_bytes, streamed
 from tests.support.api.node import BACKED_UP, LIMITS, OWNER, RestNode
 from tests.support.state_machine.dump import seen
@@ -97,7 +97,7 @@ def test_less_than_all_of_it_is_no_backup(node: RestNode) -> None:
     with asked(node) as answer:
         content = answer.read()
     for cut in (len(content) - 1, len(content) - 28, len(content) // 2):
-        with pytest.raises(BadBackup, match="the file ends"):
+        with pytest.raises(CorruptBackupError, match="the file ends"):
             read_back(content[:cut])
 
 
@@ -220,7 +220,7 @@ def test_a_reader_too_slow_for_what_is_written_is_cut_off(
     assert not node.store._open_snapshots
 
 
-class Watched(MachineBackup):
+class Watched(StateMachineBackup):
     """Calls ``on_piece`` before each piece."""
 
     def __init__(self, machine: KvMachine, on_piece: Callable[[], object]) -> None:

@@ -48,7 +48,7 @@ def snapshot(cluster: str, index: int = 7) -> bytes:
     """Of the cluster whose id is the digit ``cluster``, repeated."""
     owner = FileOwner(cluster_id=cluster * 16, node_id=OWNER.node_id)
     encoder = SnapshotEncoder(owner, SnapshotMeta(Index(index), BACKED_UP.term, 0))
-    return encoder.begin(b"") + encoder.end()
+    return encoder.encode_header(b"") + encoder.encode_trailer()
 
 
 def add(directory: Path, data: bytes | dict[str, bytes]) -> Path:

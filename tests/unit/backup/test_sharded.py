@@ -144,10 +144,10 @@ def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, 
     service = groups.other.service
     encoder = SnapshotEncoder(FileOwner(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
     pieces = [
-        encoder.begin(b""),
-        *map(encoder.chunk, convert_for_new_cluster(service.machine.export(), 10**6)),
+        encoder.encode_header(b""),
+        *map(encoder.encode_chunk, convert_for_new_cluster(service.machine.export(), 10**6)),
     ]
-    path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.end()]))
+    path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.encode_trailer()]))
     result = run("snapshot", "verify", path)
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
 

@@ -115,7 +115,9 @@ def test_a_newer_version_is_refused(command: str, file: Path, tmp_path: Path) ->
     refused(file, "format version 4 was written by a newer version", command, tmp_path)
     encoder = SnapshotEncoder(OWNER, BACKED_UP)
     machine = msgpack.packb([MACHINE_VERSION + 1, 0, 0, 0])
-    file.write_bytes(b"".join([encoder.begin(b""), encoder.chunk(machine), encoder.end()]))
+    file.write_bytes(
+        b"".join([encoder.encode_header(b""), encoder.encode_chunk(machine), encoder.encode_trailer()])
+    )
     refused(
         file,
         f"snapshot version {MACHINE_VERSION + 1} (this release reads {MACHINE_VERSION}) was written by",
@@ -128,7 +130,9 @@ def test_a_newer_version_is_refused(command: str, file: Path, tmp_path: Path) ->
 def test_a_file_without_all_keys_is_refused(command: str, file: Path, tmp_path: Path) -> None:
     encoder = SnapshotEncoder(OWNER, BACKED_UP)
     head, *_ = sample().export()
-    file.write_bytes(b"".join([encoder.begin(b""), encoder.chunk(head), encoder.end()]))
+    file.write_bytes(
+        b"".join([encoder.encode_header(b""), encoder.encode_chunk(head), encoder.encode_trailer()])
+    )
     refused(file, "only 0 of 3000 changes", command, tmp_path)
 
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli import main
 from raftkv.verify import write_history
-from raftkv.verify.history import Cas, Operation, RecordedOutcome, Written
+from raftkv.verify.history import Cas, Operation, RecordedOutcome, WriteResult
 from tests.support.verify.histories import hopeless
 from tests.support.verify.notation import get, put
 
@@ -53,7 +53,7 @@ def test_undecided_is_1(tmp_path: Path) -> None:
 
 
 def test_a_register(tmp_path: Path) -> None:
-    history = [WRITE, Operation("c", Cas(b"a", b"1", b"2"), 2, 3, RecordedOutcome.OK, Written())]
+    history = [WRITE, Operation("c", Cas(b"a", b"1", b"2"), 2, 3, RecordedOutcome.OK, WriteResult())]
     assert run(tmp_path, history, "--model", "register").exit_code == 0
     result = run(tmp_path, history)
     assert result.exit_code == 2

@@ -34,9 +34,9 @@ from raftkv.state_machine.commands.operations import (
     ConditionKind,
 )
 from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, write_identity
-from raftkv.storage.start import open_storage
+from raftkv.storage.startup import open_storage
 from tests.support.state_machine.encoded import (
     encode_as_user,
     encode_batch_of,
@@ -81,18 +81,18 @@ def directory(tmp_path: Path) -> Path:
     batch = encode_batch(BatchId("n2", 3, 5, 1), commands)
     path = tmp_path / "n1"
     path.mkdir()
-    write_identity(OsFiles(), path, NodeIdentity(NodeId("n1"), "a" * 16, "0123456789abcdef"))
-    wal = open_storage(OsFiles(), path, "0123456789abcdef", NodeId("n1"), segment_bytes=1 << 20).wal
+    write_identity(OsFileSystem(), path, NodeIdentity(NodeId("n1"), "a" * 16, "0123456789abcdef"))
+    wal = open_storage(OsFileSystem(), path, "0123456789abcdef", NodeId("n1"), segment_bytes=1 << 20).wal
     hard_state = HardState(Term(2), NodeId("n2"))
     entries = (entry(1, b"", EntryKind.NOOP), entry(2, batch), entry(3, b"?"))
     wal.commit([StorageWrite(hard_state, entries)])
-    wal.stop()
+    wal.close_cleanly()
     return path
 
 
 def test_dump_of_memberships(tmp_path: Path) -> None:
     joint = Membership((NodeId("n1"), NodeId("n4")), (NodeId("n1"),), (), ((NodeId("n4"), "h:1"),))
-    wal, _ = open_wal(OsFiles(), tmp_path)
+    wal, _ = open_wal(OsFileSystem(), tmp_path)
     entries = (
         entry(1, encode_membership(joint), EntryKind.CONFIG),
         entry(2, b"membership 7", EntryKind.CONFIG),
@@ -238,7 +238,7 @@ def test_verify_names_a_missing_manifest(directory: Path) -> None:
 
 def test_a_torn_tail_is_no_damage(directory: Path) -> None:
     (segment,) = directory.glob("wal-*.log")
-    opened = open_storage(OsFiles(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
+    opened = open_storage(OsFileSystem(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
     opened.wal.commit([StorageWrite(None, (Entry(Index(4), Term(2), EntryKind.NOOP, 40, b"x" * 900),))])
     opened.wal.close()
     segment.write_bytes(segment.read_bytes()[:1536] + bytes(1024))
@@ -251,9 +251,9 @@ def test_a_torn_tail_is_no_damage(directory: Path) -> None:
 @pytest.fixture
 def shortened(directory: Path) -> Path:
     """... with snapshots up to 2 and, installed, 5, and a log that begins after 5."""
-    opened = open_storage(OsFiles(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
+    opened = open_storage(OsFileSystem(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
     for index in (2, 5):
-        writer = opened.snapshots.begin(SnapshotMeta(Index(index), Term(2), index * 10), b"")
+        writer = opened.snapshots.create_writer(SnapshotMeta(Index(index), Term(2), index * 10), b"")
         writer.append(b"machine")
         writer.finish()
     boundary = SnapshotMeta(Index(5), Term(2), 50)

@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, NodeStatus, NoQuorum, Run, Unreachable
 from raftkv.client.recipes.clock import REFRESH_S, ClusterClock
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.server.os_environment import RealEnvironment
+from raftkv.server.os_environment import OsEnvironment
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.cluster.access import TOKEN_VARIABLE
 from tests.support.cluster.harness import running
@@ -23,14 +23,14 @@ EPOCH_S = 1_800_000_000
 
 def set_clocks(monkeypatch: pytest.MonkeyPatch, errors_s: dict[str, float]) -> None:
     """The clocks of nodes that start from now on follow the virtual time. ``errors_s``: by their ids."""
-    create, loop = RealEnvironment.__init__, asyncio.get_running_loop()
+    create, loop = OsEnvironment.__init__, asyncio.get_running_loop()
     start_s = loop.time()
 
-    def with_clock(self: RealEnvironment, config: SimpleNamespace, *more: object, **named: object) -> None:
+    def with_clock(self: OsEnvironment, config: SimpleNamespace, *more: object, **named: object) -> None:
         create(self, config, *more, **named)
         self.wall_clock = lambda: EPOCH_S + loop.time() - start_s + errors_s.get(config.node_id, 0)
 
-    monkeypatch.setattr(RealEnvironment, "__init__", with_clock)
+    monkeypatch.setattr(OsEnvironment, "__init__", with_clock)
 
 
 async def next_due(url: str, within_s: float = 5) -> float:

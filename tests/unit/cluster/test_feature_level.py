@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from raftkv.server.monitors.housekeeping import own_report
+from raftkv.server.monitors.housekeeping import build_version_report
 from raftkv.state_machine.commands.operations import Increment
 from tests.support.cluster.harness import running
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
@@ -30,9 +30,9 @@ async def test_every_route_refuses_a_new_operation_until_all_members_support_it(
         async def has_new_level() -> bool:
             return bool((await cluster.running_status(leader))["level"] == NEXT_LEVEL)
 
-        old_report = own_report()
+        old_report = build_version_report()
         with next_release(Increment):
-            with patch("raftkv.server.service.own_report", return_value=old_report):
+            with patch("raftkv.server.service.build_version_report", return_value=old_report):
                 for node in cluster.nodes:
                     for path, options in requests:
                         reply = await cluster.request("POST", node, path, **options)

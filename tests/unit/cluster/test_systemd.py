@@ -80,8 +80,8 @@ async def test_restore_has_no_timeout(
         backup.restore(file, directory, node_id="n1", cluster="n1=a:1")
         return ""
 
-    monkeypatch.setattr(restoring, "read_backup", read_slowly)
-    monkeypatch.setattr(restoring, "leave_receipt", lambda config: asyncio.sleep(0))
+    monkeypatch.setattr(restoring, "restore_in_subprocess", read_slowly)
+    monkeypatch.setattr(restoring, "write_restore_receipt", lambda config: asyncio.sleep(0))
     async with running(tmp_path, size, options=["--restore-from", str(file)], start=False) as cluster:
         cluster.nodes[0].start()
         await asyncio.sleep(99)

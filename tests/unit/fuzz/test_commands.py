@@ -19,7 +19,7 @@ from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, S
 from raftkv.state_machine.commands.commands import BATCH_VERSION
 from raftkv.state_machine.commands.cost import MAX_WORK
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
 from tests.support.state_machine.dump import seen
@@ -80,7 +80,7 @@ def a_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
     """A node's directory whose entries hold ``datas``."""
     path = tmp_path / f"log{next(_number)}"
     path.mkdir()
-    wal, _ = open_wal(OsFiles(), path)
+    wal, _ = open_wal(OsFileSystem(), path)
     entries = tuple(
         Entry(Index(index), Term(1), EntryKind.BATCH, 0, data) for index, data in enumerate(datas, 1)
     )
@@ -128,7 +128,7 @@ def test_a_log_of_any_bytes_is_judged(tmp_path: Path, data: st.DataObject) -> No
 @pytest.mark.parametrize("content", [b"", b"\xff\xfe\n" * 100, b"12\n34\n", bytes(1 << 20)], ids=len)
 def test_any_lock_file(tmp_path: Path, content: bytes) -> None:
     """It is taken over; while it is held, the refusal quotes what of it is a process id."""
-    files = OsFiles()
+    files = OsFileSystem()
     (tmp_path / "LOCK").write_bytes(content)
     lock = files.lock(tmp_path / "LOCK")
     assert (tmp_path / "LOCK").read_bytes().strip().isdigit()

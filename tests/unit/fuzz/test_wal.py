@@ -16,15 +16,15 @@ from hypothesis import strategies as st
 
 from raftkv.consensus import Log
 from raftkv.errors import StartError
-from raftkv.storage.inspect import dump, verify
+from raftkv.storage.inspect import dump_wal, verify_data_dir
 from raftkv.storage.record import (
     COMMIT_RECORD_BYTES,
     MAX_PAYLOAD_BYTES,
-    Commit,
+    CommitPayload,
     RecordType,
-    encode,
-    encode_boot,
+    encode_boot_record,
     encode_commit,
+    encode_record,
 )
 from raftkv.storage.recovery import recover
 from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, decode_header, encode_header
@@ -53,10 +53,10 @@ HEADER = first_header()
 def check(files: FaultyFiles) -> bool:
     """Open, verify and dump ``files``; whether they open. All agree, and one start prepares the next."""
     before = {path: files.read(path) for path in files.paths}
-    report = verify(DIRECTORY, files)
+    report = verify_data_dir(DIRECTORY, files)
     dumped = refusal = None
     try:
-        dumped = list(dump(DIRECTORY, files))
+        dumped = list(dump_wal(DIRECTORY, files))
     except StartError as error:
         refusal = error
     try:
@@ -111,11 +111,11 @@ KINDS = [*RecordType, RecordType.ENTRY, RecordType.ENTRY, 9]
 def follows(draw: st.DrawFn) -> bytes:
     """An entry that is likely to follow the ones before it."""
     fixed = struct.pack("<QQBQ", draw(st.integers(1, 4)), draw(st.integers(0, 3)), draw(st.integers(0, 1)), 0)
-    return encode(SALT, RecordType.ENTRY, fixed, draw(st.binary(max_size=9)))
+    return encode_record(SALT, RecordType.ENTRY, fixed, draw(st.binary(max_size=9)))
 
 
 records = follows() | st.builds(
-    lambda kind, payload: encode(SALT, kind, payload or b"\0"),
+    lambda kind, payload: encode_record(SALT, kind, payload or b"\0"),
     st.sampled_from(KINDS),
     payloads,
 )
@@ -124,13 +124,15 @@ records = follows() | st.builds(
 @st.composite
 def batches(draw: st.DrawFn) -> bytes:
     """Some batches in order, the first one a BOOT; now and then a commit that tells another story."""
-    content = encode_boot(SALT, draw(st.just(1) | numbers)) + encode_commit(SALT, Commit(1, 1, 0))
+    content = encode_boot_record(SALT, draw(st.just(1) | numbers)) + encode_commit(
+        SALT, CommitPayload(1, 1, 0)
+    )
     for batch in range(2, 2 + draw(st.integers(0, 4))):
         made = draw(st.lists(records, max_size=4))
         number = draw(st.sampled_from([batch] * 9 + [0, batch + 1, 2**48 - 1]))
         count = draw(st.sampled_from([len(made)] * 9 + [0, 2**24 - 1]))
         content += b"".join(made) + encode_commit(
-            SALT, Commit(number, count, draw(st.sampled_from([0, 0, 9])))
+            SALT, CommitPayload(number, count, draw(st.sampled_from([0, 0, 9])))
         )
     return content
 
@@ -173,7 +175,7 @@ def encoded(head: bytes) -> bytes:
 @example(encode_header(HEADER)[:48] + b"\xff" + b"x" * 64)
 @examples(150)
 def test_headers_of_any_content(head: bytes) -> None:
-    check(segment(encode_boot(SALT, 1) + encode_commit(SALT, Commit(1, 1, 0)), encoded(head)))
+    check(segment(encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0)), encoded(head)))
 
 
 NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) | st.builds(
@@ -184,7 +186,7 @@ NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) |
 @given(st.dictionaries(NAMES, mutated(st.just(encode_header(HEADER))) | st.just(b""), max_size=3))
 @examples(60)
 def test_names_of_any_number(contents: dict[str, bytes]) -> None:
-    files = segment(encode_boot(SALT, 1) + encode_commit(SALT, Commit(1, 1, 0)))
+    files = segment(encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0)))
     for name, content in contents.items():
         if name != HEADER.name:
             files.put(DIRECTORY / name, content)
@@ -209,17 +211,17 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
     ("record", "words"),
     [
         (
-            lambda salt: encode(salt, RecordType.ENTRY, struct.pack("<QQBQ", 2, 2, 1, 0)),
+            lambda salt: encode_record(salt, RecordType.ENTRY, struct.pack("<QQBQ", 2, 2, 1, 0)),
             "entry 2 has term 2, and the one before it 3",
         ),
-        (lambda salt: encode_boot(salt, 2**31), "incarnation 2147483648 exceeds the limit"),
+        (lambda salt: encode_boot_record(salt, 2**31), "incarnation 2147483648 exceeds the limit"),
     ],
     ids=["a term that goes down", "an incarnation without a successor"],
 )
 def test_records_that_no_node_wrote(record: Any, words: str) -> None:
     files, data, salt = small_log()
     (path,) = segments_in(files)
-    files.put(path, data + record(salt) + encode_commit(salt, Commit(3, 1, 0)))
+    files.put(path, data + record(salt) + encode_commit(salt, CommitPayload(3, 1, 0)))
     with pytest.raises(StartError, match=words) as refused:
         open_wal(files)
     assert refused.value.exit_code == 65
@@ -238,7 +240,7 @@ def test_a_header_whose_owner_has_no_name(length: int, name: bytes) -> None:
 
 def test_a_length_beyond_the_file_takes_no_memory() -> None:
     """The header's checksum is sound: nothing but the file's own size bounds what is set aside."""
-    sound = encode_boot(SALT, 1) + encode_commit(SALT, Commit(1, 1, 0))
+    sound = encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0))
     for length in (MAX_PAYLOAD_BYTES, 2**32 - 1, 2**31):
         head = struct.pack("<IIIBBH", length, 0, 0, RecordType.ENTRY, 1, 0)
         huge = head + struct.pack("<I", google_crc32c.extend(SALT, head)) + b"x" * 1000

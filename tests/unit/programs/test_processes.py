@@ -19,7 +19,7 @@ from raftkv import AsyncClient, RaftkvError, verify
 from raftkv.cli import main
 from raftkv.sim.programs import faults
 from raftkv.testing import Sim, SimulationFailed, simulate
-from raftkv.verify.history import Item, Read
+from raftkv.verify.history import Item, ReadResult
 from tests.support.programs.faults import only, without_faults
 from tests.support.scale import scaled
 
@@ -209,7 +209,7 @@ def test_the_history_can_be_verified(tmp_path: Path) -> None:
             *earlier, last = sim.history
             assert {each.key for each in earlier} == {b"k"}
             assert verify.check([*earlier, last])
-            assert not verify.check([*earlier, replace(last, result=Read(Item(b"never written")))])
+            assert not verify.check([*earlier, replace(last, result=ReadResult(Item(b"never written")))])
 
     run()
     assert (

@@ -9,15 +9,15 @@ from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, 
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
-    admission,
-    advice,
-    decode_answer,
-    encode_answer,
-    lists,
-    make_beginning,
-    missing,
+    build_new_cluster,
+    decide_admission,
+    decode_bootstrap_message,
+    encode_bootstrap_message,
+    find_blocking_members,
+    format_rejection_advice,
+    is_listed_in_cluster,
 )
-from raftkv.storage.bootstrap import NewCluster
+from raftkv.storage.bootstrap import InitialClusterState
 
 INITIAL_MEMBER = InitialMember(NodeId("n2"), "d2", "b:2", (NodeId("n1"), NodeId("n2")), "", 2)
 MEMBERS = Membership(
@@ -33,11 +33,11 @@ def asked(
     *,
     committed: Membership | None = None,
     has_started: bool = False,
-) -> NewCluster | BootstrapRejected | None:
+) -> InitialClusterState | BootstrapRejected | None:
     log = Log(
         [Entry(Index(1), Term(1), EntryKind.NOOP, 0, b""), Entry(Index(2), Term(2), EntryKind.NOOP, 0, b"")]
     )
-    return admission(
+    return decide_admission(
         initial_member,
         [committed or members, members],
         "c",
@@ -49,7 +49,9 @@ def asked(
 
 def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
     answer = asked(INITIAL_MEMBER)
-    assert answer == NewCluster("c", {NodeId("n1"): "a:1", NodeId("n2"): "b:2"}, ((EntryKind.NOOP, b""),))
+    assert answer == InitialClusterState(
+        "c", {NodeId("n1"): "a:1", NodeId("n2"): "b:2"}, ((EntryKind.NOOP, b""),)
+    )
     started = Membership(
         MEMBERS.voters, addresses=MEMBERS.addresses, runs=((NodeId("n2"), Run("d2", 3, "y")),)
     )
@@ -78,7 +80,7 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
 def test_who_is_not_let_in_is_told_the_commands(initial_member: InitialMember, commands: list[str]) -> None:
     rejected = asked(initial_member)
     assert isinstance(rejected, BootstrapRejected)
-    text = advice(rejected, initial_member)
+    text = format_rejection_advice(rejected, initial_member)
     assert all(command in text for command in commands)
 
 
@@ -86,7 +88,7 @@ def test_a_member_that_was_added_again_is_told_to_join() -> None:
     added = Membership(MEMBERS.voters, addresses=MEMBERS.addresses, runs=((NodeId("n1"), Run("d1", 4, "x")),))
     rejected = asked(INITIAL_MEMBER, added)
     assert isinstance(rejected, BootstrapRejected)
-    text = advice(rejected, INITIAL_MEMBER)
+    text = format_rejection_advice(rejected, INITIAL_MEMBER)
     assert "n2 was added to it later. To let it join, start this node with --join http://n1" in text
     assert "member replace" not in text
 
@@ -102,20 +104,22 @@ def test_a_restored_initial_member_is_told_to_stop_the_old_cluster() -> None:
     restored = InitialMember(NodeId("n2"), "d9", "b:2", (NodeId("n1"), NodeId("n2")), "sha", 2)
     rejected = asked(restored)
     assert isinstance(rejected, BootstrapRejected)
-    text = advice(rejected, restored, former_ids=("c",))
+    text = format_rejection_advice(rejected, restored, former_ids=("c",))
     assert "a backup of cluster c, which is still running at http://n1" in text
     assert "Stop all nodes of that cluster" in text
     assert "member replace" not in text
 
 
 def test_answers_are_read_as_they_were_written() -> None:
-    beginning = make_beginning([INITIAL_MEMBER], "0" * 16, ())
+    beginning = build_new_cluster([INITIAL_MEMBER], "0" * 16, ())
     rejected = asked(InitialMember(NodeId("n7"), "d", "g:7", (NodeId("n7"),), "", 2))
     assert rejected is not None
     for answer in (INITIAL_MEMBER, beginning, rejected):
-        assert decode_answer(encode_answer(answer)) == answer
-    assert lists(beginning, INITIAL_MEMBER)
-    assert not lists(beginning, InitialMember(NodeId("n2"), "other", "b:2", (NodeId("n2"),), "", 2))
+        assert decode_bootstrap_message(encode_bootstrap_message(answer)) == answer
+    assert is_listed_in_cluster(beginning, INITIAL_MEMBER)
+    assert not is_listed_in_cluster(
+        beginning, InitialMember(NodeId("n2"), "other", "b:2", (NodeId("n2"),), "", 2)
+    )
     for bad in (
         b"",
         b"[]",
@@ -125,10 +129,10 @@ def test_answers_are_read_as_they_were_written() -> None:
         b'{"kind": "beginning", "x": 1}',
     ):
         with pytest.raises(ValueError, match=r"."):
-            decode_answer(bad)
+            decode_bootstrap_message(bad)
 
 
 def test_nothing_is_missing_when_all_are_alike() -> None:
     n1 = InitialMember(NodeId("n1"), "d1", "a:1", INITIAL_MEMBER.initial_members, "", 2)
-    assert missing(n1, {INITIAL_MEMBER.node: INITIAL_MEMBER}) == {}
-    assert missing(n1, {}) == {"n2": "not asked yet"}
+    assert find_blocking_members(n1, {INITIAL_MEMBER.node: INITIAL_MEMBER}) == {}
+    assert find_blocking_members(n1, {}) == {"n2": "not asked yet"}

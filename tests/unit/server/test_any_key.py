@@ -63,7 +63,9 @@ def keys_of(found: Iterable[Any]) -> list[bytes]:
 
 
 async def reserved_rows(nodes: list[Node]) -> list[Any]:
-    pages = [await node._started.database.view(b"", FIRST_KEY, partial=True).page(None) for node in nodes]
+    pages = [
+        await node._started_runtime.database.view(b"", FIRST_KEY, partial=True).page(None) for node in nodes
+    ]
     return [row for page in pages for row in page.items]
 
 

@@ -13,7 +13,7 @@ from raftkv import Node
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import StartError
 from raftkv.server.background import BackgroundTasks
-from raftkv.server.monitors.housekeeping import Housekeeping
+from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
 from tests.support.state_machine.words import Words
@@ -81,7 +81,7 @@ async def test_a_node_restarts_its_tasks_and_has_a_metric(
             raise errors.pop()
         restarted.set()
 
-    monkeypatch.setattr(Housekeeping, "run", run)
+    monkeypatch.setattr(LeaderHousekeeper, "run", run)
     (config,) = configs(tmp_path, 1)
     async with asyncio.timeout(DEADLINE_S), Node(config, Words()), aiohttp.ClientSession() as session:
         await restarted.wait()
@@ -97,7 +97,7 @@ async def test_a_broken_invariant_in_a_task_stops_the_node(
     async def run(*_: object) -> None:
         raise InvariantBroken("two leaders")
 
-    monkeypatch.setattr(Housekeeping, "run", run)
+    monkeypatch.setattr(LeaderHousekeeper, "run", run)
     (config,) = configs(tmp_path, 1)
     with pytest.raises(StartError, match="a broken invariant: two leaders"):
         async with asyncio.timeout(DEADLINE_S), Node(config, Words()) as node:

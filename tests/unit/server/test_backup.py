@@ -13,9 +13,9 @@ import pytest
 from raftkv.consensus.types import EntryKind, Index, NodeId
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, TooManyRequests
 from raftkv.server.snapshots import backup as backup_module
-from raftkv.server.snapshots.backup import MachineBackup, backup_of, excerpt_of
-from raftkv.server.snapshots.retention import BACKUP, STALL_S, Retention
-from raftkv.server.snapshots.throttle import Throttle
+from raftkv.server.snapshots.backup import StateMachineBackup, create_backup_stream, read_log_excerpt
+from raftkv.server.snapshots.retention import BACKUP_PEER_ID, STALL_TIMEOUT_S, LogRetention
+from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.storage.backup import BackupSummary, check_backup
@@ -25,11 +25,11 @@ from tests.support.server.lone import Lone, lone
 OWNER = FileOwner("0123456789abcdef", NodeId("n1"))
 
 
-def backup(node: Lone) -> MachineBackup:
-    return backup_of(OWNER, node.replica, node.machine)
+def backup(node: Lone) -> StateMachineBackup:
+    return create_backup_stream(OWNER, node.replica, node.machine)
 
 
-def read_back(pieces: MachineBackup) -> tuple[BackupSummary, KvMachine]:
+def read_back(pieces: StateMachineBackup) -> tuple[BackupSummary, KvMachine]:
     restore = KvMachine().create_restorer()
     summary = check_backup(Path("backup"), io.BytesIO(b"".join(pieces)), restore.feed)
     return summary, restore.finish()
@@ -66,7 +66,7 @@ async def test_there_are_not_too_many(tmp_path: Path) -> None:
 def test_a_node_that_has_applied_nothing_has_none() -> None:
     replica: Any = SimpleNamespace(last_applied=Index(0))
     with pytest.raises(NoQuorum):
-        backup_of(OWNER, replica, KvMachine())
+        create_backup_stream(OWNER, replica, KvMachine())
 
 
 async def test_it_has_its_share_of_the_loop_and_no_more(
@@ -84,7 +84,9 @@ async def test_it_has_its_share_of_the_loop_and_no_more(
         ticks = count()
         with monkeypatch.context() as patch:
             patch.setattr(
-                pieces, "_pace", Throttle(backup_module._LOOP_SHARE, clock=lambda: float(next(ticks)))
+                pieces,
+                "_throttle",
+                EventLoopThrottle(backup_module._LOOP_SHARE, clock=lambda: float(next(ticks))),
             )
             patch.setattr("raftkv.server.snapshots.throttle.asyncio", SimpleNamespace(sleep=sleep))
             for _ in range(3):
@@ -106,25 +108,27 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
         for key in "abcde":
             await node.put(key)
         log, last = node.replica.node.log, node.replica.last_applied
-        part, rest, none = (excerpt_of(node.replica, node.machine, Index(last - n), 900) for n in (5, 2, 0))
+        part, rest, none = (
+            read_log_excerpt(node.replica, node.machine, Index(last - n), 900) for n in (5, 2, 0)
+        )
         assert part.entries + rest.entries == log.slice(Index(last - 4), 1 << 30)
         assert [(each.has_more, each.until_ms) for each in (part, rest)] == [(True, 499), (False, 900)]
         assert (none.entries, none.previous, rest.previous) == ((), rest.last, part.last)
         with pytest.raises(BadRequest, match="doesn't exist"):
-            excerpt_of(node.replica, node.machine, Index(last + 1), 900)
+            read_log_excerpt(node.replica, node.machine, Index(last + 1), 900)
 
-        node.snapshots.retention.backup_has(part.last.index)
-        await node.snapshots.take()
-        assert excerpt_of(node.replica, node.machine, part.last.index, 900) == rest
+        node.snapshots.retention.record_backup_progress(part.last.index)
+        await node.snapshots.take_snapshot()
+        assert read_log_excerpt(node.replica, node.machine, part.last.index, 900) == rest
         with pytest.raises(RevisionCompacted):
-            excerpt_of(node.replica, node.machine, part.previous.index, 900)
+            read_log_excerpt(node.replica, node.machine, part.previous.index, 900)
 
 
 def test_no_log_is_kept_for_a_backup_that_stands_still() -> None:
     now_s, follower = 0.0, cast(Any, None)
-    retention = Retention(lambda: now_s)
-    retention.backup_has(Index(5))
-    assert retention.needed_after(follower, Index(0)) == {BACKUP: 5}
-    now_s = STALL_S
-    retention.backup_has(Index(5))
-    assert retention.needed_after(follower, Index(0)) == {}
+    retention = LogRetention(lambda: now_s)
+    retention.record_backup_progress(Index(5))
+    assert retention.retention_indexes(follower, Index(0)) == {BACKUP_PEER_ID: 5}
+    now_s = STALL_TIMEOUT_S
+    retention.record_backup_progress(Index(5))
+    assert retention.retention_indexes(follower, Index(0)) == {}

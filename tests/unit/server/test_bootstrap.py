@@ -15,11 +15,11 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import EntryKind, Run
 from raftkv.server.bootstrap.rules import (
     InitialMember,
-    decode_answer,
+    decode_bootstrap_message,
 )
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.bootstrap import NewCluster, write_starting_data
+from raftkv.storage.bootstrap import InitialClusterState, write_seed_data
 from tests.support.scale import scaled
 from tests.support.server.bootstrap import Machine, machines
 from tests.support.storage.bootstrap import META, machine
@@ -130,7 +130,7 @@ async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_st
     answer, stopped = n2.answer, []
 
     def answer_and_stop(question: bytes) -> bytes | None:
-        if isinstance(decode_answer(question), NewCluster):
+        if isinstance(decode_bootstrap_message(question), InitialClusterState):
             assert n2.task is not None
             try:
                 return answer(question)
@@ -168,7 +168,7 @@ async def test_restored_initial_members_must_have_the_same_data() -> None:
 
     def restore(each: Machine, keys: int) -> None:
         chunks = machine(keys).export()
-        write_starting_data(
+        write_seed_data(
             each.files, DIRECTORY, each.name, last=META, cluster_ids=("0123456789abcdef",), chunks=chunks
         )
 
@@ -215,6 +215,6 @@ def test_a_list_of_letters_is_no_text(name: str) -> None:
         "checksum": "",
     }
     answer = {"kind": "initial_member", "level": FEATURE_LEVEL, **initial_member}
-    assert isinstance(decode_answer(json.dumps(answer).encode()), InitialMember)
+    assert isinstance(decode_bootstrap_message(json.dumps(answer).encode()), InitialMember)
     with pytest.raises(ValueError, match="text"):
-        decode_answer(json.dumps({**answer, name: ["a"]}).encode())
+        decode_bootstrap_message(json.dumps({**answer, name: ["a"]}).encode())

@@ -7,9 +7,9 @@ import errno
 import os
 from pathlib import Path
 
-from raftkv.server.monitors.damage import DamageMonitor
+from raftkv.server.monitors.corruption import CorruptionMonitor
 from raftkv.storage.segment import segment_name
-from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX
+from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
 from tests.support.server.lone import Reluctant, lone
 from tests.support.virtual_time import advance
 
@@ -20,7 +20,7 @@ class Stubborn(Reluctant):
     refuses = True
 
     def unlink(self, path: Path) -> None:
-        if self.refuses and path.suffix == SET_ASIDE_SUFFIX:
+        if self.refuses and path.suffix == QUARANTINE_SUFFIX:
             raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
         super().unlink(path)
 
@@ -28,9 +28,9 @@ class Stubborn(Reluctant):
 async def test_a_replaced_log_that_cannot_be_removed_goes_with_a_later_pass(tmp_path: Path) -> None:
     files = Stubborn()
     async with lone(tmp_path, files, scrub_interval_s=1.0) as node:
-        replaced = tmp_path / (segment_name(1, 1) + SET_ASIDE_SUFFIX)
+        replaced = tmp_path / (segment_name(1, 1) + QUARANTINE_SUFFIX)
         replaced.touch()
-        monitor = DamageMonitor(node.core, node.begin, node.snapshots, node.worker)
+        monitor = CorruptionMonitor(node.core, node.begin, node.snapshots, node.worker)
         scrubbing = asyncio.create_task(monitor.run())
         try:
             await advance(2_500)

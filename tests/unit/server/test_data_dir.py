@@ -56,7 +56,7 @@ async def test_a_node_without_its_log_stops(tmp_path: Path, lose: Callable[[Path
 async def test_files_that_a_node_can_rebuild_do_not_stop_it(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with running(config) as node:
-        await node._started.service.take_snapshot(after(5_000))
+        await node._started_runtime.service.take_snapshot(after(5_000))
         for path in config.data_dir.iterdir():
             if path.suffix != ".log":
                 path.unlink()

@@ -12,8 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv import Node, RaftkvError
 from raftkv.errors import BadRequest, StartError
-from raftkv.server.bootstrap.force_new_cluster import read_survivor
-from raftkv.storage.disk import OsFiles
+from raftkv.server.bootstrap.force_new_cluster import read_surviving_node
+from raftkv.storage.disk import OsFileSystem
 from tests.support.server.embedded import configs
 from tests.support.state_machine.words import Words
 from tests.support.virtual_time import after
@@ -42,7 +42,7 @@ async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_pat
             assert item is not None
             assert (item.value, item.mod_revision) == (b"v", put.revision)
         for node in nodes:
-            await node._started.service.take_snapshot(after(DEADLINE_S * 1000))
+            await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
         assert await nodes[0].propose(b"two") == 2
     again = [Words(), Words(), Words()]
     async with AsyncExitStack() as stack:
@@ -61,9 +61,9 @@ async def test_a_recovery_refuses_to_leave_out_the_programs_state(tmp_path: Path
     async with Node(config, Words()) as node:
         await node.propose(b"one", idempotency_key="key")
         if has_snapshot:
-            await node._started.service.take_snapshot(after(DEADLINE_S * 1000))
+            await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
     with pytest.raises(StartError, match=r"only support keys\. Nothing was changed"):
-        read_survivor(OsFiles(), config.data_dir)
+        read_surviving_node(OsFileSystem(), config.data_dir)
 
 
 async def test_a_node_that_can_not_start_says_why_and_lets_its_directory_go(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.server.process import keep_collecting
+from raftkv.server.process import run_periodic_gc
 from tests.support.virtual_time import advance
 
 
@@ -42,7 +42,7 @@ async def test_an_old_cycle_is_freed_within_a_minute_unless_that_could_take_long
 ) -> None:
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: objects)
     monkeypatch.setattr(gc, "is_tracked", lambda bucket: visits_rows)
-    collecting = asyncio.create_task(keep_collecting(lambda: keys))
+    collecting = asyncio.create_task(run_periodic_gc(lambda: keys))
     for _ in range(2):
         connection = Connection()
         gc.collect(1)

@@ -12,7 +12,7 @@ from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import Intervals
-from raftkv.server.monitors.housekeeping import Housekeeping
+from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.state_machine.commands.commands import Level, Tick, Trim
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.database.table import Table
@@ -23,7 +23,7 @@ from tests.support.virtual_time import advance
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 
 
-def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> Housekeeping:
+def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> LeaderHousekeeper:
     """Of n1, one of n1 and n2, which proposes to ``table``."""
     now_ms = round(asyncio.get_running_loop().time() * 1000) if leads else None
     node = SimpleNamespace(
@@ -36,7 +36,7 @@ def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> Housekee
         driver=table,
         network=SimpleNamespace(views=lambda: peers),
     )
-    return Housekeeping(core)
+    return LeaderHousekeeper(core)
 
 
 @pytest.mark.parametrize(("level", "raised"), [(NEXT_LEVEL, True), (FEATURE_LEVEL, False), (None, False)])
@@ -137,16 +137,16 @@ async def test_old_revisions_go_where_disks_are_full_but_not_for_a_restart(
     table = Table()
     table.apply(encode_put(b"key", b"value"))
     looks = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
-    looks.note_disk_space(is_short=True)
+    looks.on_disk_space(is_low=True)
     if forgotten_after_ms:
         assert looks._next_command() is None
         await advance(forgotten_after_ms - 1)
-        looks.note_disk_space(is_short=True)
+        looks.on_disk_space(is_low=True)
         assert looks._next_command() is None
         await advance(1)
-        looks.note_disk_space(is_short=True)
+        looks.on_disk_space(is_low=True)
     assert looks._next_command() == Trim(1)
-    looks.note_disk_space(is_short=False)
+    looks.on_disk_space(is_low=False)
     assert looks._next_command() is None
-    looks.note_disk_space(is_short=True)
+    looks.on_disk_space(is_low=True)
     assert (looks._next_command() is None) == bool(forgotten_after_ms)

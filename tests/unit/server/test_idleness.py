@@ -29,7 +29,7 @@ async def two_nodes(directory: Path, *, with_machines: bool = False) -> AsyncIte
 
 async def calls_its_peer_idle(node: Node) -> bool:
     await asyncio.sleep(LONG_S)
-    (peer,) = node._started.service.peers()
+    (peer,) = node._started_runtime.service.peers()
     assert peer.status is not None
     return "idle" in peer.status
 
@@ -37,7 +37,7 @@ async def calls_its_peer_idle(node: Node) -> bool:
 async def test_a_node_is_not_idle_while_a_read_waits_for_a_revision(tmp_path: Path) -> None:
     async with two_nodes(tmp_path) as (one, other):
         assert await calls_its_peer_idle(one)
-        waiting = asyncio.ensure_future(other._started.service.reached(100, after(60_000)))
+        waiting = asyncio.ensure_future(other._started_runtime.service.wait_for_revision(100, after(60_000)))
         assert not await calls_its_peer_idle(one)
         waiting.cancel()
         assert await calls_its_peer_idle(one)

@@ -11,7 +11,7 @@ import aiohttp
 from raftkv import Node
 from raftkv.config import Address
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.rules import InitialMember, encode_answer
+from raftkv.server.bootstrap.rules import InitialMember, encode_bootstrap_message
 from tests.support.server.embedded import configs
 from tests.support.waiting import until
 
@@ -32,7 +32,7 @@ async def test_each_client_learns_urls_that_it_can_use(tmp_path: Path) -> None:
     expected = {"localhost:1": published, f"n1:{port}": internal, f"127.0.0.1:{port}": internal}
     async with Node(first) as node, Node(second), aiohttp.ClientSession(node.url) as session:
         await node.barrier()
-        await until(lambda: all(peer.status for peer in node._started.service.peers()))
+        await until(lambda: all(peer.status for peer in node._started_runtime.service.peers()))
         for host, urls in expected.items():
             cluster = await (await session.get("/v1/cluster", headers={"Host": host})).json()
             assert [each["url"] for each in cluster["members"]] == urls
@@ -42,11 +42,11 @@ async def test_each_client_learns_urls_that_it_can_use(tmp_path: Path) -> None:
 
         # A node that is rejected runs in another container, so it is told to join at the internal URL.
         stranger = InitialMember(NodeId("n4"), "d4", "n4:9000", (NodeId("n4"),), "", 1)
-        answer = node._started._on_question(encode_answer(stranger))
+        answer = node._started_runtime._on_bootstrap_request(encode_bootstrap_message(stranger))
         assert internal[0].encode() in (answer or b"")
 
         # A peer reports its internal URL after its hello, and clients must notice when that has arrived.
-        service = node._started.service
+        service = node._started_runtime.service
         (peer,) = service.peers()
         service.maybe_update_members_checksum()
         with patch.dict(peer.status, internal_url=None):

@@ -19,8 +19,8 @@ from raftkv.errors import StartError
 from raftkv.launcher import free_ports
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import http_discovery
-from raftkv.server.bootstrap.joining import read_cluster
-from raftkv.storage.disk import OsFiles
+from raftkv.server.bootstrap.joining import parse_cluster_response
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity
 from tests.support.logs import capture_logs
 from tests.support.storage.samples import open_wal
@@ -47,7 +47,7 @@ def config(directory: Path, **fields: Any) -> Config:
 
 
 async def enter(config: Config) -> NodeIdentity:
-    return await joining.enter(config, OsFiles(), http_discovery(config))
+    return await joining.join_or_bootstrap(config, OsFileSystem(), http_discovery(config))
 
 
 def joiner(directory: Path, *urls: str) -> Config:
@@ -97,7 +97,7 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
 ) -> None:
     ports = free_ports(4)
     cluster = parse_cluster(f"n1=127.0.0.1:{ports[0]},n2=127.0.0.1:{ports[1]}")
-    files, waiting = OsFiles(), asyncio.Event()
+    files, waiting = OsFileSystem(), asyncio.Event()
 
     def initial_member(node: str, number: int) -> asyncio.Task[NodeIdentity]:
         directory = tmp_path / node
@@ -109,7 +109,9 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
             listen=Address("127.0.0.1", ports[2 + number]),
             peer_listen=cluster[NodeId(node)],
         )
-        return asyncio.create_task(joining.enter(own, files, http_discovery(own), lambda _: waiting.set()))
+        return asyncio.create_task(
+            joining.join_or_bootstrap(own, files, http_discovery(own), lambda _: waiting.set())
+        )
 
     first = initial_member("n1", 0)
     await waiting.wait()
@@ -152,7 +154,7 @@ async def test_a_node_that_adds_itself_follows_until_it_has_had_an_entry(
     async with member(ANSWER, {**ANSWER, "cluster_id": "f" * 16}) as (url, _):
         adding = replace(joiner(tmp_path, url), add_self=True)
         first = await enter(adding)
-        wal, _ = open_wal(OsFiles(), tmp_path, cluster_id=first.cluster_id, node_id=first.node_id)
+        wal, _ = open_wal(OsFileSystem(), tmp_path, cluster_id=first.cluster_id, node_id=first.node_id)
         entry = Entry(Index(1), Term(1), EntryKind.BATCH, 0, b"")
         wal.commit([StorageWrite(HardState(Term(1), None), (entry,) * entries)])
         wal.close()
@@ -160,7 +162,7 @@ async def test_a_node_that_adds_itself_follows_until_it_has_had_an_entry(
 
 
 async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Path) -> None:
-    files = OsFiles()
+    files = OsFileSystem()
     async with member(ANSWER) as (url, _):
         first = await enter(joiner(tmp_path, url))
     assert await enter(joiner(tmp_path, NOWHERE)) == first
@@ -196,4 +198,4 @@ async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Pa
 )
 def test_what_is_no_answer(raw: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
-        read_cluster(raw)
+        parse_cluster_response(raw)

@@ -9,7 +9,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors import housekeeping
-from raftkv.server.monitors.housekeeping import common_level, own_report
+from raftkv.server.monitors.housekeeping import build_version_report, common_feature_level
 from raftkv.state_machine.commands import features as kv_levels
 
 N2, N3 = NodeId("n2"), NodeId("n3")
@@ -26,16 +26,16 @@ def _later_release(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_least_counts() -> None:
     peers = [view(N2, {"supported_level": 2}), view(N3, {"supported_level": 4})]
-    assert common_level([N2, N3], peers) == 2
-    assert common_level([N3], peers) == 3
-    assert common_level([], peers) == 3
+    assert common_feature_level([N2, N3], peers) == 2
+    assert common_feature_level([N3], peers) == 3
+    assert common_feature_level([], peers) == 3
 
 
 @pytest.mark.parametrize("status", [None, {}, {"supported_level": "3"}, {"supported_level": True}])
 def test_who_does_not_say_is_of_the_oldest_release(status: dict[str, Any] | None) -> None:
-    assert common_level([N2], [view(N2, status)]) == kv_levels.OLDEST_LEVEL
-    assert common_level([N2], []) == kv_levels.OLDEST_LEVEL
+    assert common_feature_level([N2], [view(N2, status)]) == kv_levels.OLDEST_LEVEL
+    assert common_feature_level([N2], []) == kv_levels.OLDEST_LEVEL
 
 
 def test_own_report() -> None:
-    assert own_report().keys() == {"version", "protocol", "supported_level"}
+    assert build_version_report().keys() == {"version", "protocol", "supported_level"}

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv import Node
 from raftkv.consensus.messages import AppendEntries, Envelope
-from raftkv.server.monitors.log_monitor import LogMonitor
+from raftkv.server.monitors.log_monitor import StuckLogMonitor
 from raftkv.transport.network import PeerNetwork
 from tests.support.replica.harness import Cluster, Server
 from tests.support.server.embedded import configs
@@ -24,13 +24,13 @@ from tests.support.waiting import until
 INTERVAL_S = 0.25
 
 
-def monitored_leader() -> tuple[Cluster, Server, LogMonitor]:
+def monitored_leader() -> tuple[Cluster, Server, StuckLogMonitor]:
     cluster = Cluster()
     leader = cluster.elect()
-    return cluster, leader, LogMonitor(cast(Any, SimpleNamespace(replica=leader.replica, network=None)))
+    return cluster, leader, StuckLogMonitor(cast(Any, SimpleNamespace(replica=leader.replica, network=None)))
 
 
-def stuck_checks(cluster: Cluster, monitor: LogMonitor, checks: int) -> int:
+def stuck_checks(cluster: Cluster, monitor: StuckLogMonitor, checks: int) -> int:
     """Let so many intervals pass. Returns after how many of them the log was stuck."""
     stuck = 0
     for _ in range(checks):
@@ -68,7 +68,7 @@ def test_a_follower_believes_only_its_leader_in_this_term() -> None:
     leader, (follower, other) = cluster.elect(), cluster.followers
     term, view = follower.replica.node.current_term, SimpleNamespace()
     network = SimpleNamespace(views=lambda: [view])
-    monitor = LogMonitor(cast(Any, SimpleNamespace(replica=follower.replica, network=network)))
+    monitor = StuckLogMonitor(cast(Any, SimpleNamespace(replica=follower.replica, network=network)))
     for sender, of_term, is_stuck in ((leader, term, True), (leader, term - 1, False), (other, term, False)):
         view.node, view.status = sender.name, {"log_stuck": True, "term": of_term}
         assert monitor.is_stuck is is_stuck
@@ -89,7 +89,7 @@ async def test_no_node_is_ready_while_the_log_is_stuck(
         nodes = [await stack.enter_async_context(Node(config, Words())) for config in members]
         session = await stack.enter_async_context(aiohttp.ClientSession())
         await nodes[0].propose(b"one")
-        services = [node._started.database.service for node in nodes]
+        services = [node._started_runtime.database.service for node in nodes]
         lost.append(AppendEntries)
         writing = asyncio.create_task(nodes[0].propose(b"two", timeout=600))
         await until(lambda: all(service.is_log_stuck for service in services))

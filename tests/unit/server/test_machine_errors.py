@@ -27,7 +27,7 @@ def break_method(machine: Words, method: str, error: Exception) -> Words:
 
 
 async def take_snapshot(node: Node) -> None:
-    await node._started.service.take_snapshot(after(DEADLINE_S * 1000))
+    await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
 
 
 async def wait_for_cause(node: Node, method: str) -> BaseException | None:
@@ -142,7 +142,7 @@ async def test_snapshot_error_during_backup_fails_only_backup(
         await node.barrier()
         break_method(node.machine, "snapshot", RuntimeError("bug"))
         with pytest.raises(RaftkvError, match=r"no backup was made: Words\.snapshot\(\) failed"):
-            await node._started.service.backup()
+            await node._started_runtime.service.backup()
         assert "in buggy_method" in caplog.text
         assert await node.propose(b"one") == 1
 

@@ -29,8 +29,8 @@ from raftkv.consensus.types import (
 )
 from raftkv.errors import ChangeRefused
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.eviction import committed_members
 from raftkv.server.monitors.members import MemberTracker
+from raftkv.server.monitors.rejection import build_members_report
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
 from tests.support.logs import capture_logs
@@ -95,13 +95,13 @@ class Process:
         self.linked.append((dict(peers), own_address))
         self.runs = runs
 
-    def views(self) -> list[PeerView]:
+    def get_peer_views(self) -> list[PeerView]:
         return [PeerView(node, "a:1", True, None, status, 0.0) for node, status in self.statuses.items()]
 
     def rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
         return self.rejecting
 
-    def refuse(self, detail: str | None) -> None:
+    def reject_new_requests(self, detail: str | None) -> None:
         self.refusing = detail
 
     async def change_members(self, change: MembershipChange, *, force: bool, deadline: float) -> Index:
@@ -164,7 +164,7 @@ def test_learners_are_not_reported_as_replaced() -> None:
     runs = ((N1, RUN), (N2, Run("disk2", 4, START)))
     membership = Membership((N1,), learners=(Learner(N2, True),), runs=runs)
     node: Any = SimpleNamespace(committed_membership=(Index(7), membership))
-    assert committed_members(node)["directories"] == {N1: DISK}
+    assert build_members_report(node)["directories"] == {N1: DISK}
 
 
 async def test_one_that_joins_looks_where_it_was_told() -> None:
@@ -262,7 +262,9 @@ async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
     process = Process(THREE)
     process.node.role = Leader.__new__(Leader)
     process.node.role.progress = {node: Progress(Index(10), last_contact_ms=0.0) for node in (N2, N3)}
-    view = process.members.view({"last_index": 9}, [PeerView(N2, "b:2", False, None, {"last_index": 8}, 9e3)])
+    view = process.members.describe_members(
+        {"last_index": 9}, [PeerView(N2, "b:2", False, None, {"last_index": 8}, 9e3)]
+    )
     assert [each["match_index"] for each in view["members"]] == [9, 8, None]
 
 
@@ -275,7 +277,7 @@ async def test_what_there_is_to_tell() -> None:
         PeerView(N3, "c:3", True, None, {"last_index": "many"}, 3000.0),
         PeerView(NodeId("n4"), "d:4", False, None, None, None),
     ]
-    view = process.members.view({"last_index": 9}, peers)
+    view = process.members.describe_members({"last_index": 9}, peers)
     rows = [
         (each["id"], each["address"], each["role"], each["match_index"], each["lag"], each["healthy"])
         for each in view["members"]
@@ -297,7 +299,7 @@ async def test_a_snapshot_says_who_the_members_are(tmp_path: Path) -> None:
             AddLearner(N2, "b:2", promote=False), force=False, deadline=after(5000)
         )
         await node.fill(1, 20)
-        taken = await node.snapshots.take()
+        taken = await node.snapshots.take_snapshot()
         membership = node.replica.node.membership
         assert membership.get_learner(N2) == Learner(N2)
         assert taken.meta.index > node.replica.node.membership_index

@@ -19,9 +19,9 @@ from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
-from raftkv.server.monitors.housekeeping import Housekeeping
-from raftkv.server.monitors.memory import KEY_BYTES, LEASE_BYTES, MemoryMonitor, awaited_members
-from raftkv.server.os_environment import limits_of
+from raftkv.server.monitors.housekeeping import LeaderHousekeeper
+from raftkv.server.monitors.memory import KEY_BYTES, LEASE_BYTES, MemoryMonitor, members_blocking_writes
+from raftkv.server.os_environment import build_api_limits
 from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.api.node import FakeService
@@ -57,19 +57,23 @@ def test_limits_of_control_groups(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert (
-        min((size for size, source in memory.limits(tmp_path) if source == "cgroup"), default=None) == found
+        min(
+            (size for size, source in memory.detect_memory_limits(tmp_path) if source == "cgroup"),
+            default=None,
+        )
+        == found
     )
 
 
 def test_limits_of_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1000 * MIB, resource.RLIM_INFINITY))
-    found = {source: size for size, source in memory.limits(tmp_path)}
+    found = {source: size for size, source in memory.detect_memory_limits(tmp_path)}
     assert found.pop("machine") > 0
     assert found == {"ulimit -d": 936 * MIB, "ulimit -v": 250 * MIB}
 
 
 def test_a_small_node_buffers_less(tmp_path: Path) -> None:
-    sizes = [limits_of(config_of(tmp_path), mib * MIB).max_buffer_bytes for mib in (100, 576, 9000)]
+    sizes = [build_api_limits(config_of(tmp_path), mib * MIB).max_buffer_bytes for mib in (100, 576, 9000)]
     assert sizes == [6 * MIB, 20 * MIB, 256 * MIB]
 
 
@@ -106,7 +110,7 @@ def test_a_restored_store_shares_its_rows_with_the_history() -> None:
 def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor:
     network: Any = SimpleNamespace(views=lambda: peers)
     core = replace(node.core, network=network, memory_bytes=memory_bytes)
-    monitor = MemoryMonitor(core, node.snapshots, Housekeeping(core))
+    monitor = MemoryMonitor(core, node.snapshots, LeaderHousekeeper(core))
     monitor.check()
     return monitor
 
@@ -121,7 +125,7 @@ async def test_the_option_overrides_the_default(tmp_path: Path, quota_bytes: int
 async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         await node.fill(1, 10, 300_000)
-        housekeeping, history = Housekeeping(node.core), node.machine.store.history
+        housekeeping, history = LeaderHousekeeper(node.core), node.machine.store.history
         MemoryMonitor(
             replace(node.core, memory_bytes=96 * MIB, network=NO_PEERS), node.snapshots, housekeeping
         ).check()
@@ -136,18 +140,18 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
         node.worker.pause()
         monitor = monitor_of(node, 24 * MIB)  # a MiB for the log
         await node.fill(1, 4, 100_000)
-        assert node.snapshots.is_taking
-        assert monitor.report() == {}
+        assert node.snapshots.is_taking_snapshot
+        assert monitor.status_fields() == {}
         await node.fill(5, 14, 100_000)
         monitor.after_turn()
-        assert monitor.report() == {"log_at_limit": True, "log_full": True}
+        assert monitor.status_fields() == {"log_at_limit": True, "log_full": True}
         assert monitor.quota.waits_for == "n1 (the leader)"
         assert not node.replica.node.is_paused
         assert not node.replica.node.unhealthy_reason, "under heavy load, leadership would move all the time"
         node.worker.resume()
-        await until(lambda: not node.snapshots.is_taking)
+        await until(lambda: not node.snapshots.is_taking_snapshot)
         monitor.check()
-        assert (monitor.report(), monitor.quota.waits_for) == ({}, "")
+        assert (monitor.status_fields(), monitor.quota.waits_for) == ({}, "")
 
 
 @pytest.mark.parametrize(
@@ -197,7 +201,7 @@ def test_which_members_the_writes_wait_for(
 ) -> None:
     numbered = enumerate(states.split(), start=1)
     reports = {NodeId(f"n{number}"): REPORTS[state] for number, state in numbered if state != "away"}
-    assert awaited_members(membership, NodeId("n1"), reports, Index(7)) == awaited
+    assert members_blocking_writes(membership, NodeId("n1"), reports, Index(7)) == awaited
 
 
 async def test_writes_wait_while_a_log_is_full() -> None:

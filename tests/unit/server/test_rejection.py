@@ -16,7 +16,7 @@ from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.eviction import RejectionMonitor
+from raftkv.server.monitors.rejection import RejectionMonitor
 from raftkv.transport.hello import CloseCode
 from tests.support.virtual_time import advance
 
@@ -45,7 +45,7 @@ class Process:
     def rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
         return self.rejecting
 
-    def views(self) -> list[PeerView]:
+    def get_peer_views(self) -> list[PeerView]:
         return [PeerView(node, "a:1", True, None, status, 0.0) for node, status in self.statuses.items()]
 
     async def look_for(self, seconds: float) -> None:
@@ -135,7 +135,7 @@ async def test_what_followers_acknowledged_is_remembered_by_their_directories() 
     process.node.commit_index = Index(20)
     process.standing.check()
     process.node.role = Follower(None, 0.0)  # it leads no more, and knows it still
-    assert (process.standing.acknowledged(N2), process.standing.acknowledged(N3)) == (20, 10)
+    assert (process.standing.acknowledged_index(N2), process.standing.acknowledged_index(N3)) == (20, 10)
     runs = ((N2, Run("new disk", 1, "x")),)
     process.node.membership = Membership(process.node.membership.voters, runs=runs)
-    assert process.standing.acknowledged(N2) == 0
+    assert process.standing.acknowledged_index(N2) == 0

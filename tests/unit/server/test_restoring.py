@@ -18,9 +18,9 @@ from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.server.bootstrap import restoring
 from raftkv.storage.cluster_conflict import record_conflict
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install
+from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install_staged
 from tests.support.backup.files import OWNER, content, sample
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
@@ -86,8 +86,8 @@ class Members:
 @pytest.fixture
 async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Members]:
     members = Members(tmp_path)
-    monkeypatch.setattr(restoring, "read_backup", members.backup.read)
-    monkeypatch.setattr(restoring, "leave_receipt", lambda config: asyncio.sleep(0))
+    monkeypatch.setattr(restoring, "restore_in_subprocess", members.backup.read)
+    monkeypatch.setattr(restoring, "write_restore_receipt", lambda config: asyncio.sleep(0))
     yield members
     for node in members.nodes.values():
         await node.stop()
@@ -100,13 +100,13 @@ async def test_a_rolling_restart_restores_once_and_keeps_the_old_data(members: M
     for number in (2, 1):
         await members.restart(number, restore_from="backup")
         await members.until_ready(number)
-        identity = read_identity(OsFiles(), members.configs[number].data_dir)
+        identity = read_identity(OsFileSystem(), members.configs[number].data_dir)
         assert identity
         assert identity.cluster_id == old_id
     await members.restart(0, restore_from="backup")
     assert [await members.keys(number) for number in range(3)] == [["k000000", "k000002"]] * 3
     (new_id,) = members.cluster_ids()
-    kept = read_identity(OsFiles(), members.configs[0].data_dir / f"replaced-by-{new_id}")
+    kept = read_identity(OsFileSystem(), members.configs[0].data_dir / f"replaced-by-{new_id}")
     assert kept
     assert kept.cluster_id == old_id
 
@@ -203,7 +203,7 @@ async def test_restored_data_is_not_given_up_to_join_a_cluster(members: Members)
     with pytest.raises(StartError, match="exists already"):
         await asyncio.wait_for(members.nodes[0].wait(), 10)
     del members.nodes[0]
-    identity = read_identity(OsFiles(), config.data_dir)
+    identity = read_identity(OsFileSystem(), config.data_dir)
     assert identity
     assert identity.starting_data
 
@@ -211,7 +211,7 @@ async def test_restored_data_is_not_given_up_to_join_a_cluster(members: Members)
 async def test_restore_moves_conflict_marker_aside(members: Members) -> None:
     (config,) = members.configs = configs(members.configs[0].data_dir.parent, 1)
     await members.restart(0)
-    record_conflict(OsFiles(), config.data_dir, "cluster c2")
+    record_conflict(OsFileSystem(), config.data_dir, "cluster c2")
     await members.restart(0, restore_from="backup")
     await members.until_ready(0)
     await members.restart(0)
@@ -264,7 +264,7 @@ async def test_members_whose_files_differ_create_no_cluster(
         await members.backup.read(config, directory, moment)
         return ""
 
-    monkeypatch.setattr(restoring, "read_backup", read_file)
+    monkeypatch.setattr(restoring, "restore_in_subprocess", read_file)
     await members.restart(0, 1, 2, restore_from="backup")
     await asyncio.sleep(5)
     assert (members.cluster_ids(), members.backup.reads) == ({""}, 3)
@@ -275,7 +275,7 @@ async def test_members_whose_files_differ_create_no_cluster(
 
 @pytest.mark.parametrize("renames", range(6))
 def test_an_interrupted_installation_continues(tmp_path: Path, renames: int) -> None:
-    class Crashing(OsFiles):
+    class Crashing(OsFileSystem):
         left = renames
 
         def rename(self, old: Path, new: Path) -> None:
@@ -288,14 +288,14 @@ def test_an_interrupted_installation_continues(tmp_path: Path, renames: int) -> 
     for directory, cluster_id in ids.items():
         directory.mkdir(exist_ok=True)
         write_identity(
-            OsFiles(), directory, NodeIdentity(configs(tmp_path, 1)[0].node_id, "0" * 16, cluster_id)
+            OsFileSystem(), directory, NodeIdentity(configs(tmp_path, 1)[0].node_id, "0" * 16, cluster_id)
         )
         (directory / "MANIFEST").write_text(cluster_id)
     (tmp_path / "archive.sqlite").touch()
     (tmp_path / "tls.key").touch()
     with pytest.raises(KeyboardInterrupt):
-        maybe_install(Crashing(), tmp_path)
-    assert maybe_install(OsFiles(), tmp_path)
+        maybe_install_staged(Crashing(), tmp_path)
+    assert maybe_install_staged(OsFileSystem(), tmp_path)
     replaced = tmp_path / f"replaced-by-{'b' * 16}"
-    assert OsFiles().names(tmp_path) == ["IDENTITY", "MANIFEST", replaced.name, "tls.key"]
+    assert OsFileSystem().list_directory(tmp_path) == ["IDENTITY", "MANIFEST", replaced.name, "tls.key"]
     assert [(each / "MANIFEST").read_text() for each in (replaced, tmp_path)] == list(ids.values())

@@ -10,7 +10,7 @@ from raftkv.consensus.clock import LeaderClock
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Index, NodeId
-from raftkv.server.snapshots.retention import STALL_S, Retention
+from raftkv.server.snapshots.retention import STALL_TIMEOUT_S, LogRetention
 from tests.support.logs import capture_logs
 from tests.support.server.lone import Lone, lone
 from tests.support.waiting import until
@@ -24,16 +24,16 @@ def behind(node: Lone, **members: int) -> None:
         NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
         for name, index in members.items()
     }
-    role, needed_after = leader(**progress), node.snapshots.retention.needed_after
+    role, needed_after = leader(**progress), node.snapshots.retention.retention_indexes
     pytest.MonkeyPatch().setattr(
-        node.snapshots.retention, "needed_after", lambda _, begin: needed_after(role, begin)
+        node.snapshots.retention, "retention_indexes", lambda _, begin: needed_after(role, begin)
     )
 
 
 async def begin_after_snapshot(node: Lone, entries: int = 50) -> int:
     """Where the log in memory begins after some more entries and a snapshot."""
     await node.fill(1, entries)
-    await node.snapshots.take()
+    await node.snapshots.take_snapshot()
     return node.replica.node.log.boundary.index
 
 
@@ -41,7 +41,7 @@ async def test_what_follows_a_snapshot_stays_until_its_receiver_has_caught_up(tm
     """However many are taken meanwhile: else a member on a slow link would get one after the other."""
     async with lone(tmp_path) as node:
         sent = await begin_after_snapshot(node)
-        with node.snapshots.retention.sending(N2, Index(sent)):
+        with node.snapshots.retention.retain_while_sending(N2, Index(sent)):
             for _ in range(3):
                 assert await begin_after_snapshot(node) == sent
         assert await begin_after_snapshot(node) == sent, "it has yet to install what arrived"
@@ -74,7 +74,7 @@ async def test_a_large_store_keeps_more_than_the_log_between_two_snapshots(tmp_p
     async with lone(tmp_path, max_kept_log_bytes=10_000) as node:
         await node.fill(1, 100, value_bytes=10_000)
         sent = await begin_after_snapshot(node, 0)
-        with node.snapshots.retention.sending(N2, Index(sent)):
+        with node.snapshots.retention.retain_while_sending(N2, Index(sent)):
             await node.fill(1, 30, value_bytes=10_000)
             assert await begin_after_snapshot(node, 0) == sent
 
@@ -86,30 +86,30 @@ def leader(**members: Progress) -> Leader:
 
 def test_only_members_that_make_progress_count() -> None:
     now_s = 0.0
-    retention = Retention(lambda: now_s)
+    retention = LogRetention(lambda: now_s)
     moves, stands = (Progress(Index(6), 0.0, has_responded=True, match_index=Index(5)) for _ in range(2))
     role = leader(n2=moves, n3=stands, n4=Progress(Index(6), 0.0, match_index=Index(5)))
-    assert retention.needed_after(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
-    now_s = STALL_S
+    assert retention.retention_indexes(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
+    now_s = STALL_TIMEOUT_S
     moves.record_ack(Index(7))
-    assert retention.needed_after(role, Index(0)) == {N2: 7}
-    assert retention.needed_after(role, Index(8)) == {}, "only a snapshot can help"
-    assert retention.needed_after(Follower(None, 0.0), Index(0)) == {}
+    assert retention.retention_indexes(role, Index(0)) == {N2: 7}
+    assert retention.retention_indexes(role, Index(8)) == {}, "only a snapshot can help"
+    assert retention.retention_indexes(Follower(None, 0.0), Index(0)) == {}
 
 
 def test_a_snapshot_that_arrived_counts_until_it_must_be_installed() -> None:
     now_s = 0.0
-    retention = Retention(lambda: now_s)
+    retention = LogRetention(lambda: now_s)
     role = leader()
-    with retention.sending(N2, Index(9)):
-        now_s = 10 * STALL_S
-        assert retention.needed_after(role, Index(0)) == {N2: 9}
-    now_s += STALL_S / 2
-    assert retention.needed_after(role, Index(0)) == {N2: 9}
+    with retention.retain_while_sending(N2, Index(9)):
+        now_s = 10 * STALL_TIMEOUT_S
+        assert retention.retention_indexes(role, Index(0)) == {N2: 9}
+    now_s += STALL_TIMEOUT_S / 2
+    assert retention.retention_indexes(role, Index(0)) == {N2: 9}
     installed = Progress(Index(10), 0.0, match_index=Index(9))
-    assert retention.needed_after(leader(n2=installed), Index(0)) == {}, "n2 is disconnected since"
-    now_s += STALL_S
-    assert retention.needed_after(role, Index(0)) == {}
-    with pytest.raises(ConnectionError), retention.sending(N2, Index(9)):
+    assert retention.retention_indexes(leader(n2=installed), Index(0)) == {}, "n2 is disconnected since"
+    now_s += STALL_TIMEOUT_S
+    assert retention.retention_indexes(role, Index(0)) == {}
+    with pytest.raises(ConnectionError), retention.retain_while_sending(N2, Index(9)):
         raise ConnectionError
-    assert retention.needed_after(role, Index(0)) == {}
+    assert retention.retention_indexes(role, Index(0)) == {}

@@ -26,7 +26,7 @@ class Machine:
         self.waiters = RevisionWaiters(lambda: self.revision, max_waiting)
 
     def ask(self, revision: int, timeout_ms: float = 5000) -> asyncio.Task[None]:
-        return asyncio.create_task(self.waiters.reached(revision, after(timeout_ms)))
+        return asyncio.create_task(self.waiters.wait_for_revision(revision, after(timeout_ms)))
 
     async def turn(self, revision: int) -> None:
         self.revision = revision
@@ -36,7 +36,7 @@ class Machine:
 
 async def test_what_is_there_is_not_waited_for() -> None:
     machine = Machine()
-    await machine.waiters.reached(5, after(0))
+    await machine.waiters.wait_for_revision(5, after(0))
     assert len(machine.waiters) == 0
 
 
@@ -58,7 +58,7 @@ async def test_the_time_is_up() -> None:
     loop = asyncio.get_running_loop()
     began_s = loop.time()
     with pytest.raises(NotReached, match="is at revision 5 and did not get to 7") as caught:
-        await machine.waiters.reached(7, after(40))
+        await machine.waiters.wait_for_revision(7, after(40))
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert 0.04 <= loop.time() - began_s < 0.05
     assert len(machine.waiters) == 0
@@ -83,7 +83,7 @@ async def test_too_many() -> None:
     waiting = [machine.ask(9) for _ in range(2)]
     await settle()
     with pytest.raises(TooManyRequests):
-        await machine.waiters.reached(6, after(100))
+        await machine.waiters.wait_for_revision(6, after(100))
     await machine.turn(9)
     assert all(task.done() for task in waiting)
 
@@ -101,7 +101,7 @@ async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> Non
     """Its revision is one of the shard's new group, and this node has only now learned of the move."""
     (config,) = configs(tmp_path, 1)
     async with Node(config) as node:
-        database, own = node._started.database, node._started.database.shard_admin.own
+        database, own = node._started_runtime.database, node._started_runtime.database.shard_admin.own
         await own.call("steps", "home", [encode(steps.Begin("g1", []))], deadline=after(60_000))
         fresh = Consistency("stale", min_revision=1_000)
         reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))

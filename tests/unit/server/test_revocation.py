@@ -24,7 +24,7 @@ def deadline() -> float:
 
 
 async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    database = node._started.database
+    database = node._started_runtime.database
     if state in ("loading", "following"):
         await database.execute(Delete(b"k"), deadline=deadline())
         parts: list[ImportPart] = [BeginImport(), FollowImport()]
@@ -88,7 +88,7 @@ async def test_concurrent_changes_during_an_import_do_not_undo_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(with_token(tmp_path)[0]) as node:
-        accounts = node._started.database.accounts
+        accounts = node._started_runtime.database.accounts
         await enter("following", node, monkeypatch)
         await accounts.update_user("ada", lambda _: User("ada", ("a", "b", "c")), deadline=deadline())
 

@@ -14,7 +14,7 @@ import pytest
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.base.certificate_names import NODE_URI
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
-from raftkv.server.secrets import Secrets
+from raftkv.server.secrets import NodeSecrets
 from raftkv.state_machine.store.locks import LOCK, LockId
 from tests.support.certificates import HOST
 from tests.support.logs import capture_logs
@@ -56,7 +56,7 @@ async def test_the_root_tokens_are_those_in_the_file(tmp_path: Path) -> None:
 async def test_the_root_token_may_come_from_a_pipe(tmp_path: Path) -> None:
     """As with ``--root-token-file <(...)``. It can only be read once."""
     with piped(OLD) as pipe:
-        secrets = Secrets(configs(tmp_path, 1, root_token_file=pipe)[0])
+        secrets = NodeSecrets(configs(tmp_path, 1, root_token_file=pipe)[0])
         with capture_logs() as lines:
             for _ in range(3):
                 await secrets.files[0].look()
@@ -67,11 +67,11 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
     """Else the end of an old request could even delete a place that a newer one was granted."""
     config, file = with_token(tmp_path)
     async with running(config) as node, node.client(learn=False) as client:
-        places = partial(node._started.database.locks.entries, LockId(LOCK, b"job"))
+        places = partial(node._started_runtime.database.locks.entries, LockId(LOCK, b"job"))
         first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())
-        await until(lambda: len(places()) == 2 and node._started.database._hub.lock_watcher_count > 0)
+        await until(lambda: len(places()) == 2 and node._started_runtime.database._hub.lock_watcher_count > 0)
         _, place = places()
         await rotate(node, file, NEW)
         await first.release()
@@ -82,7 +82,7 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
 
 async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> None:
     config, file = with_token(tmp_path)
-    secrets, before = Secrets(config), file.stat()
+    secrets, before = NodeSecrets(config), file.stat()
     (tokens,) = secrets.files
     with capture_logs() as lines:
         for content, looks in (("", 3), (NEW[:30], 1), (NEW[:40], 1), (f"{NEW}\nshort", 3)):
@@ -126,8 +126,8 @@ async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: 
     ):
         await add_group(other, client)
         groups = {
-            SENDER: str(other._started.database.sharding.identity),
-            RECEIVER: str(home._started.database.sharding.identity),
+            SENDER: str(other._started_runtime.database.sharding.identity),
+            RECEIVER: str(home._started_runtime.database.sharding.identity),
         }
         await watch_until_rotation(
             home, file, "k", {FORWARDED: HOST, NODE_TOKEN: OLD, CERTIFIED: NODE_URI, **groups}

@@ -67,7 +67,7 @@ async def leader(
     """... with a snapshot; the last is whose way the core was told has ended."""
     async with lone(directory) as node:
         await node.fill(1, 200, value_bytes=1000)
-        await node.snapshots.take()
+        await node.snapshots.take_snapshot()
         ended: list[NodeId] = []
         driver = cast(Any, SimpleNamespace(on_snapshot_send_done=ended.append))
         wire, reader = Wire(), MemoryWorker()
@@ -192,7 +192,7 @@ async def test_the_log_waits_for_its_way(tmp_path: Path) -> None:
         sender.after_turn(asks(N2))
         await until(lambda: wire.under_way)
         await node.fill(1, 5)
-        await node.snapshots.take()
+        await node.snapshots.take_snapshot()
         assert node.replica.node.log.boundary == sent
         wire.open.set()
         await until(lambda: ended)

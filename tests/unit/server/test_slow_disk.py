@@ -15,9 +15,9 @@ from tests.support.server.in_memory import MemoryDisk
 @pytest.mark.parametrize(
     ("disk", "warns"),
     [
-        (DiskStatistics(last_fsync_s=0.2, slow_in_a_row=1), False),
-        (DiskStatistics(last_fsync_s=0.2, slow_in_a_row=3), True),
-        (DiskStatistics(last_fsync_s=0.2, slow_in_a_row=3, since_fsync_s=61), False),
+        (DiskStatistics(last_fsync_s=0.2, consecutive_slow_fsyncs=1), False),
+        (DiskStatistics(last_fsync_s=0.2, consecutive_slow_fsyncs=3), True),
+        (DiskStatistics(last_fsync_s=0.2, consecutive_slow_fsyncs=3, since_fsync_s=61), False),
         (DiskStatistics(running_fsync_s=0.2), False),
         (DiskStatistics(running_fsync_s=2, since_fsync_s=61), True),
     ],

@@ -14,14 +14,14 @@ from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import SnapshotFailed
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.disk_space import (
-    DiskSpace,
-    OwnSpace,
-    cluster_space,
-    lack_of_space,
+    DiskSpaceMonitor,
+    LocalDiskSpace,
+    assess_cluster_space,
+    describe_full_disks,
+    describe_minority_shortage,
     majority_free_bytes,
-    minority_shortage,
 )
-from raftkv.storage.files import Space
+from raftkv.storage.files import DiskUsage
 from tests.support.server.lone import Lone, Reluctant, lone
 from tests.support.state_machine.encoded import encode_compact, encode_delete
 from tests.support.virtual_time import after
@@ -57,17 +57,19 @@ def view(name: str, state: str) -> PeerView:
 )
 def test_clients_have_the_space_that_a_majority_has(n1: str, n2: str, n3: str, free: int) -> None:
     views = [view("n2", n2), view("n3", n3)]
-    assert majority_free_bytes(VOTERS, NodeId("n1"), OwnSpace(FREE_BYTES[n1]), views) == free
+    assert majority_free_bytes(VOTERS, NodeId("n1"), LocalDiskSpace(FREE_BYTES[n1]), views) == free
 
 
 def test_a_full_member_that_reaches_only_the_leader_does_not_reject_writes() -> None:
     five = [*VOTERS, NodeId("n4"), NodeId("n5")]
-    assert majority_free_bytes(five, NodeId("n1"), OwnSpace(0), [view("n2", "fine")]) == 100
+    assert majority_free_bytes(five, NodeId("n1"), LocalDiskSpace(0), [view("n2", "fine")]) == 100
 
 
 def test_one_full_disk_is_not_called_a_majority() -> None:
     def shortage(n2: str, n3: str) -> str:
-        return minority_shortage(VOTERS, NodeId("n1"), OwnSpace(100), [view("n2", n2), view("n3", n3)])
+        return describe_minority_shortage(
+            VOTERS, NodeId("n1"), LocalDiskSpace(100), [view("n2", n2), view("n3", n3)]
+        )
 
     assert "on n2, which the majority needs while this node can't reach n3" in shortage("full", "away")
     assert shortage("full", "full") == shortage("fine", "away") == ""
@@ -84,12 +86,16 @@ def test_one_full_disk_is_not_called_a_majority() -> None:
     ],
 )
 def test_a_full_disk_is_named_if_it_holds_up_requests(n1: str, n2: str, n3: str, named: str) -> None:
-    spaces = {"fine": OwnSpace(100), "away": OwnSpace(100), "waits": OwnSpace(0, snapshot_room_bytes=10)}
+    spaces = {
+        "fine": LocalDiskSpace(100),
+        "away": LocalDiskSpace(100),
+        "waits": LocalDiskSpace(0, snapshot_room_bytes=10),
+    }
     views = [
-        PeerView(name, "", state != "away", None, spaces[state].report(), None)
+        PeerView(name, "", state != "away", None, spaces[state].status_fields(), None)
         for name, state in zip(VOTERS[1:], (n2, n3), strict=True)
     ]
-    cause = lack_of_space(VOTERS, VOTERS[0], spaces[n1], views)
+    cause = describe_full_disks(VOTERS, VOTERS[0], spaces[n1], views)
     assert named in cause
     assert bool(cause) == bool(named)
 
@@ -100,7 +106,10 @@ JOINT = Membership((NodeId("n1"), NodeId("n4"), NodeId("n5")), outgoing=tuple(VO
 
 def joint_views(**states: str) -> list[PeerView]:
     """Return views of the other members of ``JOINT``. They have space unless they are named."""
-    reports = {"waits": OwnSpace(0, snapshot_room_bytes=10).report(), "fine": OwnSpace(100).report()}
+    reports = {
+        "waits": LocalDiskSpace(0, snapshot_room_bytes=10).status_fields(),
+        "fine": LocalDiskSpace(100).status_fields(),
+    }
     return [
         PeerView(node, "", states.get(node) != "away", None, reports.get(states.get(node, "fine")), None)
         for node in JOINT.members[1:]
@@ -109,20 +118,24 @@ def joint_views(**states: str) -> list[PeerView]:
 
 @pytest.mark.parametrize(("first", "second"), [("n2", "n3"), ("n4", "n5")])
 def test_a_joint_membership_needs_space_in_each_half(first: str, second: str) -> None:
-    me, own = NodeId("n1"), OwnSpace(100)
-    both = cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "waits"}))
-    assert (both.free_bytes, both.shortage) == (0, "")
-    assert f"full disk of {first} and {second}" in both.lack
+    me, own = NodeId("n1"), LocalDiskSpace(100)
+    both = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "waits"}))
+    assert (both.free_bytes, both.shortage_message) == (0, "")
+    assert f"full disk of {first} and {second}" in both.disk_full_message
 
-    one = cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "away"}))
+    one = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "away"}))
     assert one.free_bytes == 0
-    assert f"on {first}, which the majority needs while this node can't reach {second}" in one.shortage
-    assert f"full disk of {first}:" in one.lack
+    assert (
+        f"on {first}, which the majority needs while this node can't reach {second}" in one.shortage_message
+    )
+    assert f"full disk of {first}:" in one.disk_full_message
 
 
 def test_a_joint_membership_tolerates_one_full_disk_in_each_half() -> None:
-    space = cluster_space(JOINT, NodeId("n1"), OwnSpace(100), joint_views(n2="waits", n4="waits"))
-    assert (space.free_bytes, space.shortage, space.lack) == (100, "", "")
+    space = assess_cluster_space(
+        JOINT, NodeId("n1"), LocalDiskSpace(100), joint_views(n2="waits", n4="waits")
+    )
+    assert (space.free_bytes, space.shortage_message, space.disk_full_message) == (100, "", "")
 
 
 class Volume(Reluctant):
@@ -130,16 +143,16 @@ class Volume(Reluctant):
 
     free_bytes = 1 << 30
 
-    def space(self, path: Path) -> Space:
-        return Space(self.free_bytes, 1 << 20)
+    def disk_usage(self, path: Path) -> DiskUsage:
+        return DiskUsage(self.free_bytes, 1 << 20)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
         """No reserve."""
 
 
-def watched(node: Lone, looks: list[bool]) -> DiskSpace:
+def watched(node: Lone, looks: list[bool]) -> DiskSpaceMonitor:
     core = replace(node.core, config=replace(node.core.config, min_free_disk=500_000))
-    return DiskSpace(core, node.snapshots, node.worker, lambda own: looks.append(own.is_short))
+    return DiskSpaceMonitor(core, node.snapshots, node.worker, lambda own: looks.append(own.is_low))
 
 
 @pytest.mark.parametrize("is_joint", [False, True])
@@ -156,19 +169,19 @@ async def test_the_log_takes_the_room_of_a_snapshot_while_the_membership_is_join
             log=node.replica.node.log,
         )
         replica: Any = SimpleNamespace(node=follower, last_applied=node.replica.last_applied)
-        monkeypatch.setattr(node, "views", joint_views)
+        monkeypatch.setattr(node, "get_peer_views", joint_views)
         monkeypatch.setattr(node.disk, "limit_size", limits.append)
         files.free_bytes = 100_000
-        await DiskSpace(
+        await DiskSpaceMonitor(
             replace(node.core, replica=replica), node.snapshots, node.worker, lambda _: None
         ).measure()
         assert (limits[0] > node.disk.statistics().bytes) == is_joint
 
 
-async def look(space: DiskSpace) -> None:
+async def look(space: DiskSpaceMonitor) -> None:
     await space.measure()
     with suppress(SnapshotFailed):
-        await space.make_room()
+        await space.reclaim_space()
 
 
 async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path: Path) -> None:
@@ -177,7 +190,7 @@ async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path:
         space = watched(node, looks)
         for first in (1, 201):
             await node.fill(first, first + 199, value_bytes=1_000)
-            await node.snapshots.take()
+            await node.snapshots.take_snapshot()
         await look(space)
         assert (looks, len(node.names())) == ([False], 2)
         segments = len(node.names("*.log"))
@@ -185,7 +198,7 @@ async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path:
         files.free_bytes = 400_000
         await look(space)
         assert (looks[-1], len(node.names())) == (True, 1)
-        await node.worker.do(lambda: None)
+        await node.worker.run(lambda: None)
         await node.put("another")  # NB: segments go in their turn on the disk's thread
         assert len(node.names("*.log")) < segments / 4
 
@@ -233,9 +246,9 @@ async def test_a_damaged_snapshot_does_not_keep_a_node_from_making_room(tmp_path
     files = Volume()
     async with lone(tmp_path, files) as node:
         await node.fill(1, 10)
-        await node.snapshots.take()
+        await node.snapshots.take_snapshot()
         [damaged] = node.names()
-        await node.worker.do(lambda: (tmp_path / damaged).write_bytes(b"not a snapshot"))
+        await node.worker.run(lambda: (tmp_path / damaged).write_bytes(b"not a snapshot"))
         await node.fill(11, 200, value_bytes=1_000)
         for number in range(11, 201):
             await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))

@@ -17,13 +17,13 @@ from tests.support.server.in_memory import MemoryDisk, MemoryWorker
 
 
 def archive_of(node: Node) -> Archive:
-    archive = node._started._history.archive
+    archive = node._started_runtime._history.archive
     assert archive is not None
     return archive
 
 
 def thread_of(node: Node) -> MemoryWorker:
-    thread = node._started._history._worker
+    thread = node._started_runtime._history._worker
     assert isinstance(thread, MemoryWorker)
     return thread
 
@@ -34,7 +34,7 @@ async def put(node: Node) -> int:
 
 
 async def take_snapshot(node: Node) -> None:
-    await node._started._snapshots.own.take()
+    await node._started_runtime._snapshots.local.take_snapshot()
 
 
 async def virtual_s(work: Awaitable[object]) -> float:

@@ -11,7 +11,7 @@ from raftkv.consensus import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.state_comparison import EXIT_DIVERGED, StateComparison
+from raftkv.server.monitors.divergence import EXIT_DIVERGED, DivergenceMonitor
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store import history
@@ -29,7 +29,7 @@ class Compared:
         node = ConsensusNode(N1, Membership.from_voters(*voters), uniform=lambda least, _: least, now_ms=0.0)
         self.node = node
         core: Any = SimpleNamespace(replica=SimpleNamespace(node=node), machine=self.machine)
-        self.comparing = StateComparison(core, self.stops.append)
+        self.comparing = DivergenceMonitor(core, self.stops.append)
         self.seq = 0
 
     def apply(self, *commands: bytes) -> None:
@@ -41,10 +41,10 @@ class Compared:
 
     @property
     def point(self) -> dict[str, Any]:
-        return self.comparing.report()
+        return self.comparing.status_fields()
 
     def look(self, **said: dict[str, Any] | None) -> str | None:
-        self.comparing.compare(
+        self.comparing.compare_checksums(
             [
                 PeerView(NodeId(node), "a:1", True, None, status, None if status is None else 1.0)
                 for node, status in said.items()

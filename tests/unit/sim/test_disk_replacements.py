@@ -60,7 +60,7 @@ def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
     assert files.read(NAME) == b"one"
     files.replace({})
     files.crash(Tear.KEPT)
-    assert files.names(NAME.parent) == []
+    assert files.list_directory(NAME.parent) == []
 
 
 def test_what_was_lost_counts_only_while_its_node_must_not_act() -> None:

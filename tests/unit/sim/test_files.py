@@ -51,7 +51,7 @@ def test_an_unsynced_name_may_be_lost() -> None:
         files = SimFiles(Random(seed))
         files.create(NAME).sync()
         files.crash(Tear.KEPT)
-        found.add(bool(files.names(DIRECTORY)))
+        found.add(bool(files.list_directory(DIRECTORY)))
     assert found == {False, True}
 
 

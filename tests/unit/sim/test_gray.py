@@ -45,7 +45,7 @@ def test_a_disk_is_full_up_to_a_size() -> None:
     file = files.create(DIRECTORY / "a")
     file.append(b"x" * 100)
     files.fill(50)
-    assert files.space(DIRECTORY).free_bytes == 50
+    assert files.disk_usage(DIRECTORY).free_bytes == 50
     file.append(b"x" * 50)
     with pytest.raises(OSError, match="No space") as caught:
         file.append(b"x")
@@ -54,9 +54,9 @@ def test_a_disk_is_full_up_to_a_size() -> None:
         files.allocate(DIRECTORY / "b", 1)
     files.unlink(DIRECTORY / "a")
     files.allocate(DIRECTORY / "b", 150)
-    assert files.space(DIRECTORY).free_bytes == 0
+    assert files.disk_usage(DIRECTORY).free_bytes == 0
     files.empty()
-    assert files.space(DIRECTORY).free_bytes > 1_000_000
+    assert files.disk_usage(DIRECTORY).free_bytes > 1_000_000
 
 
 def test_on_a_narrow_link_a_large_message_holds_up_its_own_kind_only() -> None:

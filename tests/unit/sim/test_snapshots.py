@@ -27,8 +27,8 @@ from raftkv.sim.world.world import World
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.segment import FileOwner
-from raftkv.storage.snapshot import DamagedSnapshotError, snapshot_name
-from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.snapshot import CorruptSnapshotError, snapshot_name
+from raftkv.storage.snapshot_files import SnapshotStore
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
 DIRECTORY = Path("/data")
@@ -177,13 +177,13 @@ def test_a_start_that_was_interrupted_may_have_given_up_the_older_one() -> None:
 # -- its files ---------------------------------------------------------------------------------------------
 
 
-def with_a_flipped_bit(seed: int) -> tuple[SimFiles, SnapshotFiles]:
+def with_a_flipped_bit(seed: int) -> tuple[SimFiles, SnapshotStore]:
     """Of a segment and two snapshots."""
     files = SimFiles(Random(seed))
     files.put(DIRECTORY / "wal-1.log", b"durable")
-    snapshots = SnapshotFiles(files, DIRECTORY, FileOwner("5" * 16, N1))
+    snapshots = SnapshotStore(files, DIRECTORY, FileOwner("5" * 16, N1))
     for index in (4, 8):
-        writer = snapshots.begin(meta(index), b"")
+        writer = snapshots.create_writer(meta(index), b"")
         writer.append(b"chunk")
         writer.finish()
     files.flip_bit()
@@ -199,9 +199,9 @@ def test_a_snapshot_is_damaged_until_it_is_set_aside() -> None:
     newest = snapshot_name(meta(8))
     tried = map(with_a_flipped_bit, range(60))
     files, snapshots = next(each for each in tried if each[0].damaged_names() == [newest])
-    with pytest.raises(DamagedSnapshotError):
-        snapshots.check(meta(8))
-    snapshots.set_aside(DIRECTORY / newest)
+    with pytest.raises(CorruptSnapshotError):
+        snapshots.verify(meta(8))
+    snapshots.quarantine(DIRECTORY / newest)
     assert not files.damaged_names()
     assert not files.has_damage
 

@@ -14,7 +14,7 @@ from raftkv.errors import StartError
 from raftkv.sim.world.files import SimFiles
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
-from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup
+from raftkv.storage.backup import BackupSummary, CorruptBackupError, check_backup, read_backup_chunks
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.scale import spread
@@ -37,9 +37,9 @@ def machine(keys: int = 2_500) -> KvMachine:
 
 def backup_of(chunks: Iterable[bytes], meta: SnapshotMeta = META) -> bytes:
     encoder = SnapshotEncoder(OLD, meta)
-    parts = [encoder.begin(b"")]
-    parts += [encoder.chunk(chunk) for chunk in chunks if chunk]
-    return b"".join([*parts, encoder.end()])
+    parts = [encoder.encode_header(b"")]
+    parts += [encoder.encode_chunk(chunk) for chunk in chunks if chunk]
+    return b"".join([*parts, encoder.encode_trailer()])
 
 
 def files_with(content: bytes, seed: int = 1) -> SimFiles:
@@ -68,7 +68,9 @@ def test_a_backup_says_what_it_is() -> None:
 def test_a_backup_cut_anywhere_is_refused_with_the_place(first: int) -> None:
     content = backup_of(machine(30).export())
     for cut in range(first, len(content), STRIDE):
-        with pytest.raises(BadBackup, match=rf"^{FILE}: damaged at byte \d+: the file ends ") as refused:
+        with pytest.raises(
+            CorruptBackupError, match=rf"^{FILE}: damaged at byte \d+: the file ends "
+        ) as refused:
             checked(files_with(content[:cut]))
         assert refused.value.exit_code == 65
         assert refused.value.offset <= cut
@@ -79,7 +81,7 @@ def test_a_backup_with_any_byte_changed_is_refused(first: int) -> None:
     content = backup_of(machine(30).export())
     for at in range(first, len(content), STRIDE):
         changed = content[:at] + bytes([content[at] ^ 4]) + content[at + 1 :]
-        with pytest.raises(BadBackup, match="damaged at byte"):
+        with pytest.raises(CorruptBackupError, match="damaged at byte"):
             checked(files_with(changed))
 
 
@@ -100,21 +102,23 @@ def test_another_kind_of_file_is_not_called_damaged(content: bytes, hint: str) -
 def test_chunks_that_are_no_machines_are_refused_where_they_begin() -> None:
     head, first, *_ = chunks = [chunk for chunk in machine().export() if chunk]
     content = backup_of([*chunks, b"more"])
-    with pytest.raises(BadBackup, match="can't be decoded") as refused:
+    with pytest.raises(CorruptBackupError, match="can't be decoded") as refused:
         checked(files_with(content))
     assert refused.value.offset == content.index(b"more") - 12
-    with pytest.raises(BadBackup, match=r"byte 524: a chunk can't be decoded"):
+    with pytest.raises(CorruptBackupError, match=r"byte 524: a chunk can't be decoded"):
         checked(files_with(backup_of([b"", *[b"\xc1"]])))
     with pytest.raises(ValueError, match="of 2500 changes were found"):
         checked(files_with(backup_of([head, first])))
-    with pytest.raises(BadBackup, match="it contains no data"):
+    with pytest.raises(CorruptBackupError, match="it contains no data"):
         checked(files_with(backup_of(chunks, SnapshotMeta(Index(0), Term(0), 0))))
 
 
 def test_a_backup_that_changed_since_it_was_checked_is_refused() -> None:
     files = files_with(backup_of(machine().export()))
     summary, _ = checked(files)
-    assert b"".join(backup_chunks(FILE, files.open(FILE), summary.digest)) == b"".join(machine().export())
+    assert b"".join(read_backup_chunks(FILE, files.open(FILE), summary.digest)) == b"".join(
+        machine().export()
+    )
     files.put(FILE, backup_of(machine(2_499).export()))
-    with pytest.raises(BadBackup, match="the file was changed"):
-        list(backup_chunks(FILE, files.open(FILE), summary.digest))
+    with pytest.raises(CorruptBackupError, match="the file was changed"):
+        list(read_backup_chunks(FILE, files.open(FILE), summary.digest))

@@ -14,18 +14,18 @@ from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import (
-    STARTING_DATA_NAME,
-    NewCluster,
-    begin_log,
-    check_empty,
+    SEED_DATA_NAME,
+    InitialClusterState,
+    check_directory_empty,
     has_empty_log,
+    initialize_log,
     leave_cluster,
-    open_identity,
-    write_starting_data,
+    load_or_create_identity,
+    write_seed_data,
 )
 from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
 from raftkv.storage.snapshot import snapshot_name
-from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.state_machine.dump import seen
 from tests.support.storage.bootstrap import META, machine
 from tests.support.storage.samples import DIRECTORY, open_wal
@@ -33,7 +33,7 @@ from tests.support.storage.samples import DIRECTORY, open_wal
 N1, N2 = NodeId("n1"), NodeId("n2")
 CLUSTER_ID, OLD_ID = "fedcba9876543210", "0123456789abcdef"
 MEMBERS = encode_membership(Membership.from_voters("n1", "n2", addresses={"n1": "a:1", "n2": "b:2"}))
-BEGINNING = NewCluster(
+BEGINNING = InitialClusterState(
     CLUSTER_ID, {N1: "a:1", N2: "b:2"}, ((EntryKind.CONFIG, MEMBERS), (EntryKind.BATCH, b"level"))
 )
 
@@ -45,7 +45,7 @@ def new_files(seed: int = 1) -> SimFiles:
 
 
 def restored(files: SimFiles, keys: int = 300) -> NodeIdentity:
-    return write_starting_data(
+    return write_seed_data(
         files, DIRECTORY, N1, last=META, cluster_ids=(OLD_ID,), chunks=machine(keys).export()
     )
 
@@ -62,17 +62,19 @@ def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
     ids = set()
     for seed in range(20):
         files = new_files(seed)
-        identity = open_identity(files, DIRECTORY, N1)
+        identity = load_or_create_identity(files, DIRECTORY, N1)
         files.crash(Tear.LOST)
-        assert open_identity(files, DIRECTORY, N1) == identity
+        assert load_or_create_identity(files, DIRECTORY, N1) == identity
         ids.add(identity.directory)
-        assert open_identity(files, DIRECTORY, N2).directory != identity.directory, "it had no cluster yet"
+        assert load_or_create_identity(files, DIRECTORY, N2).directory != identity.directory, (
+            "it had no cluster yet"
+        )
     assert len(ids) == 20
 
 
 def test_the_log_begins_alike_for_all_initial_members() -> None:
     files = new_files()
-    begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, N1), BEGINNING)
+    initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
     files.crash(Tear.LOST)
     identity, opened = start(files)
     assert (identity.cluster_id, identity.contacts) == (CLUSTER_ID, {N1: "a:1", N2: "b:2"})
@@ -80,7 +82,7 @@ def test_the_log_begins_alike_for_all_initial_members() -> None:
     assert [(each.index, each.term, each.kind) for each in log.entries] == [(1, 1, 1 + 1), (2, 1, 1)]
     assert log.hard_state == HardState(Term(1), None)
     with pytest.raises(StartError, match="belongs to node 'n1', and this is node 'n2'"):
-        open_identity(files, DIRECTORY, N2)
+        load_or_create_identity(files, DIRECTORY, N2)
 
 
 def test_a_restored_log_begins_after_its_starting_data() -> None:
@@ -88,7 +90,7 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
     identity = restored(files)
     assert identity.starting_data is not None
     assert identity.starting_data.cluster_ids == (OLD_ID,)
-    begin_log(files, DIRECTORY, identity, BEGINNING)
+    initialize_log(files, DIRECTORY, identity, BEGINNING)
     files.crash(Tear.LOST)
     _, opened = start(files)
     assert opened.snapshot == META
@@ -100,7 +102,7 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
         for chunk in reader:
             taking.feed(chunk)
     assert seen(taking.finish()) == seen(machine())
-    assert files.names(DIRECTORY / STARTING_DATA_NAME) == []
+    assert files.list_directory(DIRECTORY / SEED_DATA_NAME) == []
 
 
 def test_checksums_differ_with_the_data_and_nothing_else() -> None:
@@ -115,25 +117,25 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
 ) -> None:
     def prepared(seed: int) -> tuple[SimFiles, NodeIdentity]:
         files = new_files(seed)
-        return files, restored(files, 30) if is_restored else open_identity(files, DIRECTORY, N1)
+        return files, restored(files, 30) if is_restored else load_or_create_identity(files, DIRECTORY, N1)
 
     files, identity = prepared(0)
     files.calls_until_power_cut = 1_000
-    begin_log(files, DIRECTORY, identity, BEGINNING)
+    initialize_log(files, DIRECTORY, identity, BEGINNING)
     members = 0
     for calls in range(1_000 - files.calls_until_power_cut):
         files, identity = prepared(calls)
         files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
-            begin_log(files, DIRECTORY, identity, BEGINNING)
+            initialize_log(files, DIRECTORY, identity, BEGINNING)
         files.crash(tear)
         files.repair()
-        again = open_identity(files, DIRECTORY, N1)
+        again = load_or_create_identity(files, DIRECTORY, N1)
         if again.cluster_id:
             members += 1
         else:
             assert again == identity, "it is the same directory, and may begin anew"
-            begin_log(files, DIRECTORY, again, BEGINNING)
+            initialize_log(files, DIRECTORY, again, BEGINNING)
         _, opened = start(files)
         assert len(opened.recovery.log.entries) == 2
     assert members > 0 or not is_restored
@@ -142,9 +144,9 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
 def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() -> None:
     """Otherwise, a node with ``--add-self`` could leave its cluster, and forget its promises."""
     files = new_files(0)
-    identity = begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, N1), BEGINNING)
+    identity = initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
     wal = open_storage(files, DIRECTORY, CLUSTER_ID, N1).wal
-    wal.retire(wal.path)
+    wal.retire_segment(wal.path)
     wal.commit([])
     assert wal.remove_before(Index(2)) == 1
     assert not has_empty_log(files, DIRECTORY, identity, any_term=True)
@@ -154,17 +156,19 @@ def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() ->
 def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: Tear) -> None:
     def prepared(seed: int) -> SimFiles:
         files = new_files(seed)
-        begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, N1), NewCluster(OLD_ID, {}))
+        initialize_log(
+            files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), InitialClusterState(OLD_ID, {})
+        )
         start(files)
         return files
 
     def change(files: SimFiles) -> None:
-        identity = open_identity(files, DIRECTORY, N1)
+        identity = load_or_create_identity(files, DIRECTORY, N1)
         if identity.cluster_id == OLD_ID:
             assert has_empty_log(files, DIRECTORY, identity)
             identity = leave_cluster(files, DIRECTORY, identity)
         if not identity.cluster_id:
-            begin_log(files, DIRECTORY, identity, NewCluster(CLUSTER_ID, {}))
+            initialize_log(files, DIRECTORY, identity, InitialClusterState(CLUSTER_ID, {}))
 
     files = prepared(0)
     files.calls_until_power_cut = 1_000
@@ -192,12 +196,12 @@ def test_no_node_starts_from_half_a_restore(tear: Tear) -> None:
             restored(files, 30)
         files.crash(tear)
         files.repair()
-        names = files.names(DIRECTORY)
+        names = files.list_directory(DIRECTORY)
         if IDENTITY_NAME in names:
-            assert open_identity(files, DIRECTORY, N1).starting_data is not None
-        elif STARTING_DATA_NAME in names:
+            assert load_or_create_identity(files, DIRECTORY, N1).starting_data is not None
+        elif SEED_DATA_NAME in names:
             with pytest.raises(StartError, match="raftkv restore did not finish") as refused:
-                open_identity(files, DIRECTORY, N1)
+                load_or_create_identity(files, DIRECTORY, N1)
             assert refused.value.exit_code == 65
 
 
@@ -205,7 +209,7 @@ def test_a_log_without_an_identity_is_not_taken_for_an_empty_directory() -> None
     files = new_files()
     open_wal(files)[0].close()
     with pytest.raises(StartError, match=r"no IDENTITY file.*raftkv backup") as refused:
-        open_identity(files, DIRECTORY, N1)
+        load_or_create_identity(files, DIRECTORY, N1)
     assert refused.value.exit_code == 78
 
 
@@ -213,10 +217,10 @@ def test_only_an_empty_directory_is_taken() -> None:
     files = new_files()
     for name in ("LOCK", "lost+found"):
         files.put(DIRECTORY / name, b"")
-    check_empty(files, DIRECTORY)
+    check_directory_empty(files, DIRECTORY)
     files.put(DIRECTORY / "notes.txt", b"")
     with pytest.raises(StartError, match=r"isn't empty \(it has 'notes.txt'\)") as refused:
-        check_empty(files, DIRECTORY)
+        check_directory_empty(files, DIRECTORY)
     assert refused.value.exit_code == 73
 
 
@@ -233,4 +237,4 @@ def test_a_leftover_that_cannot_be_removed_is_named(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(SimFiles, "unlink", unlink)
     with pytest.raises(StartError, match=f"{second}: removing the file failed"):
-        begin_log(files, DIRECTORY, identity, BEGINNING)
+        initialize_log(files, DIRECTORY, identity, BEGINNING)

@@ -22,17 +22,17 @@ import pytest
 from raftkv.consensus.types import Entry, StorageWrite
 from raftkv.errors import StartError
 from raftkv.storage.record import (
-    Commit,
+    CommitPayload,
     RecordType,
-    encode,
-    encode_boot,
+    encode_boot_record,
     encode_boundary,
     encode_commit,
     encode_entry,
     encode_position,
+    encode_record,
     find_commits,
 )
-from raftkv.storage.recovery import Recovery, recover
+from raftkv.storage.recovery import WalRecovery, recover
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import HEADER_BYTES, FileOwner, decode_header, encode_header
 from tests.support.storage.faulty_files import FaultyFiles, split
@@ -92,7 +92,7 @@ def flips(byte: int) -> Iterator[int]:
     yield from sorted({byte ^ 1, 0} - {byte})
 
 
-def recovery_of(files: FaultyFiles) -> Recovery:
+def recovery_of(files: FaultyFiles) -> WalRecovery:
     return recover(files, DIRECTORY, FileOwner(CLUSTER, NODE))
 
 
@@ -223,7 +223,7 @@ def test_a_value_that_imitates_the_log_does_not_make_a_torn_batch_look_damaged()
     files = small_log(write(entry(3, DENSE)))
     path, data, start = last_batch(files)
     assert decode_header(data, path).salt != 0
-    forged = b"".join(encode_commit(0, Commit(batch, 1, 0)) for batch in range(12))
+    forged = b"".join(encode_commit(0, CommitPayload(batch, 1, 0)) for batch in range(12))
     value = bytes(-(start + 20 + 25) % 32) + forged + data[HEADER_BYTES:start]
     files = small_log(write(entry(3, value)))
     path, data, start = last_batch(files)
@@ -277,7 +277,7 @@ def test_zeros_where_batches_were_are_no_end_while_a_later_segment_tells_of_them
 
 
 def encoded(data: bytes, record: bytes, batch: int, salt: int, records: int = 1) -> bytes:
-    return data + record + encode_commit(salt, Commit(batch, records, 0))
+    return data + record + encode_commit(salt, CommitPayload(batch, records, 0))
 
 
 def entry_record(salt: int, one: Entry) -> bytes:
@@ -299,9 +299,9 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
         ),
         (encoded(data, entry_record(salt, entry(9)), 5 + 1, salt), "entry 9 comes after entry 3"),
         (encoded(data, entry_record(salt, entry(0)), 5 + 1, salt), "entry 0 comes after entry 3"),
-        (encoded(data, encode_boot(salt, 0), 5 + 1, salt), "incarnation 0 follows 1"),
-        (encoded(data, encode_boot(salt, 2), 5 + 2, salt), "batch 6 expected, found 7"),
-        (encoded(data, encode_boot(salt, 2), 5 + 1, salt, records=2), "commit record says 2"),
+        (encoded(data, encode_boot_record(salt, 0), 5 + 1, salt), "incarnation 0 follows 1"),
+        (encoded(data, encode_boot_record(salt, 2), 5 + 2, salt), "batch 6 expected, found 7"),
+        (encoded(data, encode_boot_record(salt, 2), 5 + 1, salt, records=2), "commit record says 2"),
     ]:
         files.put(path, content)
         error = refusal(files)
@@ -314,14 +314,14 @@ def test_a_segment_that_skips_batches_is_refused() -> None:
     path, data = last_segment(files)
     header = dataclasses.replace(decode_header(data, path), number=2, first_index=4, first_batch=9)
     second = path.with_name(header.name)
-    files.put(second, encoded(encode_header(header), encode_boot(header.salt, 1), 9, header.salt))
+    files.put(second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 9, header.salt))
     assert f"{second}: damaged at byte 0: begins with batch 9, but the previous segment ends at 5" in str(
         refusal(files)
     )
     header = dataclasses.replace(header, first_batch=6, first_index=5)
     files.unlink(second)
     second = path.with_name(header.name)
-    files.put(second, encoded(encode_header(header), encode_boot(header.salt, 1), 6, header.salt))
+    files.put(second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 6, header.salt))
     assert "begins at index 5, but the previous segment ends at 3" in str(refusal(files))
 
 
@@ -329,8 +329,8 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
     salt = decode_header(data, path).salt
-    unknown_type = encode(salt, 77, b"from the future")
-    unknown_kind = encode(salt, RecordType.ENTRY, b"\4" + bytes(15) + b"\x63" + bytes(8))
+    unknown_type = encode_record(salt, 77, b"from the future")
+    unknown_kind = encode_record(salt, RecordType.ENTRY, b"\4" + bytes(15) + b"\x63" + bytes(8))
 
     def with_reserved(first: int, second: int) -> bytes:
         header = struct.pack("<IIIBBH", 12, google_crc32c.value(b"x" * 12), first, RecordType.BOOT, 0, second)

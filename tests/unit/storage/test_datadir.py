@@ -13,14 +13,14 @@ import pytest
 
 from raftkv.errors import StartError
 from raftkv.sim.world.files import SimLock
-from raftkv.storage.datadir import keep_locked, lock_data_dir
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.datadir import lock_data_dir, renew_data_dir_lock
+from raftkv.storage.disk import OsFileSystem
 from tests.support.storage.faulty_files import FaultyFiles
 
 
-def refusal(path: Path, files: OsFiles | FaultyFiles | None = None) -> StartError:
+def refusal(path: Path, files: OsFileSystem | FaultyFiles | None = None) -> StartError:
     with pytest.raises(StartError) as refused:
-        lock_data_dir(files or OsFiles(), path)
+        lock_data_dir(files or OsFileSystem(), path)
     assert refused.value.exit_code == 73
     assert "\n" not in str(refused.value)
     return refused.value
@@ -28,20 +28,20 @@ def refusal(path: Path, files: OsFiles | FaultyFiles | None = None) -> StartErro
 
 def test_it_is_made_with_its_parents_and_private(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b"
-    lock_data_dir(OsFiles(), path).release()
+    lock_data_dir(OsFileSystem(), path).release()
     assert path.stat().st_mode & 0o777 == 0o700
     assert [p.name for p in path.iterdir()] == ["LOCK"]
 
 
 def test_a_second_lock_is_refused_until_the_first_is_released(tmp_path: Path) -> None:
-    first = lock_data_dir(OsFiles(), tmp_path)
+    first = lock_data_dir(OsFileSystem(), tmp_path)
     assert f"in use by process {os.getpid()};" in str(refusal(tmp_path))
     first.release()
-    lock_data_dir(OsFiles(), tmp_path).release()
+    lock_data_dir(OsFileSystem(), tmp_path).release()
 
 
 def test_a_second_lock_is_refused_without_the_file_and_creates_nothing(tmp_path: Path) -> None:
-    first = lock_data_dir(OsFiles(), tmp_path)
+    first = lock_data_dir(OsFileSystem(), tmp_path)
     (tmp_path / "LOCK").unlink()
     assert "in use by another process;" in str(refusal(tmp_path))
     assert list(tmp_path.iterdir()) == []
@@ -62,28 +62,28 @@ def lock_as_the_first_release(path: Path) -> BinaryIO:
 def test_the_first_release_is_excluded_in_both_directions(tmp_path: Path) -> None:
     with lock_as_the_first_release(tmp_path):
         assert "in use" in str(refusal(tmp_path))
-    lock = lock_data_dir(OsFiles(), tmp_path)
+    lock = lock_data_dir(OsFileSystem(), tmp_path)
     with pytest.raises(BlockingIOError):
         lock_as_the_first_release(tmp_path)
     (tmp_path / "LOCK").unlink()
-    keep_locked(lock, tmp_path)
+    renew_data_dir_lock(lock, tmp_path)
     with pytest.raises(BlockingIOError):
         lock_as_the_first_release(tmp_path)
     lock.release()
 
 
 def test_a_lock_that_another_process_has_taken_is_not_renewed(tmp_path: Path) -> None:
-    lock = lock_data_dir(OsFiles(), tmp_path)
+    lock = lock_data_dir(OsFileSystem(), tmp_path)
     (tmp_path / "LOCK").unlink()
     with lock_as_the_first_release(tmp_path), pytest.raises(StartError, match="in use"):
-        keep_locked(lock, tmp_path)
+        renew_data_dir_lock(lock, tmp_path)
     lock.release()
 
 
 def test_a_lock_file_that_seems_missing_once_is_still_held(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock = lock_data_dir(OsFiles(), tmp_path)
+    lock = lock_data_dir(OsFileSystem(), tmp_path)
     real_stat = os.stat
 
     def stale(file: Path | int) -> os.stat_result:
@@ -93,17 +93,17 @@ def test_a_lock_file_that_seems_missing_once_is_still_held(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", stale)
-        keep_locked(lock, tmp_path)
+        renew_data_dir_lock(lock, tmp_path)
     with pytest.raises(BlockingIOError), (tmp_path / "LOCK").open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     lock.release()
 
 
 def test_a_released_lock_is_not_renewed(tmp_path: Path) -> None:
-    lock = lock_data_dir(OsFiles(), tmp_path)
+    lock = lock_data_dir(OsFileSystem(), tmp_path)
     lock.release()
-    keep_locked(lock, tmp_path)
-    lock_data_dir(OsFiles(), tmp_path).release()
+    renew_data_dir_lock(lock, tmp_path)
+    lock_data_dir(OsFileSystem(), tmp_path).release()
 
 
 def test_a_file_system_that_only_locks_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,7 +115,7 @@ def test_a_file_system_that_only_locks_files(tmp_path: Path, monkeypatch: pytest
         flock(fd, operation)
 
     monkeypatch.setattr(fcntl, "flock", only_files)
-    lock = lock_data_dir(OsFiles(), tmp_path)
+    lock = lock_data_dir(OsFileSystem(), tmp_path)
     assert "in use" in str(refusal(tmp_path))
     lock.release()
 

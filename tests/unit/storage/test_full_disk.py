@@ -12,13 +12,18 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles
-from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity, write_starting_data
-from raftkv.storage.datadir import Reserve, lock_data_dir
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.bootstrap import (
+    InitialClusterState,
+    initialize_log,
+    load_or_create_identity,
+    write_seed_data,
+)
+from raftkv.storage.datadir import DiskSpaceReserve, lock_data_dir
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.segment import HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, disk_failed
-from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import open_storage
+from raftkv.storage.segment import HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, disk_failure_error
+from raftkv.storage.snapshot_files import SnapshotStore
+from raftkv.storage.startup import open_storage
 from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, indexes, open_wal, position, write
 
@@ -79,7 +84,7 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: Tear) -> Non
 
 
 def test_the_file_system_below(tmp_path: Path) -> None:
-    files, path = OsFiles(), tmp_path / "file"
+    files, path = OsFileSystem(), tmp_path / "file"
     file = files.create(path, ahead_bytes=4096)
     file.append(b"one, ")
     file.append(b"half of")
@@ -95,7 +100,7 @@ def test_the_file_system_below(tmp_path: Path) -> None:
     again.append(b"?")
     again.close()
     assert path.read_bytes() == b"one? two\0\0"
-    space = files.space(tmp_path)
+    space = files.disk_usage(tmp_path)
     assert 0 <= space.free_bytes <= space.total_bytes
 
 
@@ -112,12 +117,12 @@ def test_a_start_is_noted_on_a_disk_that_fills_at_that_moment() -> None:
 
 
 def test_a_reserve_is_given_back_piece_by_piece(tmp_path: Path) -> None:
-    reserve = Reserve(OsFiles(), tmp_path)
-    reserve.hold()
+    reserve = DiskSpaceReserve(OsFileSystem(), tmp_path)
+    reserve.allocate()
     held = os.listdir(tmp_path)  # noqa: PTH208
     if not held:
         pytest.skip("NOT TESTED: this machine's disk has no room for a reserve")
-    reserve.hold()
+    reserve.allocate()
     assert sorted(os.listdir(tmp_path)) == sorted(held)  # noqa: PTH208
     for left in reversed(range(len(held))):
         assert reserve.release()
@@ -132,7 +137,7 @@ def test_a_lock_is_held_though_its_owner_finds_no_room(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "pwrite", full)
-    OsFiles().lock(tmp_path / "LOCK").release()
+    OsFileSystem().lock(tmp_path / "LOCK").release()
 
 
 class RunningOut(SimFiles):
@@ -154,8 +159,10 @@ class RunningOut(SimFiles):
 
 def restore_and_start(files: SimFiles) -> None:
     lock_data_dir(files, DIRECTORY)
-    write_starting_data(files, DIRECTORY, NODE, last=position(1), cluster_ids=(), chunks=[b"data"])
-    begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, NODE), NewCluster(CLUSTER, {}))
+    write_seed_data(files, DIRECTORY, NODE, last=position(1), cluster_ids=(), chunks=[b"data"])
+    initialize_log(
+        files, DIRECTORY, load_or_create_identity(files, DIRECTORY, NODE), InitialClusterState(CLUSTER, {})
+    )
     open_storage(files, DIRECTORY, CLUSTER, NODE)
 
 
@@ -175,28 +182,28 @@ def test_each_write_of_a_restore_and_a_first_start_names_a_lack_of_space(code: i
 
 @pytest.mark.parametrize(("code", "exit_code"), [(errno.EMFILE, 73), (errno.ENOMEM, 73), (errno.EIO, 74)])
 def test_only_a_failed_disk_has_the_exit_code_that_prevents_a_restart(code: int, exit_code: int) -> None:
-    assert disk_failed(DIRECTORY, "writing", OSError(code, os.strerror(code))).exit_code == exit_code
+    assert disk_failure_error(DIRECTORY, "writing", OSError(code, os.strerror(code))).exit_code == exit_code
 
 
 def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
     files = SimFiles(Random(0))
-    snapshots = SnapshotFiles(files, DIRECTORY, FileOwner(CLUSTER, NODE))
-    snapshots.reserve.hold()
-    file_bytes = snapshots.reserve.sizes()[0]
+    snapshots = SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NODE))
+    snapshots.space_reserve.allocate()
+    file_bytes = snapshots.space_reserve.file_sizes()[0]
     files.fill(0)
-    writer = snapshots.begin(position(1), b"")
+    writer = snapshots.create_writer(position(1), b"")
     writer.append(bytes(2 * file_bytes))
     writer.finish()
-    snapshots.check(position(1))
-    assert len(snapshots.reserve.sizes()) == 5
+    snapshots.verify(position(1))
+    assert len(snapshots.space_reserve.file_sizes()) == 5
     with pytest.raises(StartError, match=NO_SPACE_ADVICE):
-        snapshots.begin(position(2), b"").append(bytes(5 * file_bytes))
-    assert snapshots.reserve.sizes() == [file_bytes]
+        snapshots.create_writer(position(2), b"").append(bytes(5 * file_bytes))
+    assert snapshots.space_reserve.file_sizes() == [file_bytes]
 
 
 def test_an_incomplete_file_of_the_reserve_is_completed() -> None:
     files = SimFiles(Random(0))
     files.allocate(DIRECTORY / "RESERVE.0", 1)
-    reserve = Reserve(files, DIRECTORY)
-    reserve.hold()
-    assert len(set(reserve.sizes())) == 1
+    reserve = DiskSpaceReserve(files, DIRECTORY)
+    reserve.allocate()
+    assert len(set(reserve.file_sizes())) == 1

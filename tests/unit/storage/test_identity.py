@@ -11,51 +11,51 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId, Run, SnapshotMeta, Term
 from raftkv.errors import StartError
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import (
     IDENTITY_NAME,
+    ClusterSeedData,
     NodeIdentity,
-    StartingData,
     read_identity,
-    started,
+    record_incarnation,
     write_identity,
 )
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 RUNS = {3: "aa" * 8, 4: "bb" * 8}
 IDENTITY = NodeIdentity(N1, "00ff" * 4, "0123456789abcdef", {N2: "b:2"}, RUNS)
-RESTORED = StartingData("cd" * 32, SnapshotMeta(Index(7), Term(2), 99), ("fedcba9876543210",))
+RESTORED = ClusterSeedData("cd" * 32, SnapshotMeta(Index(7), Term(2), 99), ("fedcba9876543210",))
 
 
 def test_it_is_read_as_it_was_written(tmp_path: Path) -> None:
-    files = OsFiles()
+    files = OsFileSystem()
     assert read_identity(files, tmp_path) is None
     for identity in (IDENTITY, NodeIdentity(N1, "00ff" * 4, starting_data=RESTORED)):
         write_identity(files, tmp_path, identity)
         assert read_identity(files, tmp_path) == identity
-    assert files.names(tmp_path) == [IDENTITY_NAME]
+    assert files.list_directory(tmp_path) == [IDENTITY_NAME]
 
 
 def test_each_start_is_noted_with_an_id_of_its_own(tmp_path: Path) -> None:
-    files, identity = OsFiles(), replace(IDENTITY, runs={})
+    files, identity = OsFileSystem(), replace(IDENTITY, runs={})
     for number in range(1, 6):
-        identity = started(files, tmp_path, identity, number, registered=2)
+        identity = record_incarnation(files, tmp_path, identity, number, registered=2)
     assert list(identity.runs) == [2, 3, 4, 5]
     assert len(set(identity.runs.values())) == 4
-    assert identity.run == Run("00ff" * 4, 5, identity.runs[5])
+    assert identity.incarnation == Run("00ff" * 4, 5, identity.runs[5])
     assert read_identity(files, tmp_path) == identity
 
 
 @pytest.mark.parametrize("number", [1, 4])
 def test_a_log_that_counts_fewer_starts_is_an_older_copy(number: int, tmp_path: Path) -> None:
     with pytest.raises(StartError, match=r"older copy.*raftkv member replace n1") as refused:
-        started(OsFiles(), tmp_path, IDENTITY, number)
+        record_incarnation(OsFileSystem(), tmp_path, IDENTITY, number)
     assert refused.value.exit_code == 65
-    assert OsFiles().names(tmp_path) == []
+    assert OsFileSystem().list_directory(tmp_path) == []
 
 
 def test_every_damaged_byte_is_found(tmp_path: Path) -> None:
-    files, path = OsFiles(), tmp_path / IDENTITY_NAME
+    files, path = OsFileSystem(), tmp_path / IDENTITY_NAME
     write_identity(files, tmp_path, IDENTITY)
     sound = path.read_bytes()
     complaints: list[StartError] = []
@@ -77,7 +77,7 @@ def test_every_damaged_byte_is_found(tmp_path: Path) -> None:
 
 
 def test_one_of_a_newer_release(tmp_path: Path) -> None:
-    files, path = OsFiles(), tmp_path / IDENTITY_NAME
+    files, path = OsFileSystem(), tmp_path / IDENTITY_NAME
     write_identity(files, tmp_path, IDENTITY)
     document = json.loads(path.read_bytes())
     document["identity"]["version"] = 2
@@ -90,5 +90,5 @@ def test_one_of_a_newer_release(tmp_path: Path) -> None:
 
 def test_a_directory_that_cannot_be_written(tmp_path: Path) -> None:
     with pytest.raises(StartError, match="can't be written") as caught:
-        write_identity(OsFiles(), tmp_path / "missing", IDENTITY)
+        write_identity(OsFileSystem(), tmp_path / "missing", IDENTITY)
     assert caught.value.exit_code == 73

@@ -9,14 +9,14 @@ import pytest
 
 from raftkv.consensus.types import StorageWrite
 from raftkv.errors import StartError
-from raftkv.storage.disk import OsFiles
-from raftkv.storage.inspect import dump, verify
+from raftkv.storage.disk import OsFileSystem
+from raftkv.storage.inspect import dump_wal, verify_data_dir
 from raftkv.storage.record import RecordType
 from tests.support.storage.samples import CLUSTER, NODE, entry, open_wal, segments_in, write, written
 
 
 def write_log(directory: Path, *more: StorageWrite) -> None:
-    wal, _ = open_wal(OsFiles(), directory, segment_bytes=1200)
+    wal, _ = open_wal(OsFileSystem(), directory, segment_bytes=1200)
     wal.commit([write(term=2, vote="n3")])
     wal.commit([write(entry(1, b"one"), entry(2, bytes(600)))])
     wal.commit([write(entry(1, b"uno", term=2))])
@@ -37,9 +37,9 @@ def contents(directory: Path) -> dict[str, tuple[bytes, int]]:
 
 def test_dump(directory: Path) -> None:
     before = contents(directory)
-    lines = list(dump(directory))
+    lines = list(dump_wal(directory))
     assert contents(directory) == before
-    first, second = (path.name for path in segments_in(OsFiles(), directory))
+    first, second = (path.name for path in segments_in(OsFileSystem(), directory))
     assert [(line.file, line.batch, line.type.name) for line in lines] == [
         (first, 1, "BOOT"), (first, 1, "COMMIT"),
         (first, 2, "HARD_STATE"), (first, 2, "COMMIT"),
@@ -61,7 +61,7 @@ def test_dump(directory: Path) -> None:
 
 def test_verify_a_sound_log(directory: Path) -> None:
     before = contents(directory)
-    files, report = OsFiles(), verify(directory)
+    files, report = OsFileSystem(), verify_data_dir(directory)
     assert contents(directory) == before
     assert (report["cluster_id"], report["node"]) == (CLUSTER, NODE)
     assert (report["incarnation"], report["segments"], report["batches"], report["records"]) == (1, 2, 6, 9)
@@ -75,39 +75,39 @@ def test_verify_a_sound_log(directory: Path) -> None:
 
 def test_verify_a_torn_tail(tmp_path: Path) -> None:
     write_log(directory := tmp_path, write(entry(3, b"x" * 600, term=2)))
-    last = segments_in(OsFiles(), directory)[-1]
+    last = segments_in(OsFileSystem(), directory)[-1]
     # Only the first sector of the last batch was written.
     last.write_bytes(last.read_bytes()[:1024] + bytes(1024))
-    report = verify(directory)
+    report = verify_data_dir(directory)
     assert (report["damage"], report["batches"]) == (None, 6)
     assert report["torn_tail_bytes"] == 160
     assert report["torn_tail"] is not None
     assert report["torn_tail"].startswith(f"{last}: byte ")
-    assert len(list(dump(directory))) == 15
+    assert len(list(dump_wal(directory))) == 15
 
 
 def test_verify_reports_the_first_damage_in_the_words_of_a_refused_start(directory: Path) -> None:
-    first = segments_in(OsFiles(), directory)[0]
+    first = segments_in(OsFileSystem(), directory)[0]
     data = bytearray(first.read_bytes())
     data[600] ^= 1
     first.write_bytes(data)
     with pytest.raises(StartError) as refused:
-        open_wal(OsFiles(), directory)
-    report = verify(directory)
+        open_wal(OsFileSystem(), directory)
+    report = verify_data_dir(directory)
     assert report["damage"] == str(refused.value)
     assert (report["segments"], report["batches"], report["total_bytes"]) == (1, 1, 576)
-    lines = dump(directory)
+    lines = dump_wal(directory)
     assert [next(lines).type, next(lines).type] == [RecordType.BOOT, RecordType.COMMIT]
     with pytest.raises(StartError, match="damaged at byte 576"):
         next(lines)
 
 
 def test_a_directory_that_holds_no_log(tmp_path: Path) -> None:
-    report = verify(tmp_path)
+    report = verify_data_dir(tmp_path)
     assert (report["node"], report["segments"], report["damage"]) == (None, 0, None)
-    assert list(dump(tmp_path)) == []
-    missing = verify(tmp_path / "missing")
+    assert list(dump_wal(tmp_path)) == []
+    missing = verify_data_dir(tmp_path / "missing")
     assert missing["damage"] is not None
     assert "No such file or directory" in missing["damage"]
     with pytest.raises(StartError):
-        list(dump(tmp_path / "missing"))
+        list(dump_wal(tmp_path / "missing"))

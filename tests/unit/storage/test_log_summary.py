@@ -24,8 +24,8 @@ STEPS = st.lists(
 def reopened(log: RecoveredLog) -> RecoveredLog:
     """As the next start reads it."""
     again = RecoveredLog()
-    again.begin_at(log.boundary)
-    assert all(again.put(each) for each in log.entries)
+    again.set_start_position(log.boundary)
+    assert all(again.append_or_replace(each) for each in log.entries)
     again.summary.floor = log.summary.floor
     return again
 
@@ -34,22 +34,22 @@ def reopened(log: RecoveredLog) -> RecoveredLog:
 @given(start=st.sampled_from([position(0, 0), position(5), position(5, 3)]), steps=STEPS)
 def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tuple[str, int, int]]) -> None:
     log = RecoveredLog()
-    log.begin_at(start)
+    log.set_start_position(start)
     for step, distance, term in steps:
-        floor, last = log.summary.floor, log.summary.last.index
+        floor, last = log.summary.floor, log.summary.last_position.index
         index = max(0, last + distance)
         if step == "put":
-            assert log.put(entry(index, term=term)) == (floor < index <= last + 1)
+            assert log.append_or_replace(entry(index, term=term)) == (floor < index <= last + 1)
         elif step == "boundary":
             was_there = log.summary.term_at(Index(index)) == term
             is_allowed = index > 0 and (index > floor or (index == floor and was_there))
-            assert log.begin_after(replace(position(index, term), time_ms=7)) == is_allowed
+            assert log.set_boundary(replace(position(index, term), time_ms=7)) == is_allowed
         elif step == "settle":
-            log.summary.settle(Index(index))
+            log.summary.finalize_through(Index(index))
         else:
             log = reopened(log)
         kept = [log.boundary, *(SnapshotMeta(each.index, each.term, each.time_ms) for each in log.entries)]
-        assert log.summary.last == kept[-1]
+        assert log.summary.last_position == kept[-1]
         for each in kept:
             assert each.index < log.summary.floor or log.summary.term_at(each.index) == each.term
         assert log.summary.term_at(Index(kept[-1].index + 1)) is None

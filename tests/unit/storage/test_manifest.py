@@ -14,19 +14,24 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import NO_MEMBERS, Entry, Index, LogEnd, NodeId, Term
 from raftkv.errors import StartError
-from raftkv.server.bootstrap.force_new_cluster import read_survivor
+from raftkv.server.bootstrap.force_new_cluster import read_surviving_node
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
-from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, open_identity
-from raftkv.storage.disk import OsFiles
-from raftkv.storage.files import Files
-from raftkv.storage.identity import IDENTITY_NAME, read_identity, started, write_identity
-from raftkv.storage.inspect import dump, verify
-from raftkv.storage.manifest import MANIFEST_NAME, ShortenedLogError
-from raftkv.storage.repair import carry_out, plan_repair
+from raftkv.storage.bootstrap import (
+    InitialClusterState,
+    has_empty_log,
+    initialize_log,
+    load_or_create_identity,
+)
+from raftkv.storage.disk import OsFileSystem
+from raftkv.storage.files import FileSystem
+from raftkv.storage.identity import IDENTITY_NAME, read_identity, record_incarnation, write_identity
+from raftkv.storage.inspect import dump_wal, verify_data_dir
+from raftkv.storage.manifest import MANIFEST_NAME, TruncatedLogError
+from raftkv.storage.repair import execute_repair, plan_repair
 from raftkv.storage.salvage import NotRepairable
-from raftkv.storage.scrub import Finding, scrub
-from raftkv.storage.segment import DamageError
-from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.scrub import CorruptFile, scrub
+from raftkv.storage.segment import CorruptionError
+from raftkv.storage.startup import OpenedStorage, open_storage
 from raftkv.storage.wal import TERMS_AHEAD
 from tests.support.scale import scaled
 from tests.support.storage.faulty_files import FaultyFiles
@@ -43,7 +48,7 @@ ENDS = [*Tear, None]  # None: the process is killed
 class Node:
     """Uses its disk as a node does, and remembers what it has promised."""
 
-    files: Files = field(default_factory=FaultyFiles)
+    files: FileSystem = field(default_factory=FaultyFiles)
     directory: Path = DIRECTORY
     term: int = 0
     entries: list[Entry] = field(default_factory=list)
@@ -52,20 +57,22 @@ class Node:
 
     def start(self, *, repairs: bool = False) -> OpenedStorage:
         files, directory = self.files, self.directory
-        identity = open_identity(files, directory, NODE)
+        identity = load_or_create_identity(files, directory, NODE)
         if not identity.cluster_id:
-            identity = begin_log(files, directory, identity, NewCluster(CLUSTER, {NodeId("n2"): "n2:1"}))
+            identity = initialize_log(
+                files, directory, identity, InitialClusterState(CLUSTER, {NodeId("n2"): "n2:1"})
+            )
         try:
             self._open()
-        except DamageError:
+        except CorruptionError:
             if not repairs:
                 raise
-            carry_out(
+            execute_repair(
                 files, directory, identity.owner, plan_repair(files, directory, identity), SEGMENT_BYTES
             )
             self.was_repaired = True
             self._open()
-        started(files, directory, identity, self.opened.wal.incarnation)
+        record_incarnation(files, directory, identity, self.opened.wal.incarnation)
         return self.opened
 
     def _open(self) -> None:
@@ -111,7 +118,7 @@ class Node:
 
     def check_intact(self) -> None:
         opened = self.start()
-        assert not opened.manifest_damage
+        assert not opened.manifest_corruption
         assert opened.recovery.log.hard_state.current_term >= self.term
         assert all_of(opened)[: len(self.entries)] == self.entries
 
@@ -133,7 +140,7 @@ def written(*, is_stopped: bool) -> Node:
     node.append(400, 400, 10, 10)
     node.vote(LATE_TERM)
     if is_stopped:
-        assert node.opened.wal.stop()
+        assert node.opened.wal.close_cleanly()
     return node
 
 
@@ -166,7 +173,7 @@ def lost_ends(node: Node) -> Iterator[dict[Path, bytes]]:
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_a_segment_that_is_cut_anywhere_is_repaired(is_stopped: bool) -> None:
     node = written(is_stopped=is_stopped)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.durable
+    contents, (last, size_bytes) = node.contents, node.opened.wal.durable_position
     for at in places(size_bytes):
         damaged = node.on({**contents, last: contents[last][:at]})
         damaged.check_keeps_promises()
@@ -175,7 +182,7 @@ def test_a_segment_that_is_cut_anywhere_is_repaired(is_stopped: bool) -> None:
 
 def test_zeros_at_the_end_are_repaired_after_an_orderly_stop() -> None:
     node = written(is_stopped=True)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.durable
+    contents, (last, size_bytes) = node.contents, node.opened.wal.durable_position
     for at in places(len(contents[last].rstrip(b"\0"))):
         damaged = node.on({**contents, last: contents[last][:at] + bytes(size_bytes - at)})
         damaged.check_keeps_promises()
@@ -185,7 +192,7 @@ def test_zeros_at_the_end_are_repaired_after_an_orderly_stop() -> None:
 def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
     """This limit is documented."""
     node = written(is_stopped=False)
-    last, size_bytes = node.opened.wal.durable
+    last, size_bytes = node.opened.wal.durable_position
     node.append(10)
     node.end(None)
     node.disk.lose_end(last, size_bytes, leaves_zeros=True)
@@ -194,7 +201,7 @@ def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
 
 def test_a_flipped_bit_that_hides_the_last_vote_is_repaired() -> None:
     node = written(is_stopped=False)
-    last, size_bytes = node.opened.wal.durable
+    last, size_bytes = node.opened.wal.durable_position
     for at in (10, size_bytes - 40, size_bytes - 10):
         damaged = node.on(node.contents)
         damaged.disk.flip_bit_at(last, at, 0)
@@ -220,7 +227,7 @@ def test_after_an_orderly_stop_a_repair_knows_the_exact_term_and_end() -> None:
 def test_an_orderly_stop_during_a_repair_keeps_the_lost_end() -> None:
     node = written(is_stopped=True)
     node = node.on(next(lost_ends(node)))
-    node.start(repairs=True).wal.stop()
+    node.start(repairs=True).wal.close_cleanly()
     for contents in lost_ends(node):
         node.on(contents).check_keeps_promises()
 
@@ -235,7 +242,7 @@ def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bo
         node.start()
     node.append(10)
     if is_stopped:
-        node.opened.wal.stop()
+        node.opened.wal.close_cleanly()
     assert node.opened.wal.path == last
     damaged = node.on({**node.contents, last: older})
     damaged.check_keeps_promises()
@@ -244,7 +251,7 @@ def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bo
 
 def test_losing_only_unused_space_is_no_damage() -> None:
     node = written(is_stopped=False)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.durable
+    contents, (last, size_bytes) = node.contents, node.opened.wal.durable_position
     node.on({**contents, last: contents[last][: size_bytes + 32]}).check_intact()
 
 
@@ -252,7 +259,7 @@ def test_losing_only_unused_space_is_no_damage() -> None:
 def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
     """Each file is missing, shortened, or replaced by a copy from an earlier start."""
     node = Node()
-    open_identity(node.files, DIRECTORY, NODE)
+    load_or_create_identity(node.files, DIRECTORY, NODE)
     copies = [node.contents]
     for term in (1, 2, 3):
         node.start()
@@ -263,7 +270,7 @@ def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
         node.append(10)
         copies.append(node.contents)
         if is_stopped:
-            node.opened.wal.stop()
+            node.opened.wal.close_cleanly()
         node.end(None)
     contents = node.contents
     for path, data in contents.items():
@@ -276,16 +283,16 @@ def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
             except StartError:
                 assert path == IDENTITY
                 assert other.contents == damaged
-                assert verify(DIRECTORY, other.files)["damage"]
+                assert verify_data_dir(DIRECTORY, other.files)["damage"]
 
 
 def test_a_damaged_manifest_is_replaced() -> None:
     node = written(is_stopped=False)
     for contents in (without(node.contents, MANIFEST), {**node.contents, MANIFEST: bytes(512)}):
         damaged = node.on(contents)
-        report = verify(DIRECTORY, damaged.files)
+        report = verify_data_dir(DIRECTORY, damaged.files)
         assert report["damage"] is None
-        assert damaged.start().manifest_damage == report["manifest_damage"]
+        assert damaged.start().manifest_corruption == report["manifest_damage"]
         damaged.end(None)
         damaged.check_intact()
 
@@ -309,21 +316,21 @@ def test_the_tools_agree_with_a_start() -> None:
     node = written(is_stopped=True)
     for contents in lost_ends(node):
         damaged = node.on(contents)
-        with pytest.raises(ShortenedLogError) as refused:
+        with pytest.raises(TruncatedLogError) as refused:
             damaged.start()
-        report = verify(DIRECTORY, damaged.files)
+        report = verify_data_dir(DIRECTORY, damaged.files)
         assert (report["damage"], report["repairable"]) == (str(refused.value), refused.value.finding)
         assert report["torn_tail"] is None
-        with pytest.raises(ShortenedLogError):
-            list(dump(DIRECTORY, damaged.files))
-        with pytest.raises(ShortenedLogError):
-            read_survivor(damaged.files, DIRECTORY)
+        with pytest.raises(TruncatedLogError):
+            list(dump_wal(DIRECTORY, damaged.files))
+        with pytest.raises(TruncatedLogError):
+            read_surviving_node(damaged.files, DIRECTORY)
         assert damaged.contents == contents
 
 
 def test_a_log_that_has_lost_all_entries_is_not_a_new_one() -> None:
     node = Node()
-    last, size_bytes = node.start().wal.durable
+    last, size_bytes = node.start().wal.durable_position
     node.vote(1)
     node.disk.lose_end(last, size_bytes)
     identity = read_identity(node.files, DIRECTORY)
@@ -339,16 +346,16 @@ def test_the_only_member_refuses_and_names_the_remedies() -> None:
     write_identity(node.files, DIRECTORY, replace(identity, contacts={}))
     with pytest.raises(NotRepairable, match="no other voter"):
         node.start(repairs=True)
-    with pytest.raises(DamageError, match=r"only member, restore a backup .* --allow-shortened-log"):
+    with pytest.raises(CorruptionError, match=r"only member, restore a backup .* --allow-shortened-log"):
         node.start()
 
 
 def test_scrubbing_finds_what_a_start_would() -> None:
     def found(node: Node) -> list[Path]:
-        steps = scrub(node.files, node.opened.snapshots, node.opened.wal.durable)
-        return [step.path for step in steps if isinstance(step, Finding)]
+        steps = scrub(node.files, node.opened.snapshots, node.opened.wal.durable_position)
+        return [step.path for step in steps if isinstance(step, CorruptFile)]
 
-    last, size_bytes = written(is_stopped=False).opened.wal.durable
+    last, size_bytes = written(is_stopped=False).opened.wal.durable_position
     for path in (last, MANIFEST, IDENTITY):
         node = written(is_stopped=False)
         assert found(node) == []
@@ -369,10 +376,10 @@ def live(node: Node) -> None:
     node.vote(LATE_TERM)
     node.snapshot()
     node.opened.wal.drop_before(Index(3))
-    node.opened.wal.stop()
+    node.opened.wal.close_cleanly()
     node.start()
     node.append(700)
-    node.opened.wal.stop()
+    node.opened.wal.close_cleanly()
 
 
 def live_on_a_full_disk(node: Node) -> None:
@@ -387,14 +394,14 @@ def live_on_a_full_disk(node: Node) -> None:
     for ends_in_order in (False, True):
         node.append(1_200)
         if ends_in_order:
-            node.opened.wal.stop()
+            node.opened.wal.close_cleanly()
         else:
             node.opened.wal.close()
         node.disk.fill(700)
         pytest.MonkeyPatch().setattr(node.start().wal, "wait_for_space", make_room)
         node.append(900)
     node.disk.fill(0)
-    assert node.opened.wal.stop()
+    assert node.opened.wal.close_cleanly()
 
 
 def interrupted(script: Callable[[Node], object], make: Callable[[int], Node]) -> Iterator[Node]:
@@ -502,19 +509,19 @@ def test_a_write_and_a_vote_need_one_sync_each() -> None:
 
 
 def test_a_real_segment_has_unused_space_until_it_is_full_or_stopped(tmp_path: Path) -> None:
-    node = Node(OsFiles(), tmp_path)
+    node = Node(OsFileSystem(), tmp_path)
     wal = node.start().wal
     first = wal.path
     node.vote(1)
     node.append(400)
     assert first.stat().st_size > SEGMENT_BYTES
-    _, size_bytes = wal.durable
+    _, size_bytes = wal.durable_position
     node.append(6_000)
     assert first.stat().st_size == size_bytes + 32
     wal.close()
     node.check_intact()
-    last, size_bytes = node.opened.wal.durable
-    assert node.opened.wal.stop()
+    last, size_bytes = node.opened.wal.durable_position
+    assert node.opened.wal.close_cleanly()
     assert last.stat().st_size == size_bytes
     node.check_intact()
     node.opened.wal.close()

@@ -28,7 +28,9 @@ HARD_STATES = st.builds(
     U64,
     st.none() | st.just(NodeId("n1")) | st.just(NodeId("ü")),
 )
-COMMITS = st.builds(r.Commit, st.integers(0, 2**48 - 1), st.integers(0, 2**24 - 1), st.integers(0, 2**24 - 1))
+COMMITS = st.builds(
+    r.CommitPayload, st.integers(0, 2**48 - 1), st.integers(0, 2**24 - 1), st.integers(0, 2**24 - 1)
+)
 
 
 def test_an_entry_byte_for_byte() -> None:
@@ -52,19 +54,19 @@ def test_an_entry_byte_for_byte() -> None:
 
 
 def test_a_commit_is_one_unit_of_alignment() -> None:
-    encoded = r.encode_commit(1, r.Commit(2**48 - 1, 2**24 - 1, 2**24 - 1))
+    encoded = r.encode_commit(1, r.CommitPayload(2**48 - 1, 2**24 - 1, 2**24 - 1))
     assert len(encoded) == r.COMMIT_RECORD_BYTES == r.ALIGNMENT_BYTES
     assert r.SECTOR_BYTES % r.ALIGNMENT_BYTES == 0
     assert encoded[20:] == b"\xff" * 12
 
 
 @given(U32, ENTRIES, HARD_STATES, COMMITS)
-def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Commit) -> None:
+def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.CommitPayload) -> None:
     incarnation = one.time_ms
     parts = [
         b"".join(r.encode_entry(salt, one)),
         r.encode_hard_state(salt, hard_state),
-        r.encode_boot(salt, incarnation),
+        r.encode_boot_record(salt, incarnation),
         r.encode_commit(salt, commit),
     ]
     data = b"".join(parts)
@@ -76,7 +78,7 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
     assert [p.end - p.offset for p in read] == [len(p) for p in parts]
     assert r.decode_entry(read[0]) == one
     assert r.decode_hard_state(read[1]) == hard_state
-    assert r.decode_boot(read[2]) == incarnation
+    assert r.decode_boot_record(read[2]) == incarnation
     assert r.decode_commit(read[3]) == commit
 
 
@@ -87,7 +89,7 @@ def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -
     encoded[at] ^= data.draw(st.integers(1, 255))
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(bytes(encoded), 0, salt)
-    wanted = r.Problem.HEADER_DAMAGED if at < r.HEADER_BYTES else r.Problem.PAYLOAD_DAMAGED
+    wanted = r.RecordDefect.HEADER_CORRUPT if at < r.HEADER_BYTES else r.RecordDefect.PAYLOAD_CORRUPT
     assert bad.value.problem is wanted
 
 
@@ -98,11 +100,11 @@ def test_a_cut_record_says_so(salt: int, one: Entry, data: st.DataObject) -> Non
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(encoded[:at], 0, salt)
     if at == 0:
-        assert bad.value.problem is r.Problem.NO_COMMIT
+        assert bad.value.problem is r.RecordDefect.NO_COMMIT
     elif at < r.HEADER_BYTES:
-        assert bad.value.problem is r.Problem.HEADER_CUT
+        assert bad.value.problem is r.RecordDefect.HEADER_TRUNCATED
     else:
-        assert (bad.value.problem, bad.value.end) == (r.Problem.PAYLOAD_CUT, len(encoded))
+        assert (bad.value.problem, bad.value.end) == (r.RecordDefect.PAYLOAD_TRUNCATED, len(encoded))
 
 
 def test_zeros_are_no_record() -> None:
@@ -112,7 +114,7 @@ def test_zeros_are_no_record() -> None:
 
 
 def test_commits_are_found_between_rubble() -> None:
-    commits = [r.encode_commit(9, r.Commit(n, n, 0)) for n in (5, 6)]
+    commits = [r.encode_commit(9, r.CommitPayload(n, n, 0)) for n in (5, 6)]
     data = b"\xff" * 64 + commits[0] + bytes(96) + commits[1] + b"\xff" * 7
     found = [(record.offset, commit.batch) for record, commit in r.find_commits(data, 32, 9)]
     assert found == [(64, 5), (192, 6)]
@@ -120,7 +122,7 @@ def test_commits_are_found_between_rubble() -> None:
 
 
 def test_only_sound_aligned_commits_of_this_segment_are_found() -> None:
-    commit = r.encode_commit(9, r.Commit(5, 1, 0))
+    commit = r.encode_commit(9, r.CommitPayload(5, 1, 0))
     assert list(r.find_commits(commit, 0, 8)) == []  # another segment's salt
     assert list(r.find_commits(b"\xff" * 16 + commit, 0, 9)) == []
     for at in range(len(commit)):
@@ -140,12 +142,12 @@ def test_sparse_and_zero_sectors(runs: list[tuple[int, bytes]], start_unit: int)
     sectors = sectors_within(start, start + len(batch))
     sparse = [s for s in sectors if sum(file[i] != 0 for i in s) <= 1]
     zero = [s for s in sectors if all(file[i] == 0 for i in s)]
-    assert r.sparse_sectors(batch, start) == len(sparse)
-    assert r.zero_sectors(file, start, start + len(batch)) == len(zero)
+    assert r.count_sparse_sectors(batch, start) == len(sparse)
+    assert r.count_zero_sectors(file, start, start + len(batch)) == len(zero)
 
 
-def raw(record_type: int, payload: bytes) -> r.Record:
-    return r.Record(record_type, len(payload), payload, 0, 32)
+def raw(record_type: int, payload: bytes) -> r.WalRecord:
+    return r.WalRecord(record_type, len(payload), payload, 0, 32)
 
 
 @pytest.mark.parametrize(
@@ -155,12 +157,12 @@ def raw(record_type: int, payload: bytes) -> r.Record:
         (r.decode_entry, bytes(16) + b"\x63" + bytes(8)),  # a kind that doesn't exist yet
         (r.decode_hard_state, bytes(7)),
         (r.decode_hard_state, bytes(8) + b"\xff"),
-        (r.decode_boot, bytes(9)),
+        (r.decode_boot_record, bytes(9)),
         (r.decode_commit, bytes(13)),
     ],
 )
 def test_a_payload_of_another_version_is_refused(
-    decode: Callable[[r.Record], object], payload: bytes
+    decode: Callable[[r.WalRecord], object], payload: bytes
 ) -> None:
     with pytest.raises(r.UnknownFormatError):
         decode(raw(1, payload))
@@ -168,6 +170,6 @@ def test_a_payload_of_another_version_is_refused(
 
 def test_sizes_are_bounded() -> None:
     with pytest.raises(ValueError, match="must be 1-"):
-        r.encode(0, r.RecordType.BOOT, b"")
+        r.encode_record(0, r.RecordType.BOOT, b"")
     with pytest.raises(ValueError, match="must be 1-"):
         r.encode_entry(0, entry(1, bytes(r.MAX_PAYLOAD_BYTES)))

@@ -16,13 +16,13 @@ from raftkv.consensus.types import NO_MEMBERS, Entry, HardState, Index, LogEnd, 
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.identity import NodeIdentity, write_identity
-from raftkv.storage.inspect import verify
+from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.manifest import MANIFEST_NAME
-from raftkv.storage.repair import carry_out, plan_repair, remove_replaced_segments
+from raftkv.storage.repair import execute_repair, plan_repair, remove_replaced_segments
 from raftkv.storage.salvage import NotRepairable
-from raftkv.storage.scrub import Finding, scrub
-from raftkv.storage.segment import DamageError
-from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.scrub import CorruptFile, scrub
+from raftkv.storage.segment import CorruptionError
+from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.scale import scaled
 from tests.support.storage.machine import all_of, take
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, position, write
@@ -44,9 +44,9 @@ PLACES = 1_200  # of about 3,300 bytes, at full scale
 
 def start(files: SimFiles, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
     """As a node does."""
-    with suppress(DamageError):
+    with suppress(CorruptionError):
         return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
-    carry_out(files, DIRECTORY, identity.owner, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES)
+    execute_repair(files, DIRECTORY, identity.owner, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES)
     return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
 
 
@@ -70,7 +70,7 @@ def written() -> tuple[SimFiles, OpenedStorage]:
 def intact() -> Mapping[Path, bytes]:
     """The segments, without a manifest and without unused space."""
     files, opened = written()
-    opened.wal.stop()
+    opened.wal.close_cleanly()
     *full, last = sorted(path for path in files.copy() if path.suffix == ".log")
     return {path: files.read(path)[:-32] for path in full} | {last: files.read(last)}
 
@@ -159,13 +159,13 @@ def test_without_its_last_entry_a_log_may_have_had_any_of_its_term() -> None:
 
 def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
     files, opened = written()
-    opened.wal.retire(opened.wal.path)
+    opened.wal.retire_segment(opened.wal.path)
     opened.wal.commit([write(term=6)])
-    _, at = opened.wal.durable
+    _, at = opened.wal.durable_position
     copy = files.read(opened.wal.path)[512:at]
     opened.wal.commit([write(entry(11, bytes(19) + copy, 7), term=7)])  # its records are aligned
     files.flip_bit_at(opened.wal.path, at + 32, 0)  # the entry's header
-    files.flip_bit_at(opened.wal.path, opened.wal.durable[1] - 40, 0)  # the repeated term
+    files.flip_bit_at(opened.wal.path, opened.wal.durable_position[1] - 40, 0)  # the repeated term
     files.unlink(DIRECTORY / MANIFEST_NAME)
     files.sync_directory(DIRECTORY)
     with pytest.raises(NotRepairable, match="voted"):
@@ -181,7 +181,7 @@ def test_the_lost_end_lasts_until_the_log_reaches_it() -> None:
         opened.wal.commit([write(each)])
     assert not start(disk(files.copy())).recovery.log.is_repairing
     remove_replaced_segments(files, DIRECTORY)
-    assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.names(DIRECTORY))
+    assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.list_directory(DIRECTORY))
 
 
 @pytest.mark.parametrize("tear", Tear)
@@ -204,25 +204,25 @@ def test_a_power_cut_at_any_step_of_a_repair(tear: Tear) -> None:
 def test_verify_says_what_a_start_would_do() -> None:
     files = damage(disk(intact()), b"<3@1>")
     write_identity(files, DIRECTORY, ALONE)
-    assert verify(DIRECTORY, files)["repairable"] is None
+    assert verify_data_dir(DIRECTORY, files)["repairable"] is None
     write_identity(files, DIRECTORY, IDENTITY)
-    assert "damaged at byte" in verify(DIRECTORY, files)["repairable"]
+    assert "damaged at byte" in verify_data_dir(DIRECTORY, files)["repairable"]
     start(files)
-    report = verify(DIRECTORY, files)
+    report = verify_data_dir(DIRECTORY, files)
     assert (report["damage"], report["repairing"]) == (None, True)
 
 
 # -- scrubbing ---------------------------------------------------------------------------------------------
 
 
-def found_in(steps: Iterator[int | Finding]) -> list[Path]:
-    return [step.path for step in steps if isinstance(step, Finding)]
+def found_in(steps: Iterator[int | CorruptFile]) -> list[Path]:
+    return [step.path for step in steps if isinstance(step, CorruptFile)]
 
 
 def test_scrubbing_finds_any_flipped_bit() -> None:
     files, opened = written()
     take(opened.snapshots, position(2), ENTRIES[:2])
-    (snapshot,) = opened.snapshots.paths()
+    (snapshot,) = opened.snapshots.list_paths()
     identity = DIRECTORY / "IDENTITY"
     for path, at in [
         *places(),
@@ -231,18 +231,18 @@ def test_scrubbing_finds_any_flipped_bit() -> None:
         (identity, files.read(identity).index(b"aaaa")),
     ]:
         files.flip_bit_at(path, at, at % 8)
-        assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [path]
+        assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == [path]
         files.flip_bit_at(path, at, at % 8)
-    assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == []
+    assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == []
 
 
 def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
     for path, data in intact().items():
         files, opened = written()
         files.put(path, data[:-128] + bytes(128))
-        assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [path]
+        assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == [path]
     files, opened = written()
-    steps = scrub(files, opened.snapshots, opened.wal.durable)
+    steps = scrub(files, opened.snapshots, opened.wal.durable_position)
     assert [next(steps), next(steps)] == [0, 0], "the identity file and the manifest"
     files.fail_reads = 1
     assert found_in(steps) == [min(intact())]
@@ -257,14 +257,14 @@ def test_scrubbing_reads_only_the_durable_part_of_the_last_segment(monkeypatch: 
         return read(path)
 
     monkeypatch.setattr(files, "read", recording)
-    assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == []
+    assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == []
     assert whole
-    assert opened.wal.durable[0] not in whole
+    assert opened.wal.durable_position[0] not in whole
 
 
 def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
     files, opened = written()
-    steps = scrub(files, opened.snapshots, opened.wal.durable)
+    steps = scrub(files, opened.snapshots, opened.wal.durable_position)
     next(steps)
     opened.wal.append([write(made(11, 5))])
     assert opened.wal.drop_before(Index(10))

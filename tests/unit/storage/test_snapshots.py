@@ -15,16 +15,16 @@ import pytest
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
-from raftkv.storage.disk import OsFiles
+from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import (
     MAX_CHUNK_BYTES,
     SYNC_BYTES,
-    DamagedSnapshotError,
+    CorruptSnapshotError,
     SnapshotEncoder,
     SnapshotReader,
 )
-from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.snapshot_files import SnapshotStore
 from tests.support.scale import spread
 from tests.support.storage.faulty_files import FaultyFiles
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, position
@@ -36,18 +36,18 @@ LARGE = [bytes(SYNC_BYTES), b"small"]
 META = SnapshotMeta(Index(7), Term(3), 1234)
 
 
-def snapshots(files: SimFiles | OsFiles, directory: Path = DIRECTORY) -> SnapshotFiles:
-    return SnapshotFiles(files, directory, OWNER)
+def snapshots(files: SimFiles | OsFileSystem, directory: Path = DIRECTORY) -> SnapshotStore:
+    return SnapshotStore(files, directory, OWNER)
 
 
-def taken(found: SnapshotFiles, meta: SnapshotMeta = META, chunks: list[bytes] = CHUNKS) -> Path:
-    writer = found.begin(meta, EXTRA)
+def taken(found: SnapshotStore, meta: SnapshotMeta = META, chunks: list[bytes] = CHUNKS) -> Path:
+    writer = found.create_writer(meta, EXTRA)
     for chunk in chunks:
         writer.append(chunk)
     return writer.finish()
 
 
-def content(found: SnapshotFiles, meta: SnapshotMeta = META) -> tuple[SnapshotMeta, bytes, list[bytes]]:
+def content(found: SnapshotStore, meta: SnapshotMeta = META) -> tuple[SnapshotMeta, bytes, list[bytes]]:
     with found.open(meta) as reader:
         return reader.meta, reader.extra, list(reader)
 
@@ -60,23 +60,25 @@ def test_what_was_written_is_read(chunks: list[bytes]) -> None:
     files.crash(Tear.LOST)
     found = snapshots(files)
     assert content(found) == (META, EXTRA, chunks)
-    assert found.metas() == [META]
-    found.check(META)
+    assert found.list_metadata() == [META]
+    found.verify(META)
 
 
 def test_on_the_real_file_system(tmp_path: Path) -> None:
-    found = snapshots(OsFiles(), tmp_path)
+    found = snapshots(OsFileSystem(), tmp_path)
     for index in range(1, 4):
         taken(found, position(index), [bytes([index]) * 3_000_000] * 4)
-    assert found.metas() == [position(3), position(2), position(1)]
+    assert found.list_metadata() == [position(3), position(2), position(1)]
     assert content(found, position(2)) == (position(2), EXTRA, [bytes([2]) * 3_000_000] * 4)
-    assert found.keep_newest(2) == 1
-    abandoned = found.begin(position(4), b"")
+    assert found.retain_newest(2) == 1
+    abandoned = found.create_writer(position(4), b"")
     abandoned.append(b"x")
     assert found.remove_temporary() == 1
     abandoned.abort()
-    assert sorted(path.name for path in tmp_path.iterdir()) == sorted(path.name for path in found.paths())
-    assert found.metas() == [position(3), position(2)]
+    assert sorted(path.name for path in tmp_path.iterdir()) == sorted(
+        path.name for path in found.list_paths()
+    )
+    assert found.list_metadata() == [position(3), position(2)]
 
 
 def test_metas_are_by_index_and_then_by_term() -> None:
@@ -84,7 +86,7 @@ def test_metas_are_by_index_and_then_by_term() -> None:
     metas = [position(index, term) for index, term in [(100, 2), (9, 30), (9, 4)]]
     for meta in reversed(metas):
         taken(found, meta)
-    assert found.metas() == metas
+    assert found.list_metadata() == metas
     with pytest.raises(StartError, match="reading a snapshot failed: No such file"):
         found.open(position(9, 5))
 
@@ -96,15 +98,15 @@ def test_every_cut_is_refused() -> None:
     data = files.read(path)
     for cut in range(len(data)):
         files.put(path, data[:cut])
-        with pytest.raises(DamagedSnapshotError) as refused:
-            found.check(META)
+        with pytest.raises(CorruptSnapshotError) as refused:
+            found.verify(META)
         assert refused.value.exit_code == 65
         assert re.match(rf"{path}: damaged at byte \d+: the file ends ", str(refused.value))
         assert refused.value.offset <= cut
     for more in (b"\0", data):
         files.put(path, data + more)
-        with pytest.raises(DamagedSnapshotError, match="continues after its end"):
-            found.check(META)
+        with pytest.raises(CorruptSnapshotError, match="continues after its end"):
+            found.verify(META)
     files.put(path, data)
     assert content(found) == (META, EXTRA, CHUNKS)
 
@@ -119,11 +121,11 @@ def test_every_flipped_byte_is_refused() -> None:
         for byte in {data[at] ^ 1, data[at] ^ 0x80, 0, 255} - {data[at]}:
             files.put(path, data[:at] + bytes((byte,)) + data[at + 1 :])
             read: list[bytes] = []
-            with pytest.raises(DamagedSnapshotError) as refused, found.open(META) as reader:
+            with pytest.raises(CorruptSnapshotError) as refused, found.open(META) as reader:
                 read.extend(reader)
             assert read == CHUNKS[: len(read)]
             assert refused.value.offset <= at
-            assert found.metas() in ([], [META])
+            assert found.list_metadata() in ([], [META])
 
 
 def test_records_that_are_moved_repeated_or_left_out_are_refused() -> None:
@@ -140,8 +142,8 @@ def test_records_that_are_moved_repeated_or_left_out_are_refused() -> None:
     assert head + one + two + three + end == data
     for parts in ([two, one, three], [one, three, two], [one, two, two], [one, two], [one, three], []):
         files.put(path, b"".join((head, *parts, end)))
-        with pytest.raises(DamagedSnapshotError, match="doesn't match its checksum"):
-            found.check(META)
+        with pytest.raises(CorruptSnapshotError, match="doesn't match its checksum"):
+            found.verify(META)
 
 
 def encoded(data: bytes, *records: tuple[int, bytes]) -> bytes:
@@ -179,10 +181,10 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
     ]:
         files.put(path, content_)
         if message is None:
-            found.check(META)
+            found.verify(META)
             continue
         with pytest.raises(StartError, match=re.escape(message)) as refused:
-            found.check(META)
+            found.verify(META)
         assert refused.value.exit_code == exit_code
 
 
@@ -204,21 +206,21 @@ def test_a_header_that_is_whole_and_wrong(at: int, new: bytes, message: str, exi
     header = data[:at] + new + data[at + len(new) : 508]
     files.put(path, header + google_crc32c.value(header).to_bytes(4, "little") + data[512:])
     with pytest.raises(StartError, match=message) as refused:
-        snapshots(files).check(META)
+        snapshots(files).verify(META)
     assert refused.value.exit_code == exit_code
 
 
 def test_anybody_may_look() -> None:
     files = SimFiles(Random(1))
     path = taken(snapshots(files))
-    with SnapshotFiles(files, path.parent, None).read(path) as reader:
+    with SnapshotStore(files, path.parent, None).open_path(path) as reader:
         assert reader.owner == OWNER
     with pytest.raises(ValueError, match="owner"):
-        SnapshotFiles(files, DIRECTORY, None).begin(META, b"")
+        SnapshotStore(files, DIRECTORY, None).create_writer(META, b"")
 
 
 def calls_to_take_one(before: list[SnapshotMeta]) -> int:
-    """How many calls of ``Files`` that change anything a snapshot takes."""
+    """How many calls of ``FileSystem`` that change anything a snapshot takes."""
     files = SimFiles(Random(1))
     for meta in before:
         taken(snapshots(files), meta)
@@ -242,13 +244,13 @@ def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[Snapsho
             taken(snapshots(files), chunks=LARGE)
         files.crash(tear)
         found = snapshots(files)
-        assert set(before) <= set(found.metas()) <= {*before, META}
-        for meta in found.metas():
+        assert set(before) <= set(found.list_metadata()) <= {*before, META}
+        for meta in found.list_metadata():
             chunks = content(found, meta)[2]
             assert chunks == LARGE if meta not in before else chunks in ([b"before"], LARGE)
         assert calls < needed or content(found)[2] == LARGE
         found.remove_temporary()
-        assert len(files.names(DIRECTORY)) == len(found.metas())
+        assert len(files.list_directory(DIRECTORY)) == len(found.list_metadata())
         taken(found)
         assert content(found) == (META, EXTRA, CHUNKS)
 
@@ -258,7 +260,7 @@ def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
     files = SimFiles(Random(1))
     found = snapshots(files)
     taken(found, position(4))
-    writer = found.begin(META, EXTRA)
+    writer = found.create_writer(META, EXTRA)
     for chunk in CHUNKS[:nth]:
         writer.append(chunk)
     files.fail_writes = 1
@@ -271,16 +273,16 @@ def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
         writer.finish()
     writer.abort()
     writer.abort()
-    assert files.names(DIRECTORY) == [path.name for path in found.paths()]
-    assert found.metas() == [position(4)]
+    assert files.list_directory(DIRECTORY) == [path.name for path in found.list_paths()]
+    assert found.list_metadata() == [position(4)]
 
 
 def test_one_that_can_t_be_begun_leaves_nothing() -> None:
     files = FaultyFiles()
     files.is_full = True
     with pytest.raises(StartError, match="writing a snapshot failed: No space left on device"):
-        snapshots(files).begin(META, EXTRA)
-    assert files.names(DIRECTORY) == []
+        snapshots(files).create_writer(META, EXTRA)
+    assert files.list_directory(DIRECTORY) == []
 
 
 def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
@@ -290,28 +292,28 @@ def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
         files.fail_syncs = 1
         with pytest.raises(StartError, match="writing a snapshot failed: Input/output error"):
             taken(found, chunks=chunks)
-        assert (files.fail_syncs, found.metas()) == (0, [])
+        assert (files.fail_syncs, found.list_metadata()) == (0, [])
 
 
 def test_an_aborted_snapshot_leaves_nothing_and_a_finished_one_stays() -> None:
     files = SimFiles(Random(1))
     found = snapshots(files)
-    writer = found.begin(META, EXTRA)
+    writer = found.create_writer(META, EXTRA)
     writer.append(b"one")
     writer.abort()
-    assert files.names(DIRECTORY) == []
-    writer = found.begin(META, EXTRA)
+    assert files.list_directory(DIRECTORY) == []
+    writer = found.create_writer(META, EXTRA)
     assert writer.size_bytes == 512 + 12 + len(EXTRA)
     writer.finish()
     writer.abort()
-    assert found.metas() == [META]
+    assert found.list_metadata() == [META]
     with pytest.raises(ValueError, match="is finished"):
         writer.append(b"more")
 
 
 def test_two_of_one_position_don_t_meet_in_one_file() -> None:
     found = snapshots(SimFiles(Random(1)))
-    one, two = found.begin(META, b"1"), found.begin(META, b"2")
+    one, two = found.create_writer(META, b"1"), found.create_writer(META, b"2")
     one.append(b"one")
     two.append(b"two")
     two.finish()
@@ -322,7 +324,7 @@ def test_two_of_one_position_don_t_meet_in_one_file() -> None:
 
 def test_a_chunk_too_large_is_refused_before_it_is_written() -> None:
     files = SimFiles(Random(1))
-    writer = snapshots(files).begin(META, EXTRA)
+    writer = snapshots(files).create_writer(META, EXTRA)
     with pytest.raises(ValueError, match="a chunk has at most"):
         writer.append(bytes(MAX_CHUNK_BYTES + 1))
 
@@ -330,9 +332,9 @@ def test_a_chunk_too_large_is_refused_before_it_is_written() -> None:
 def test_one_that_was_set_aside_stays_so() -> None:
     files = SimFiles(Random(1))
     found = snapshots(files)
-    aside = found.set_aside(taken(found))
+    aside = found.quarantine(taken(found))
     files.crash(Tear.LOST)
-    assert (found.paths(), files.names(DIRECTORY)) == ([], [aside.name])
+    assert (found.list_paths(), files.list_directory(DIRECTORY)) == ([], [aside.name])
 
 
 def test_the_newest_are_kept_and_what_isn_t_ours_too() -> None:
@@ -341,16 +343,16 @@ def test_the_newest_are_kept_and_what_isn_t_ours_too() -> None:
     files.put(DIRECTORY / "snapshot-notes.snap", b"not ours")
     for index in range(1, 6):
         taken(found, position(index))
-    found.set_aside(found.paths()[0])
-    found.set_aside(found.paths()[3])
-    assert found.keep_newest(4) == 0, "there are three"
-    assert found.keep_newest(2) == 2
+    found.quarantine(found.list_paths()[0])
+    found.quarantine(found.list_paths()[3])
+    assert found.retain_newest(4) == 0, "there are three"
+    assert found.retain_newest(2) == 2
     files.crash(Tear.LOST)
-    assert found.metas() == [position(4), position(3)]
-    assert [name[-30:] for name in files.names(DIRECTORY)][2:] == [
+    assert found.list_metadata() == [position(4), position(3)]
+    assert [name[-30:] for name in files.list_directory(DIRECTORY)][2:] == [
         "0000000000000000001.snap.damaged"[-30:], "snapshot-notes.snap"
     ]  # fmt: skip
-    assert any(name.startswith("snapshot-00000000000000000005") for name in files.names(DIRECTORY))
+    assert any(name.startswith("snapshot-00000000000000000005") for name in files.list_directory(DIRECTORY))
 
 
 def test_a_read_that_fails_is_not_damage() -> None:
@@ -361,20 +363,22 @@ def test_a_read_that_fails_is_not_damage() -> None:
         with pytest.raises(StartError, match="reading a snapshot failed: Input/output error") as failed:
             next(reader)
     assert failed.value.exit_code == 74
-    assert not isinstance(failed.value, DamagedSnapshotError)
+    assert not isinstance(failed.value, CorruptSnapshotError)
 
 
 def test_another_node_s_snapshot_is_refused() -> None:
     files = SimFiles(Random(1))
     taken(snapshots(files))
     with pytest.raises(StartError, match="belongs to node 'n1', but this is node 'n2'"):
-        SnapshotFiles(files, DIRECTORY, FileOwner(CLUSTER, NodeId("n2"))).open(META)
+        SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NodeId("n2"))).open(META)
 
 
 def test_a_stream_is_the_file_byte_for_byte() -> None:
     files = SimFiles(Random(1))
     encoder = SnapshotEncoder(OWNER, META)
-    stream = b"".join([encoder.begin(EXTRA), *map(encoder.chunk, CHUNKS), encoder.end()])
+    stream = b"".join(
+        [encoder.encode_header(EXTRA), *map(encoder.encode_chunk, CHUNKS), encoder.encode_trailer()]
+    )
     assert stream == files.read(taken(snapshots(files)))
 
 
@@ -384,8 +388,8 @@ def test_a_file_of_any_name_can_be_read() -> None:
     files.put(path, files.read(taken(snapshots(files))))
     with SnapshotReader(files.open(path), path) as reader:
         assert (reader.owner, reader.meta, list(reader)) == (OWNER, META, CHUNKS)
-    with pytest.raises(DamagedSnapshotError, match="the file's name is snapshot-0"):
-        SnapshotFiles(files, path.parent, None).read(path)
+    with pytest.raises(CorruptSnapshotError, match="the file's name is snapshot-0"):
+        SnapshotStore(files, path.parent, None).open_path(path)
 
 
 @pytest.mark.parametrize(("at", "value"), [(44, 65), (45, 0xFF), (44, 0)])
@@ -396,5 +400,5 @@ def test_a_header_without_a_name_is_damaged(at: int, value: int) -> None:
     data[at] = value
     data[508:512] = struct.pack("<I", google_crc32c.value(bytes(data[:508])))
     files.put(path, bytes(data))
-    with pytest.raises(DamagedSnapshotError, match="byte 44: the node id is invalid"):
-        snapshots(files).check(META)
+    with pytest.raises(CorruptSnapshotError, match="byte 44: the node id is invalid"):
+        snapshots(files).verify(META)

@@ -17,8 +17,8 @@ from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import FileOwner
-from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.snapshot_files import SnapshotStore
+from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.storage.machine import all_of, start, take
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, open_wal, position, write
 
@@ -42,8 +42,8 @@ def node(last: int, *snapshots: int, drop: int = 0) -> SimFiles:
     return files
 
 
-def snapshots_in(files: SimFiles) -> SnapshotFiles:
-    return SnapshotFiles(files, DIRECTORY, FileOwner(CLUSTER, NODE))
+def snapshots_in(files: SimFiles) -> SnapshotStore:
+    return SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NODE))
 
 
 def indexes(opened: OpenedStorage) -> list[int]:
@@ -51,7 +51,7 @@ def indexes(opened: OpenedStorage) -> list[int]:
 
 
 def names(files: SimFiles, begin: str = "") -> list[str]:
-    return [name for name in files.names(DIRECTORY) if name.startswith(begin)]
+    return [name for name in files.list_directory(DIRECTORY) if name.startswith(begin)]
 
 
 def newest(files: SimFiles) -> Path:
@@ -59,7 +59,7 @@ def newest(files: SimFiles) -> Path:
 
 
 def contents(files: SimFiles) -> dict[str, bytes]:
-    return {name: files.read(DIRECTORY / name) for name in files.names(DIRECTORY)}
+    return {name: files.read(DIRECTORY / name) for name in files.list_directory(DIRECTORY)}
 
 
 def refusal(files: SimFiles) -> StartError:
@@ -91,7 +91,7 @@ def test_the_newest_snapshot_and_the_log_after_it(
         assert opened.snapshot == (None if used is None else position(used))
         assert opened.recovery.log.boundary.index == boundary
         assert indexes(opened) == [1, 2, 3, 4, 5, 6]
-        assert opened.set_aside == ()
+        assert opened.quarantined == ()
 
 
 def test_a_new_directory() -> None:
@@ -113,7 +113,7 @@ def test_every_cut_and_every_flipped_byte_of_the_newest_is_passed_over() -> None
         files.put(path, content)
         opened = start(files)
         assert (opened.snapshot, indexes(opened)) == (position(2), [1, 2, 3, 4])
-        (aside,) = opened.set_aside
+        (aside,) = opened.quarantined
         assert aside.startswith(f"{path}: byte ")
         assert files.read(path.with_name(path.name + ".damaged")) == content
 
@@ -142,7 +142,7 @@ def test_a_whole_log_needs_no_snapshot() -> None:
     opened = start(files)
     assert (opened.snapshot, indexes(opened)) == (None, [1, 2, 3, 4])
     assert names(files, "snapshot-") == [f"snapshot-{3:020}-{1:020}.snap.damaged"]
-    assert start(files).set_aside == ()
+    assert start(files).quarantined == ()
 
 
 def test_a_log_that_begins_later_needs_one() -> None:
@@ -199,7 +199,7 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
     refusal(files)
     files.put(path, data)
     start(files)
-    assert temporary.name not in files.names(DIRECTORY)
+    assert temporary.name not in files.list_directory(DIRECTORY)
 
 
 @pytest.mark.parametrize(
@@ -244,7 +244,7 @@ def install(opened: OpenedStorage) -> None:
 
 def snapshot_and_drop(opened: OpenedStorage) -> None:
     take(opened.snapshots, position(3), all_of(opened)[:3])
-    opened.snapshots.keep_newest(2)
+    opened.snapshots.retain_newest(2)
     opened.wal.drop_before(Index(2))
 
 
@@ -301,7 +301,7 @@ def test_a_crash_at_every_call_of_a_start(calls: int, tear: Tear) -> None:
     take(found, position(5), [entry(n) for n in range(1, 6)])
     take(found, position(7), [])
     files.put(newest(files), b"damaged")
-    found.begin(position(8), b"").append(b"half")
+    found.create_writer(position(8), b"").append(b"half")
     files.random.seed(calls)
     files.calls_until_power_cut = calls
     with suppress(PowerCut):
@@ -310,4 +310,4 @@ def test_a_crash_at_every_call_of_a_start(calls: int, tear: Tear) -> None:
     opened = start(files)
     assert (opened.snapshot, indexes(opened)) == (position(5), [1, 2, 3, 4, 5])
     assert opened.wal.incarnation >= 2
-    assert not [name for name in files.names(DIRECTORY) if name.endswith(".tmp")]
+    assert not [name for name in files.list_directory(DIRECTORY) if name.endswith(".tmp")]

@@ -19,7 +19,7 @@ from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.identity import NodeIdentity, write_identity
-from raftkv.storage.inspect import verify
+from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.recovery import NO_HARD_STATE
 from tests.support.scale import examples
 from tests.support.storage.machine import all_of, start, take
@@ -42,7 +42,7 @@ class StorageModel(RuleBasedStateMachine):
 
     def start(self, under_way: list[tuple[HardState, list[Entry]]]) -> None:
         """... to exactly what was acknowledged, or to one of ``under_way``."""
-        report = verify(DIRECTORY, self.files)
+        report = verify_data_dir(DIRECTORY, self.files)
         assert report["damage"] is None, report["damage"]
         self.opened = start(self.files, self.segment_bytes)
         self.wal = self.opened.wal
@@ -83,7 +83,7 @@ class StorageModel(RuleBasedStateMachine):
         index = data.draw(st.integers(max(1, self.final), len(entries)), label="index")
         self.final = index
         take(self.opened.snapshots, self.meta(entries, index), entries[:index])
-        self.opened.snapshots.keep_newest(2)
+        self.opened.snapshots.retain_newest(2)
 
     @precondition(lambda self: self.entries)
     @rule(data=st.data())
@@ -92,7 +92,7 @@ class StorageModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), newest=st.booleans())
     def drop(self, data: st.DataObject, newest: bool) -> None:
-        metas = self.opened.snapshots.metas()
+        metas = self.opened.snapshots.list_metadata()
         covered = 0 if not metas else metas[0].index if newest else metas[-1].index
         self.wal.drop_before(Index(data.draw(st.integers(0, covered), label="index")))
 
@@ -119,7 +119,7 @@ class StorageModel(RuleBasedStateMachine):
 
         def work() -> None:
             take(self.opened.snapshots, boundary, covered)
-            self.opened.snapshots.keep_newest(2)
+            self.opened.snapshots.retain_newest(2)
             self.wal.commit([StorageWrite(hard_state, (), boundary)])
 
         return hard_state, entries, work
@@ -172,7 +172,7 @@ class StorageModel(RuleBasedStateMachine):
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             self.snapshot_of(data, self.entries)
-            self.wal.drop_before(self.opened.snapshots.metas()[-1].index)
+            self.wal.drop_before(self.opened.snapshots.list_metadata()[-1].index)
         self.crash(tear, [])
 
     @rule(calls=st.integers(0, 12), tear=TEARS)
@@ -187,27 +187,27 @@ class StorageModel(RuleBasedStateMachine):
     def lose_power_while_stopping(self, calls: int, tear: Tear | None) -> None:
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
-            self.wal.stop()
+            self.wal.close_cleanly()
         self.crash(tear, [])
 
     @rule(tear=st.none() | TEARS)
     def end(self, tear: Tear | None) -> None:
         self.crash(tear, [])
 
-    @precondition(lambda self: self.opened.snapshots.paths())
+    @precondition(lambda self: self.opened.snapshots.list_paths())
     @rule(data=st.data())
     def damage_the_newest(self, data: st.DataObject) -> None:
         """Started from the older one, if the log begins before its end, or refused; never anything else."""
         self.files.kill()
-        path, *older = self.opened.snapshots.paths()
+        path, *older = self.opened.snapshots.list_paths()
         sound = self.files.read(path)
         at = data.draw(st.integers(0, len(sound) - 1), label="at")
         self.files.put(path, sound[:at] + bytes((sound[at] ^ 1,)) + sound[at + 1 :])
-        begins = verify(DIRECTORY, self.files)["log"]["begins_after_index"]
-        covered = self.opened.snapshots.read(older[0]).meta.index if older else 0
+        begins = verify_data_dir(DIRECTORY, self.files)["log"]["begins_after_index"]
+        covered = self.opened.snapshots.open_path(older[0]).meta.index if older else 0
         if begins <= covered:
             self.start([])
-            assert self.opened.set_aside
+            assert self.opened.quarantined
             return
         with pytest.raises(StartError, match=f"^{path}: damaged at byte "):
             start(self.files, self.segment_bytes)

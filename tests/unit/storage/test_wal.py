@@ -9,8 +9,8 @@ import pytest
 
 from raftkv.consensus.types import HardState, NodeId, Term
 from raftkv.errors import StartError
-from raftkv.storage.disk import OsFiles
-from raftkv.storage.inspect import dump
+from raftkv.storage.disk import OsFileSystem
+from raftkv.storage.inspect import dump_wal
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.record import RecordType
 from raftkv.storage.recovery import RecoveredLog
@@ -30,7 +30,7 @@ from tests.support.storage.samples import (
 
 
 def segments(files: FaultyFiles) -> list[str]:
-    return [name for name in files.names(DIRECTORY) if name.endswith(".log")]
+    return [name for name in files.list_directory(DIRECTORY) if name.endswith(".log")]
 
 
 def test_a_new_log_is_empty() -> None:
@@ -116,7 +116,7 @@ def test_segments_roll_and_repeat_what_recovery_needs() -> None:
     assert len(names) > 2
     files.crash(Tear.LOST)
     for name in names[1:]:
-        header_batch = [line for line in dump(DIRECTORY, files) if line.file == name][:4]
+        header_batch = [line for line in dump_wal(DIRECTORY, files) if line.file == name][:4]
         assert [line.type for line in header_batch] == [
             RecordType.BOOT, RecordType.HARD_STATE, RecordType.POSITION, RecordType.COMMIT,
         ]  # fmt: skip
@@ -169,7 +169,7 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
     assert temporary in files.paths
     files.put(DIRECTORY / segments(files)[0], sound)
     open_wal(files)
-    assert files.names(DIRECTORY) == [MANIFEST_NAME, "notes.tmp", *segments(files)]
+    assert files.list_directory(DIRECTORY) == [MANIFEST_NAME, "notes.tmp", *segments(files)]
 
 
 def test_another_node_s_or_cluster_s_directory_is_refused() -> None:
@@ -253,7 +253,7 @@ def test_a_full_disk_while_rolling_stops_the_log() -> None:
 
 
 def test_on_the_real_file_system(tmp_path: Path) -> None:
-    files = OsFiles()
+    files = OsFileSystem()
     for life in range(3):
         wal, recovered = open_wal(files, tmp_path, segment_bytes=2000)
         assert wal.incarnation == life + 1
@@ -278,5 +278,5 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
 def test_a_directory_that_can_t_be_read_is_refused(tmp_path: Path) -> None:
     (tmp_path / "wal-0000000001-00000000000000000001.log").mkdir()
     with pytest.raises(StartError, match="reading the log failed: Is a directory") as refused:
-        open_wal(OsFiles(), tmp_path)
+        open_wal(OsFileSystem(), tmp_path)
     assert refused.value.exit_code == 74

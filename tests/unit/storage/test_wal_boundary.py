@@ -9,9 +9,9 @@ import pytest
 from raftkv.consensus.types import NO_SNAPSHOT, Index, NodeId, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
-from raftkv.storage.inspect import dump
-from raftkv.storage.record import Commit, RecordType, encode_commit
-from raftkv.storage.recovery import RecoveredLog, Recovery
+from raftkv.storage.inspect import dump_wal
+from raftkv.storage.record import CommitPayload, RecordType, encode_commit
+from raftkv.storage.recovery import RecoveredLog, WalRecovery
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import HEADER_BYTES, decode_header, segment_paths
 from raftkv.storage.wal import Wal
@@ -21,7 +21,7 @@ ONE_EACH = 600  # bytes a segment, so that a batch of one large entry fills it
 
 
 def segments(files: SimFiles) -> list[int]:
-    return [int(name[4:14]) for name in files.names(DIRECTORY) if name.endswith(".log")]
+    return [int(name[4:14]) for name in files.list_directory(DIRECTORY) if name.endswith(".log")]
 
 
 def log(last: int, *, files: SimFiles | None = None) -> tuple[SimFiles, Wal]:
@@ -33,19 +33,19 @@ def log(last: int, *, files: SimFiles | None = None) -> tuple[SimFiles, Wal]:
     return files, wal
 
 
-def reopened(files: SimFiles) -> Recovery:
+def reopened(files: SimFiles) -> WalRecovery:
     files.crash(Tear.LOST)
     return open_wal(files, segment_bytes=ONE_EACH)[1]
 
 
 def lose(files: SimFiles, count: int) -> None:
     """The first ``count`` segments, as when the power goes while more are removed."""
-    for path in segment_paths(DIRECTORY, files.names(DIRECTORY))[:count]:
+    for path in segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[:count]:
         files.unlink(path)
     files.sync_directory(DIRECTORY)
 
 
-def state(recovered: Recovery) -> tuple[SnapshotMeta, list[int]]:
+def state(recovered: WalRecovery) -> tuple[SnapshotMeta, list[int]]:
     return recovered.log.boundary, indexes(recovered)
 
 
@@ -182,8 +182,8 @@ def test_a_boundary_at_an_entry_that_is_there_leaves_the_log_as_it_is(index: int
 
 def test_a_boundary_of_an_earlier_version_at_an_entry_that_is_there_keeps_what_follows() -> None:
     log = RecoveredLog()
-    assert all(log.put(entry(index)) for index in range(1, 5))
-    assert log.begin_after(position(2))
+    assert all(log.append_or_replace(entry(index)) for index in range(1, 5))
+    assert log.set_boundary(position(2))
     assert (log.boundary, log.entries) == (position(2), [entry(3), entry(4)])
 
 
@@ -201,7 +201,7 @@ def test_a_boundary_below_where_the_log_stood_when_its_segment_was_begun(gone: i
 def test_order_within_a_write() -> None:
     files, wal = log(2)
     wal.commit([write(entry(8, term=2), entry(9, term=2), term=3, boundary=position(7, 2))])
-    types = [line.type for line in dump(DIRECTORY, files)]
+    types = [line.type for line in dump_wal(DIRECTORY, files)]
     assert types[-5:] == [
         RecordType.HARD_STATE, RecordType.BOUNDARY, RecordType.ENTRY, RecordType.ENTRY, RecordType.COMMIT,
     ]  # fmt: skip
@@ -234,14 +234,14 @@ def test_entries_must_follow_a_boundary() -> None:
 
 def strip_positions(files: SimFiles) -> None:
     """Make of all segments what a version before there were POSITION records wrote."""
-    for path in segment_paths(DIRECTORY, files.names(DIRECTORY)):
+    for path in segment_paths(DIRECTORY, files.list_directory(DIRECTORY)):
         data = files.read(path)
         header = decode_header(data, path)
         scan = SegmentScan(path, data, header, is_last=True)
         first = next(scan.batches())
         kept = [record for record in first.records if record.type != RecordType.POSITION]
         raw = b"".join(data[record.offset : record.end] for record in kept)
-        commit = encode_commit(header.salt, Commit(first.number, len(kept), 0))
+        commit = encode_commit(header.salt, CommitPayload(first.number, len(kept), 0))
         file = files.create(path)
         file.append(data[:HEADER_BYTES] + raw + commit + data[first.commit.end :])
         file.sync()
@@ -259,7 +259,7 @@ def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_d
         wal.commit([write(entry(index, bytes(300)))])
     assert wal.drop_before(Index(5)) == 0, "the second couldn't be the first if the power went then"
     assert indexes(reopened(files)) == [1, 2, 3, 4, 5]
-    files.unlink(segment_paths(DIRECTORY, files.names(DIRECTORY))[0])
+    files.unlink(segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[0])
     with pytest.raises(StartError, match="begins at index 2, but the previous segment ends at 0"):
         open_wal(files)
 

@@ -12,9 +12,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
 from raftkv.errors import StartError
-from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
-from raftkv.storage.inspect import verify
-from raftkv.storage.recovery import RecoveredLog, Recovery, recover
+from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
+from raftkv.storage.inspect import verify_data_dir
+from raftkv.storage.recovery import RecoveredLog, WalRecovery, recover
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
@@ -36,19 +36,19 @@ class WalModel(RuleBasedStateMachine):
         self.segment_bytes = segment_bytes
         self.acknowledged = RecoveredLog()
         self.under_way: RecoveredLog | None = None  # with the batch that was written but not acknowledged
-        identity = open_identity(self.files, DIRECTORY, NODE)
-        begin_log(self.files, DIRECTORY, identity, NewCluster(CLUSTER, {NodeId("n2"): "n2:1"}))
+        identity = load_or_create_identity(self.files, DIRECTORY, NODE)
+        initialize_log(self.files, DIRECTORY, identity, InitialClusterState(CLUSTER, {NodeId("n2"): "n2:1"}))
         self.incarnation = recover(self.files, DIRECTORY, FileOwner(CLUSTER, NODE)).incarnation
         self.start()
 
-    def open(self) -> tuple[Wal, Recovery]:
+    def open(self) -> tuple[Wal, WalRecovery]:
         """Open the log with a manifest, as a node does."""
         owner = FileOwner(CLUSTER, NODE)
         recovery = recover(self.files, DIRECTORY, owner)
         return Wal.resume(self.files, DIRECTORY, owner, recovery, self.segment_bytes), recovery
 
     def start(self) -> None:
-        report = verify(DIRECTORY, self.files)
+        report = verify_data_dir(DIRECTORY, self.files)
         assert report["damage"] is None
         self.wal: Wal | None
         self.wal, recovered = self.open()

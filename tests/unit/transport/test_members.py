@@ -37,7 +37,7 @@ def names(node: Node) -> list[str]:
 async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
     one, two = Node("n1", {}), Node("n2", {})
     async with running(one, two):
-        one.network.publish({"of": "n1"})
+        one.network.publish_status({"of": "n1"})
         one.set_peers(two)
         two.set_peers(one)
         await until(lambda: one.connected() and two.connected())

@@ -91,22 +91,22 @@ async def test_views_and_status() -> None:
             None,
             None,
         )
-        two.network.publish({"role": "follower"})
+        two.network.publish_status({"role": "follower"})
         await until(lambda: one.connected() and one.network.views()[0].status is not None)
         view = one.network.views()[0]
         assert (view.node, view.address, view.client_url) == ("n2", two.address, "http://n2:8001")
         assert view.status == {"role": "follower"}
         assert view.status_age_ms is not None
         assert view.status_age_ms >= 0
-        two.network.publish({"role": "candidate"})
-        two.network.publish({"role": "leader", "peers": [1, None]})
+        two.network.publish_status({"role": "candidate"})
+        two.network.publish_status({"role": "leader", "peers": [1, None]})
         await until(lambda: one.network.views()[0].status == {"role": "leader", "peers": [1, None]})
 
 
 async def test_the_latest_status_goes_out_again_on_a_new_link() -> None:
     one, two = pair()
     async with running(one, two):
-        one.network.publish({"run": 1})
+        one.network.publish_status({"run": 1})
         await until(lambda: two.network.views()[0].status == {"run": 1})
         await two.network.close()
         again = Node("n2", {"n1": one.address}, port=two.port, incarnation=2)

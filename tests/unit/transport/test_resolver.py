@@ -12,7 +12,7 @@ import pytest
 from raftkv.base.resolver import CACHE_TTL_S, SharedResolver
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.discovery import _resolve_any, http_discovery
+from raftkv.server.bootstrap.discovery import _resolve_any_host, http_discovery
 from raftkv.transport.peers import Route
 from raftkv.transport.port import ask_archive
 
@@ -95,7 +95,7 @@ async def test_peer_error_names_dns() -> None:
 
 async def test_join_waits_for_first_address_only(dns: FakeDns) -> None:
     async with asyncio.timeout(11):
-        await _resolve_any(["http://dead", "http://invalid:port", "http://slow"])
+        await _resolve_any_host(["http://dead", "http://invalid:port", "http://slow"])
     assert await resolve("slow") == dns.ip
     await asyncio.sleep(60)
 

@@ -50,7 +50,7 @@ async def test_an_idle_link_sends_at_once_without_a_task() -> None:
         await until(lambda: one.bulk_up and two.bulk_up)
         tasks = asyncio.all_tasks()
         one.network.send([envelope("n1", "n2", 1), envelope("n1", "n2", 2)])
-        one.network.publish({"n": 1})
+        one.network.publish_status({"n": 1})
         assert one.network._links[two.name].main.queue.take() is None
         assert asyncio.all_tasks() == tasks
         await until(lambda: two.network.views()[0].status)

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftkv.verify import check, linearizability
-from raftkv.verify.history import Action, Delete, Get, Operation, Put, Read, RecordedOutcome, Result
+from raftkv.verify.history import Action, Delete, Get, Operation, Put, ReadResult, RecordedOutcome, Result
 from raftkv.verify.models import KeyValue, Register
 from raftkv.verify.verdict import CheckResult
 from tests.support.scale import spread
@@ -112,6 +112,6 @@ def test_no_state_is_tried_twice() -> None:
 
 
 def test_the_first_bad_key_ends_it() -> None:
-    bad = Operation("c", Get(b"b"), 0, 1, RecordedOutcome.OK, Read(None, None))
+    bad = Operation("c", Get(b"b"), 0, 1, RecordedOutcome.OK, ReadResult(None, None))
     made = [*hopeless(), bad, put("c", "b=1", 2, 3), replace(bad, call=4, end=5)]
     assert linearizability.check(made, Register(), timeout_s=60).result is CheckResult.NOT_LINEARIZABLE

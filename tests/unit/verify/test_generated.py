@@ -19,16 +19,16 @@ from raftkv.verify.history import (
     Cas,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     Item,
-    Listed,
+    ListResult,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
     Result,
-    Written,
+    WriteResult,
 )
 from raftkv.verify.models import Model, Register
 from tests.support.scale import examples
@@ -50,29 +50,33 @@ def changed(random: Random, result: Result) -> Result:
         return max(0, (number or 0) + shift)
 
     match result:
-        case Written(revision, version):
-            return random.choice((Written(other(revision), version), Written(revision, other(version))))
-        case Deleted(deleted, revision):
-            return random.choice((Deleted(1 - deleted, revision), Deleted(deleted, other(revision))))
+        case WriteResult(revision, version):
+            return random.choice(
+                (WriteResult(other(revision), version), WriteResult(revision, other(version)))
+            )
+        case DeleteResult(deleted, revision):
+            return random.choice(
+                (DeleteResult(1 - deleted, revision), DeleteResult(deleted, other(revision)))
+            )
         case ConditionNotMet(mod, revision):
             return random.choice(
                 (
                     ConditionNotMet(other(mod), revision),
                     ConditionNotMet(mod, other(revision)),
-                    Written(revision),
+                    WriteResult(revision),
                 )
             )
-        case Read(None, revision):
-            return Read(None, other(revision))
-        case Read(item, revision) if item is not None:
+        case ReadResult(None, revision):
+            return ReadResult(None, other(revision))
+        case ReadResult(item, revision) if item is not None:
             name = random.choice(("value", "create_revision", "mod_revision", "version", "item", "revision"))
             if name in ("item", "revision"):
-                return Read(None, revision) if name == "item" else Read(item, other(revision))
+                return ReadResult(None, revision) if name == "item" else ReadResult(item, other(revision))
             value = b"%d" % random.randrange(6) if name == "value" else other(getattr(item, name))
-            return Read(replace(item, **{name: value}), revision)
-        case Listed(items, more, revision):
+            return ReadResult(replace(item, **{name: value}), revision)
+        case ListResult(items, more, revision):
             kept = tuple(item for item in items if random.random() < 0.7)
-            return random.choice((Listed(kept, more, revision), Listed(items, more, other(revision))))
+            return random.choice((ListResult(kept, more, revision), ListResult(items, more, other(revision))))
     raise AssertionError(result)
 
 
@@ -85,8 +89,8 @@ def mutated(random: Random, made: History) -> History:
     operation = made[place]
     assert operation.result is not None
     result = changed(random, operation.result)
-    if isinstance(result, Written) and isinstance(operation.action, Delete):
-        result = Deleted(1, result.revision)
+    if isinstance(result, WriteResult) and isinstance(operation.action, Delete):
+        result = DeleteResult(1, result.revision)
     return [*made[:place], replace(operation, result=result), *made[place + 1 :]]
 
 
@@ -112,7 +116,7 @@ def fits_machine(order: tuple[Operation, ...]) -> bool:
 
 
 def _same(truth: Result, told: Result | None) -> bool:
-    if isinstance(truth, Written) and isinstance(told, Written) and told.version is None:
+    if isinstance(truth, WriteResult) and isinstance(told, WriteResult) and told.version is None:
         return truth.revision == told.revision
     return told is None or truth == told
 
@@ -182,18 +186,18 @@ def test_a_register_is_searched_exactly(seed: int, size: int, overlap: float) ->
         result: Result
         match action:
             case Get():
-                result = Read(random.choice((None, Item(seen))))
+                result = ReadResult(random.choice((None, Item(seen))))
             case Delete():
-                result = Deleted(random.randrange(2))
+                result = DeleteResult(random.randrange(2))
             case Cas():
-                result = random.choice((Written(), ConditionNotMet()))
+                result = random.choice((WriteResult(), ConditionNotMet()))
             case _:
-                result = Written()
+                result = WriteResult()
         call, end = moment - random.random() * overlap, moment + random.random() * overlap
         is_lost = random.random() < 0.2
         outcome = RecordedOutcome.UNKNOWN if is_lost else RecordedOutcome.OK
         made.append(
             Operation("c", action, call, LOST if is_lost else end, outcome, None if is_lost else result)
         )
-    made = [o for o in made if o.outcome is RecordedOutcome.OK or not o.reads_only]
+    made = [o for o in made if o.outcome is RecordedOutcome.OK or not o.is_read_only]
     assert bool(linearizability.check(made, Register())) is explained(made, fits_model(Register()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.verify import linearizability, revisions
-from raftkv.verify.history import Cas, ConditionNotMet, Operation, Written
+from raftkv.verify.history import Cas, ConditionNotMet, Operation, WriteResult
 from raftkv.verify.models import Register
 from raftkv.verify.verdict import CheckResult
 from tests.support.verify.notation import ABSENT, LOST, at, delete, get, operation, page, put
@@ -272,7 +272,7 @@ def test_a_refusal_names_who_and_why(name: str) -> None:
 def cas(client: str, expected: str, value: str, call: float, end: float, *, done: bool) -> Operation:
     action = Cas(b"a", expected.encode(), value.encode())
     return operation(
-        client, action, call, end, None if end == LOST else Written() if done else ConditionNotMet()
+        client, action, call, end, None if end == LOST else WriteResult() if done else ConditionNotMet()
     )
 
 

@@ -17,9 +17,9 @@ from raftkv.verify.history import (
     Item,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
-    Written,
+    WriteResult,
 )
 from raftkv.verify.jsonl import BadHistory, read_history, write_history
 from tests.support.verify.histories import history
@@ -46,8 +46,8 @@ def test_bytes_that_are_no_text_and_what_is_rare() -> None:
     condition = Condition(ConditionKind.REVISION_NOT_IN, (3,))
     made = [
         Operation("c", Put(b"\xff", b"\x00\xfe", condition), 0, 1, RecordedOutcome.FAIL),
-        Operation("c", Cas("ü\n".encode(), b"", b"2"), 0, 1, RecordedOutcome.OK, Written()),
-        Operation("c", Get(b"a", stale=True), 0, 1, RecordedOutcome.OK, Read(Item(), 0)),
+        Operation("c", Cas("ü\n".encode(), b"", b"2"), 0, 1, RecordedOutcome.OK, WriteResult()),
+        Operation("c", Get(b"a", stale=True), 0, 1, RecordedOutcome.OK, ReadResult(Item(), 0)),
     ]
     lines = list(write_history(made))
     assert all(line.count("\n") == 1 for line in lines)
@@ -56,7 +56,7 @@ def test_bytes_that_are_no_text_and_what_is_rare() -> None:
 
 def test_a_line_as_a_person_writes_it() -> None:
     (operation,) = read_history(["\n", json.dumps(GOOD), ""])
-    assert operation == Operation("c1", Put(b"a", b"1"), 0.5, 1.0, RecordedOutcome.OK, Written(1, 1))
+    assert operation == Operation("c1", Put(b"a", b"1"), 0.5, 1.0, RecordedOutcome.OK, WriteResult(1, 1))
 
 
 WRONG: list[tuple[dict[str, object], str]] = [

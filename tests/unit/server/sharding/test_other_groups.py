@@ -14,9 +14,9 @@ from raftkv.base.cluster_id import FORWARDED
 from raftkv.client.http.transport import NoReply, NotSent, Response
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
-from raftkv.server.os_environment import max_connections, max_forwarded
-from raftkv.server.sharding.group_connections import Connections
-from raftkv.server.sharding.other_groups import HttpGroups
+from raftkv.server.os_environment import max_connections, max_group_connections
+from raftkv.server.sharding.group_connections import GroupConnectionPool
+from raftkv.server.sharding.group_transport import HttpGroupTransport
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 from tests.support.server.other_group import GET, OWN, PUT, REPEATABLE, THEIRS, Node
 from tests.support.virtual_time import MemoryLoop
@@ -30,7 +30,7 @@ class Group:
 
     first: Node
     second: Node
-    others: HttpGroups
+    others: HttpGroupTransport
 
     @property
     def urls(self) -> list[str]:
@@ -51,7 +51,7 @@ def now() -> float:
 
 @pytest.fixture
 async def group(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
-    others = HttpGroups(None, lambda: [ROOT_TOKEN, "the-next-one"], 4)
+    others = HttpGroupTransport(None, lambda: [ROOT_TOKEN, "the-next-one"], 4)
     monkeypatch.setattr(others, "own_identity", lambda: OWN)
     async with Node().listening() as first, Node().listening() as second:
         yield Group(first, second, others)
@@ -140,7 +140,7 @@ async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node is asked again, but its refusal says nothing about the first copy."""
-    keeping = replace(group, others=HttpGroups(None, lambda: [ROOT_TOKEN], 16))
+    keeping = replace(group, others=HttpGroupTransport(None, lambda: [ROOT_TOKEN], 16))
     monkeypatch.setattr(keeping.others, "own_identity", lambda: OWN)
     assert await keeping.status_of(REPEATABLE) == 200
     group.first.status = group.second.status = 503
@@ -208,13 +208,15 @@ async def test_a_later_refusal_does_not_deny_an_earlier_attempt(group: Group, la
 async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def open_one(connections: Connections, url: str, request: Forwarded, timeout_s: float) -> Response:
+    async def open_one(
+        connections: GroupConnectionPool, url: str, request: Forwarded, timeout_s: float
+    ) -> Response:
         if url == group.second.url and request.method == "PUT":
             raise Overloaded("no connection is free")
         return await original(connections, url, request, timeout_s)
 
-    original, group.first.status = Connections.open, 0
-    monkeypatch.setattr(Connections, "open", open_one)
+    original, group.first.status = GroupConnectionPool.send_request, 0
+    monkeypatch.setattr(GroupConnectionPool, "send_request", open_one)
     with pytest.raises(RaftkvError) as failed:
         await group.send(REPEATABLE)
     assert failed.value.outcome is Outcome.UNKNOWN
@@ -229,39 +231,43 @@ async def test_a_write_whose_connection_breaks_is_sent_once(group: Group, method
 
 
 async def test_only_repeatable_requests_reuse_connections(group: Group) -> None:
-    with_room = Connections(None, 4)
+    with_room = GroupConnectionPool(None, 4)
     for request, connections in ((GET, 1), (REPEATABLE, 1), (PUT, 2), (PUT, 3), (GET, 3)):
-        with closing(await with_room.open(group.first.url, request, 60)) as response:
+        with closing(await with_room.send_request(group.first.url, request, 60)) as response:
             await response.read()
         assert len(group.first.writers) == connections
     await with_room.close()
 
 
 async def test_idle_connections_count_towards_the_limit(group: Group) -> None:
-    four = Connections(None, 4)
-    with closing(await four.open(group.first.url, GET, 60)) as response:
+    four = GroupConnectionPool(None, 4)
+    with closing(await four.send_request(group.first.url, GET, 60)) as response:
         await response.read()
-    watches = [await four.open(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(3)]
+    watches = [
+        await four.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(3)
+    ]
     with pytest.raises(Overloaded):
-        await four.open(group.second.url, GET, 0)
+        await four.send_request(group.second.url, GET, 0)
     for watch in watches:
         watch.close()
     await four.close()
 
 
 async def test_a_connection_that_was_closed_as_idle_is_free_again(group: Group) -> None:
-    four = Connections(None, 4)
-    with closing(await four.open(group.first.url, GET, 60)) as response:
+    four = GroupConnectionPool(None, 4)
+    with closing(await four.send_request(group.first.url, GET, 60)) as response:
         await response.read()
     await asyncio.sleep(60)
-    watches = [await four.open(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(4)]
+    watches = [
+        await four.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(4)
+    ]
     assert [watch.status for watch in watches] == [200] * 4
     await four.close()
 
 
 async def test_only_a_quarter_of_the_connections_are_kept_alive(group: Group) -> None:
-    eight = Connections(None, 8)
-    for response in [await eight.open(group.first.url, GET, 60) for _ in range(8)]:
+    eight = GroupConnectionPool(None, 8)
+    for response in [await eight.send_request(group.first.url, GET, 60) for _ in range(8)]:
         with closing(response):
             await response.read()
     await asyncio.sleep(1)
@@ -271,28 +277,28 @@ async def test_only_a_quarter_of_the_connections_are_kept_alive(group: Group) ->
 
 async def test_a_write_that_is_cut_off_by_a_stop_has_an_unknown_outcome(group: Group) -> None:
     """Its connection was reused, so the transport would try another one."""
-    four = Connections(None, 4)
-    with closing(await four.open(group.first.url, GET, 60)) as response:
+    four = GroupConnectionPool(None, 4)
+    with closing(await four.send_request(group.first.url, GET, 60)) as response:
         await response.read()
     group.first.hangs = True
-    writing = asyncio.create_task(four.open(group.first.url, REPEATABLE, 60))
+    writing = asyncio.create_task(four.send_request(group.first.url, REPEATABLE, 60))
     await asyncio.sleep(1)
     await four.close()
     with pytest.raises(NoReply, match="stopping"):
         await writing
     with pytest.raises(NotSent, match="stopping"):
-        await four.open(group.first.url, PUT, 60)
+        await four.send_request(group.first.url, PUT, 60)
 
 
 async def test_a_write_has_an_unknown_outcome_only_once_it_has_a_connection(
     group: Group, loop: MemoryLoop
 ) -> None:
-    four = Connections(None, 4)
+    four = GroupConnectionPool(None, 4)
     loop.sockets.cuts[str(urlsplit(group.first.url).port)] += 1
     group.second.hangs = True
     for url, failure in ((group.first.url, NotSent), ("http://[", NotSent), (group.second.url, NoReply)):
         with pytest.raises(failure):
-            await four.open(url, PUT, 5)
+            await four.send_request(url, PUT, 5)
     await four.close()
 
 
@@ -303,9 +309,9 @@ async def test_a_stream_that_stalls_fails(group: Group) -> None:
 
 
 async def test_a_response_that_is_dropped_frees_its_connection(group: Group) -> None:
-    one = Connections(None, 1)
+    one = GroupConnectionPool(None, 1)
     for _ in range(2):
-        assert (await one.open(group.first.url, GET._replace(path="/v1/watch"), 60)).status == 200
+        assert (await one.send_request(group.first.url, GET._replace(path="/v1/watch"), 60)).status == 200
     await one.close()
 
 
@@ -340,5 +346,5 @@ def test_clients_and_other_groups_share_the_open_files(
     monkeypatch: pytest.MonkeyPatch, open_files: int, forwarded: int
 ) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
-    assert max_forwarded(0) == forwarded
+    assert max_group_connections(0) == forwarded
     assert max_connections(0) + forwarded <= open_files - 256

@@ -9,7 +9,7 @@ from tools.bench.cpu_profile import Profile, part_of, shares_of, table
 LOOP = ["run (uvloop/__init__.py:48)", "RequestHandler.data_received (aiohttp/web_protocol.py:446)"]
 FAST_PATH = [*LOOP, "_Sieve.feed_data (raftkv/api/http/connection.py:129)"]
 PLAIN = [*FAST_PATH, "Plain.take (raftkv/api/plain.py:60)"]
-TURN = ["run (uvloop/__init__.py:48)", "Driver._turn (raftkv/server/driver.py:200)"]
+TURN = ["run (uvloop/__init__.py:48)", "Driver._run_turn (raftkv/server/driver.py:200)"]
 
 
 @pytest.mark.parametrize(

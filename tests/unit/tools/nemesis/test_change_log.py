@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from raftkv.verify.history import Delete, Deleted, History, Operation, Put, RecordedOutcome, Written
+from raftkv.verify.history import Delete, DeleteResult, History, Operation, Put, RecordedOutcome, WriteResult
 from tests.support.tools.nemesis_histories import change_log, request, revision_times
 from tools.nemesis.change_log import Change, ChangeLog, check_history
 from tools.nemesis.request_log import RevisionTimes
@@ -16,12 +16,12 @@ LOG = change_log((1, "w/x", "0"), (2, "a", "1"), (4, "a", "2"), (5, "a", None), 
 
 def put(revision: int, value: str, version: int, call: float = 0.0) -> Operation:
     return Operation(
-        "c", Put(b"a", value.encode()), call, call + 1, RecordedOutcome.OK, Written(revision, version)
+        "c", Put(b"a", value.encode()), call, call + 1, RecordedOutcome.OK, WriteResult(revision, version)
     )
 
 
 UNKNOWN_DELETE = Operation("c", Delete(b"a"), 0.0, math.inf, RecordedOutcome.UNKNOWN)
-DELETED = Operation("c", Delete(b"a"), 0.0, 1.0, RecordedOutcome.OK, Deleted(1, 5))
+DELETED = Operation("c", Delete(b"a"), 0.0, 1.0, RecordedOutcome.OK, DeleteResult(1, 5))
 NEVER = RevisionTimes([])
 
 

@@ -8,15 +8,15 @@ import pytest
 
 from raftkv.verify.history import (
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     History,
     Item,
     Operation,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
-    Written,
+    WriteResult,
 )
 from tools.nemesis.final_state import Data, NodeState, compare_states, find_lost_writes
 from tools.nemesis.recovery import Recovery, recovery_of
@@ -63,11 +63,11 @@ def put(value: bytes, revision: int | None, version: int = 1) -> Operation:
     """Of the key ``a``. Without a revision, the outcome is unknown."""
     if revision is None:
         return Operation("c", Put(b"a", value), 0.0, math.inf, RecordedOutcome.UNKNOWN)
-    return Operation("c", Put(b"a", value), 0.0, 1.0, RecordedOutcome.OK, Written(revision, version))
+    return Operation("c", Put(b"a", value), 0.0, 1.0, RecordedOutcome.OK, WriteResult(revision, version))
 
 
 def delete(revision: int) -> Operation:
-    return Operation("c", Delete(b"a"), 0.0, 1.0, RecordedOutcome.OK, Deleted(1, revision))
+    return Operation("c", Delete(b"a"), 0.0, 1.0, RecordedOutcome.OK, DeleteResult(1, revision))
 
 
 TWO = ("n1", "n2")
@@ -81,7 +81,7 @@ A2 = {b"a": Item(b"y", 1, 2, 2)}
         ([put(b"x", 1), delete(2)], {}),
         ([put(b"x", 1), put(b"y", None)], A2),  # the unknown write came later
         ([put(b"x", 1), put(b"y", None)], {}),  # this is left to the linearizability checker
-        ([Operation("c", Get(b"z"), 0.0, 1.0, RecordedOutcome.OK, Read(None, 9))], {}),
+        ([Operation("c", Get(b"z"), 0.0, 1.0, RecordedOutcome.OK, ReadResult(None, 9))], {}),
     ],
     ids=["put", "delete", "unknown put", "unknown", "read"],
 )

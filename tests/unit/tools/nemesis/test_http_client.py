@@ -17,16 +17,16 @@ from raftkv.verify.history import (
     ConditionKind,
     ConditionNotMet,
     Delete,
-    Deleted,
+    DeleteResult,
     Get,
     Item,
     List,
-    Listed,
+    ListResult,
     Put,
-    Read,
+    ReadResult,
     RecordedOutcome,
     Result,
-    Written,
+    WriteResult,
 )
 from tests.support.cluster.connection import Connection
 from tests.support.tools.fake_node import PORT, Handler, respond, server
@@ -47,18 +47,18 @@ REVISIONS = {
 @pytest.mark.parametrize(
     ("action", "handler", "result"),
     [
-        (Put(b"a", b"v"), respond(201, {"revision": 7, "version": 1, "created": True}), Written(7, 1)),
-        (Put(b"a", b"v"), respond(200, {"revision": 7, "version": 2, "created": False}), Written(7, 2)),
+        (Put(b"a", b"v"), respond(201, {"revision": 7, "version": 1, "created": True}), WriteResult(7, 1)),
+        (Put(b"a", b"v"), respond(200, {"revision": 7, "version": 2, "created": False}), WriteResult(7, 2)),
         (Put(b"a", b"v"), respond(412, {"mod_revision": 3, "revision": 7}), ConditionNotMet(3, 7)),
-        (Delete(b"a"), respond(200, {"deleted": 1, "revision": 7}), Deleted(1, 7)),
-        (Delete(b"a"), respond(200, {"deleted": 0, "revision": 7}), Deleted(0, 7)),
+        (Delete(b"a"), respond(200, {"deleted": 1, "revision": 7}), DeleteResult(1, 7)),
+        (Delete(b"a"), respond(200, {"deleted": 0, "revision": 7}), DeleteResult(0, 7)),
         (Delete(b"a"), respond(412, {"mod_revision": 0, "revision": 7}), ConditionNotMet(0, 7)),
-        (Get(b"a"), respond(200, b"v", REVISIONS), Read(Item(b"v", 1, 3, 2), 7)),
-        (Get(b"a", stale=True), respond(404, {"revision": 7}), Read(None, 7)),
+        (Get(b"a"), respond(200, b"v", REVISIONS), ReadResult(Item(b"v", 1, 3, 2), 7)),
+        (Get(b"a", stale=True), respond(404, {"revision": 7}), ReadResult(None, 7)),
         (
             List(),
             respond(200, {"items": [ITEM], "cursor": "c", "revision": 7}),
-            Listed(((b"a", Item(b"v", 1, 3, 2)),), True, 7),
+            ListResult(((b"a", Item(b"v", 1, 3, 2)),), True, 7),
         ),
     ],
 )

@@ -16,9 +16,9 @@ from contextlib import suppress
 from math import inf
 
 from raftkv.errors import RaftkvError
-from raftkv.server.environment import NodeCore
+from raftkv.server.environment import NodeContext
 
-_IDLE = "idle"
+_IDLE_FIELD = "idle"
 
 # By this time, a status report has told the leader, too.
 _BARRIER_TIMEOUT_S = 1.0
@@ -27,10 +27,10 @@ _BARRIER_TIMEOUT_S = 1.0
 _CATCH_UP_PACES = 2
 
 
-class Idleness:
+class IdleMonitor:
     """Reports whether this node is idle, and passes the reports of the others to the consensus node."""
 
-    def __init__(self, core: NodeCore, has_waiters: Callable[[], bool]) -> None:
+    def __init__(self, core: NodeContext, has_waiters: Callable[[], bool]) -> None:
         """``has_waiters`` returns whether any client waits for changes on this node now."""
         self._core = core
         self._node = core.replica.node
@@ -47,10 +47,10 @@ class Idleness:
         self._last_indexes = deque([self._node.log.last_index], maxlen=2)
 
         # Stale reads wait for this barrier, until ``_catch_up_until_s``.
-        self._catching_up: asyncio.Future[None] | None = None
+        self._catch_up_barrier: asyncio.Future[None] | None = None
         self._catch_up_until_s = -inf
 
-    def report(self) -> dict[str, bool]:
+    def update_and_report(self) -> dict[str, bool]:
         """Return this node's part of the status report. Call this for each report."""
         timing = self._node.timing
         now_s = self._loop.time()
@@ -59,20 +59,20 @@ class Idleness:
             self._busy_until_s = now_s + timing.idle_after_ms / 1000
         self._is_idle = timing.pace_ms > 0 and now_s > self._busy_until_s
         self._last_indexes.append(self._node.log.last_index)
-        return {_IDLE: True} if self._is_idle else {}
+        return {_IDLE_FIELD: True} if self._is_idle else {}
 
-    def check(self) -> None:
+    def update_idle_peers(self) -> None:
         """Pass on what the peers have reported."""
         now_ms = self._core.clock() * 1000
         self._node.set_idle_followers(
             {
                 view.node: now_ms - (view.status_age_ms or 0.0)
-                for view in self._core.network.views()
-                if (view.status or {}).get(_IDLE) is True
+                for view in self._core.network.get_peer_views()
+                if (view.status or {}).get(_IDLE_FIELD) is True
             }
         )
 
-    def note_client(self) -> None:
+    def on_client_activity(self) -> None:
         """Note that a client needs this node's entries promptly, and tell the leader if that is news."""
         self._had_client = True
         if not self._is_idle:
@@ -87,20 +87,20 @@ class Idleness:
 
             # The leader only holds entries back while it sends some.
             if self._node.log.last_index != self._last_indexes[0]:
-                self._catching_up = barrier
+                self._catch_up_barrier = barrier
                 self._catch_up_until_s = now_s + _CATCH_UP_PACES * self._node.timing.pace_ms / 1000
 
     async def before_stale_read(self, deadline: float) -> None:
         """See ``OpenNode.before_stale_read``."""
-        self.note_client()
-        if self._catching_up is None:
+        self.on_client_activity()
+        if self._catch_up_barrier is None:
             return
         wait_s = min(deadline, self._catch_up_until_s) - self._loop.time()
         if wait_s > 0:
-            await asyncio.wait([self._catching_up], timeout=wait_s)
+            await asyncio.wait([self._catch_up_barrier], timeout=wait_s)
 
     def _on_caught_up(self, barrier: asyncio.Future[None]) -> None:
-        self._catching_up = None
+        self._catch_up_barrier = None
 
         # No client depends on the result. Reading an error keeps asyncio from logging it.
         barrier.exception()

@@ -25,32 +25,39 @@ from raftkv.consensus.types import (
     SnapshotMeta,
 )
 from raftkv.errors import StartError
-from raftkv.server.environment import Environment
+from raftkv.server.environment import NodeEnvironment
 from raftkv.state_machine.engine.custom_chunks import StateMachineMismatch
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
-from raftkv.storage.discarding import DiscardedLogError
-from raftkv.storage.files import Files
-from raftkv.storage.identity import NodeIdentity, replacement, started
-from raftkv.storage.manifest import find_manifest
-from raftkv.storage.repair import carry_out, finish_discarding, plan_repair
+from raftkv.storage.discard_marker import DiscardedLogError
+from raftkv.storage.files import FileSystem
+from raftkv.storage.identity import NodeIdentity, record_incarnation, replace_member_advice
+from raftkv.storage.manifest import try_read_manifest
+from raftkv.storage.repair import execute_repair, plan_repair, remove_discarded_files
 from raftkv.storage.salvage import NotRepairable
-from raftkv.storage.segment import EXIT_CONFIG, EXIT_DAMAGED, DamageError, damaged, newer, numbered_segments
-from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.segment import (
+    EXIT_CONFIG,
+    EXIT_CORRUPT,
+    CorruptionError,
+    corruption_error,
+    newer_format_error,
+    parse_segment_names,
+)
+from raftkv.storage.snapshot_files import SnapshotStore
+from raftkv.storage.startup import OpenedStorage, open_storage
 from raftkv.storage.wal import Wal
 
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartupState:
     """The data that a node starts with."""
 
     # The node's identity, which already includes this start.
     identity: NodeIdentity
 
-    files: Files
+    files: FileSystem
     wal: Wal
     incarnation: int
     hard_state: HardState
@@ -59,10 +66,10 @@ class Start:
     log: Log
 
     # The log on disk begins after this entry.
-    log_begins: SnapshotMeta
+    wal_boundary: SnapshotMeta
 
     machine: KvMachine
-    snapshots: SnapshotFiles
+    snapshots: SnapshotStore
 
     # The last entry that ``machine`` has applied, or NO_SNAPSHOT if the machine is empty.
     applied: SnapshotMeta
@@ -77,29 +84,34 @@ class Start:
     lost_end: LogEnd
 
     # The damage that this start has found, each with its file, offset and problem.
-    findings: tuple[str, ...]
+    corruption_findings: tuple[str, ...]
 
 
-def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachine | None = None) -> Start:
+def load_startup_state(
+    config: Config, files: FileSystem, identity: NodeIdentity, machine: KvMachine | None = None
+) -> StartupState:
     """Recover the data directory, which the caller has locked, into ``machine``, which must be empty. This
     takes seconds for a million keys, so don't block an event loop. Raises ``StartError`` or
     ``CustomMachineError``.
     """
     directory = config.data_dir
     owner = identity.owner
-    if not numbered_segments(files.names(directory)) and find_manifest(files, directory, owner)[0] is None:
+    if (
+        not parse_segment_names(files.list_directory(directory))
+        and try_read_manifest(files, directory, owner)[0] is None
+    ):
         raise StartError(
             f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "
-            f"{replacement(owner.node_id)}",
-            EXIT_DAMAGED,
+            f"{replace_member_advice(owner.node_id)}",
+            EXIT_CORRUPT,
         )
-    opened, repaired = _open(config, files, identity)
-    for where in opened.set_aside:
+    opened, repaired = _open_or_repair_storage(config, files, identity)
+    for where in opened.quarantined:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=where)
-    findings = (repaired,) if repaired else opened.set_aside
-    if opened.manifest_damage:
-        logger.error("The manifest is damaged: replaced it. Check the disk", where=opened.manifest_damage)
-        findings += (opened.manifest_damage,)
+    findings = (repaired,) if repaired else opened.quarantined
+    if opened.manifest_corruption:
+        logger.error("The manifest is damaged: replaced it. Check the disk", where=opened.manifest_corruption)
+        findings += (opened.manifest_corruption,)
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
     applied = opened.snapshot or NO_SNAPSHOT
@@ -122,36 +134,38 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
         except Exception:
             opened.wal.close()
             raise
-    _report(config, opened, applied, entries)
+    _log_recovery_summary(config, opened, applied, entries)
     registered = MembershipHistory(membership, applied.index, durable.entries).current.get_incarnation(
         owner.node_id
     )
     # NB: until a new member has caught up, its log may have a former member with the same id.
     number = registered.number if registered and registered.directory == identity.directory else 0
     try:
-        identity = started(files, directory, identity, opened.wal.incarnation, number)
+        identity = record_incarnation(files, directory, identity, opened.wal.incarnation, number)
     except StartError:
         opened.wal.close()
         raise
-    return Start(
+    return StartupState(
         identity=identity,
         files=files,
         wal=opened.wal,
         incarnation=opened.wal.incarnation,
         hard_state=durable.hard_state,
         log=log,
-        log_begins=durable.boundary,
+        wal_boundary=durable.boundary,
         machine=machine,
         snapshots=opened.snapshots,
         applied=applied,
         membership=membership,
         snapshot_bytes=size_bytes,
         lost_end=durable.lost_end,
-        findings=findings,
+        corruption_findings=findings,
     )
 
 
-def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedStorage, str]:
+def _open_or_repair_storage(
+    config: Config, files: FileSystem, identity: NodeIdentity
+) -> tuple[OpenedStorage, str]:
     """Open the log and the snapshots, after a repair if needed. Also returns the damage, or ""."""
     directory = config.data_dir
     owner = identity.owner
@@ -166,7 +180,7 @@ def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedS
     )
     try:
         return open_files(), ""
-    except DamageError as error:
+    except CorruptionError as error:
         if not config.repair:
             raise
 
@@ -174,7 +188,7 @@ def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedS
         damage = error.with_traceback(None)
     is_discarded = isinstance(damage, DiscardedLogError)
     if is_discarded:
-        finish_discarding(files, directory, owner)
+        remove_discarded_files(files, directory, owner)
     try:
         repair = plan_repair(files, directory, identity)
     except NotRepairable as obstacle:
@@ -186,15 +200,17 @@ def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedS
         logger.error(
             "The data is damaged, repairing it. Check the disk",
             where=damage.finding,
-            kept_index=repair.kept_end.last_index,
+            kept_index=repair.retained_log_end.last_index,
             needs_other_nodes=repair.needs_peers,
         )
-    carry_out(files, directory, owner, repair, config.segment_bytes)
+    execute_repair(files, directory, owner, repair, config.segment_bytes)
     del repair
     return open_files(), "" if is_discarded else damage.finding
 
 
-def make_node(config: Config, begin: Start, environment: Environment, limits: Limits) -> ConsensusNode:
+def make_consensus_node(
+    config: Config, begin: StartupState, environment: NodeEnvironment, limits: Limits
+) -> ConsensusNode:
     """Create the consensus node that continues from ``begin``."""
     return ConsensusNode(
         config.node_id,
@@ -213,7 +229,7 @@ def make_node(config: Config, begin: Start, environment: Environment, limits: Li
 
 
 def restore_machine(
-    machine: KvMachine, snapshots: SnapshotFiles, meta: SnapshotMeta
+    machine: KvMachine, snapshots: SnapshotStore, meta: SnapshotMeta
 ) -> tuple[Membership, int]:
     """Load the snapshot into ``machine``. Returns the membership at its end, and the file's size in bytes."""
     restoring = machine.create_restorer()
@@ -228,14 +244,14 @@ def restore_machine(
         except StateMachineMismatch as error:
             raise StartError(f"{reader.path}: {error}. The data is intact", EXIT_CONFIG) from error
         except UnknownSnapshotVersion as error:
-            raise newer(reader.path, offset, str(error)) from error
+            raise newer_format_error(reader.path, offset, str(error)) from error
         except ValueError as error:
             # The checksums are right, so the file was written with this content.
-            raise damaged(reader.path, offset, str(error)) from error
+            raise corruption_error(reader.path, offset, str(error)) from error
         return membership, reader.offset
 
 
-def _report(config: Config, opened: OpenedStorage, applied: SnapshotMeta, entries: int) -> None:
+def _log_recovery_summary(config: Config, opened: OpenedStorage, applied: SnapshotMeta, entries: int) -> None:
     recovery = opened.recovery
     logger.info(
         "Data loaded",

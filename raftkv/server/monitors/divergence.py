@@ -19,7 +19,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.database.status import ChecksumReport
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.environment import NodeCore
+from raftkv.server.environment import NodeContext
 
 logger = get_logger(__name__)
 
@@ -27,64 +27,64 @@ logger = get_logger(__name__)
 EXIT_DIVERGED = 76
 
 # This many checksums are kept for each node.
-_KEPT_CHECKSUMS = 64
+_RETAINED_CHECKSUMS = 64
 
-Points = dict[int, int]
+ChecksumsByRevision = dict[int, int]
 """Checksums by revision, in the order of their arrival."""
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class ChecksumMismatch:
     """Members that have another checksum than this node at ``revision``."""
 
     revision: int
     members: tuple[NodeId, ...]
 
     # The largest number of members that agree on another checksum.
-    against: int
+    opposing_count: int
 
     # The number of members with this node's checksum, including this node.
-    agree: int
+    agreeing_count: int
 
 
-def difference(
-    own: Points, others: Mapping[NodeId, Points], members: Collection[NodeId]
-) -> Difference | None:
+def find_checksum_mismatch(
+    own: ChecksumsByRevision, others: Mapping[NodeId, ChecksumsByRevision], members: Collection[NodeId]
+) -> ChecksumMismatch | None:
     """Return the difference at the revision where most ``members`` disagree with this node, or None if all
     agree.
     """
-    found: Difference | None = None
+    found: ChecksumMismatch | None = None
     for revision, checksum in own.items():
         heard = {node: points.get(revision) for node, points in others.items() if node in members}
         against = sorted(node for node, its in heard.items() if its not in {None, checksum})
         if against:
             most = max(Counter(heard[node] for node in against).values())
             agree = 1 + sum(its == checksum for its in heard.values())
-            if found is None or found.against < most:
-                found = Difference(revision, tuple(against), most, agree)
+            if found is None or found.opposing_count < most:
+                found = ChecksumMismatch(revision, tuple(against), most, agree)
     return found
 
 
-class StateComparison:
+class DivergenceMonitor:
     """Compares this node's checksums with those of its peers. ``alarm`` describes the difference that was
     found, or is None. It stays while the nodes that it names are members.
     """
 
-    def __init__(self, core: NodeCore, on_diverged: Callable[[StartError], None]) -> None:
+    def __init__(self, core: NodeContext, on_diverged: Callable[[StartError], None]) -> None:
         self._node = core.replica.node
         self._machine = core.machine
         self._on_diverged = on_diverged
-        self._points: dict[NodeId, Points] = {}
+        self._checksums: dict[NodeId, ChecksumsByRevision] = {}
 
         # The members that the alarm names.
-        self._named: tuple[NodeId, ...] = ()
+        self._alarm_members: tuple[NodeId, ...] = ()
 
         # Whether a majority has shown that this node's data is wrong.
-        self._is_proven = False
+        self._is_divergence_confirmed = False
 
         self.alarm: str | None = None
 
-    def report(self) -> ChecksumReport:
+    def status_fields(self) -> ChecksumReport:
         """Return the part of the status report about the state machine's checksum."""
         history = self._machine.store.history
         return {
@@ -93,27 +93,27 @@ class StateComparison:
             "mark": None if history.checksum_checkpoint is None else list(history.checksum_checkpoint),
         }
 
-    def compare(self, peers: Sequence[PeerView]) -> None:
+    def compare_checksums(self, peers: Sequence[PeerView]) -> None:
         """Compare the latest reports with each other and with earlier ones."""
         me = self._node.node_id
         members = frozenset(self._node.membership.members)
-        self._note(me, self.report())
+        self._record_checksums(me, self.status_fields())
         for peer in peers:
-            self._note(peer.node, peer.status or {})
-        others = {node: points for node, points in self._points.items() if node in members and node != me}
-        self._points = {me: self._points[me], **others}
-        if not members.issuperset(self._named):
-            self.alarm, self._named = None, ()
-        found = difference(self._points[me], others, members)
+            self._record_checksums(peer.node, peer.status or {})
+        others = {node: points for node, points in self._checksums.items() if node in members and node != me}
+        self._checksums = {me: self._checksums[me], **others}
+        if not members.issuperset(self._alarm_members):
+            self.alarm, self._alarm_members = None, ()
+        found = find_checksum_mismatch(self._checksums[me], others, members)
         if found is not None:
-            self._differ(found, majority(len(members)))
+            self._handle_mismatch(found, majority(len(members)))
 
-    def _differ(self, found: Difference, needed: int) -> None:
+    def _handle_mismatch(self, found: ChecksumMismatch, needed: int) -> None:
         me = self._node.node_id
         who = ", ".join(found.members)
         what = f"the data of {me} and {who} differs at revision {found.revision}"
-        if found.against >= needed:
-            if self._is_proven:
+        if found.opposing_count >= needed:
+            if self._is_divergence_confirmed:
                 self._on_diverged(
                     StartError(
                         f"{what}, and a majority of the members agrees that {me} is wrong. Keep a copy of "
@@ -124,19 +124,19 @@ class StateComparison:
                 )
 
             # Stop only at the next report, so that the others still receive this report.
-            self._is_proven = True
+            self._is_divergence_confirmed = True
             verdict = f"a majority agrees that {me} is wrong"
-        elif found.agree >= needed:
+        elif found.agreeing_count >= needed:
             verdict = f"a majority agrees that {me} is right"
         else:
             verdict = "no majority agrees on either"
         if self.alarm is None:
-            self.alarm, self._named = f"{what}; {verdict}", found.members
+            self.alarm, self._alarm_members = f"{what}; {verdict}", found.members
             logger.error("This node's data differs from another member's", alarm=self.alarm)
 
-    def _note(self, node: NodeId, report: Mapping[str, Any]) -> None:
+    def _record_checksums(self, node: NodeId, report: Mapping[str, Any]) -> None:
         """Record the checksums in a node's report. NB: a peer's report may contain any JSON."""
-        points = self._points.setdefault(node, {})
+        points = self._checksums.setdefault(node, {})
         mark = report.get("mark")
         said = [[report.get("revision"), report.get("checksum")], mark if isinstance(mark, list) else []]
         for point in said:
@@ -145,5 +145,5 @@ class StateComparison:
                     points[revision] = checksum
                 case _:
                     pass
-        while len(points) > _KEPT_CHECKSUMS:
+        while len(points) > _RETAINED_CHECKSUMS:
             del points[next(iter(points))]

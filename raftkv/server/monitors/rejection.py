@@ -20,19 +20,19 @@ from raftkv.consensus.types import Index, NodeId, Run
 from raftkv.database.status import MembersReport
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.environment import NodeCore
-from raftkv.storage.identity import replacement
-from raftkv.storage.segment import EXIT_DAMAGED
+from raftkv.server.environment import NodeContext
+from raftkv.storage.identity import replace_member_advice
+from raftkv.storage.segment import EXIT_CORRUPT
 from raftkv.transport.hello import CloseCode
 
 logger = get_logger(__name__)
 
 # A node stops after it has been omitted from the membership, without a leader, for this long. If it had been
 # added again, the leader would have contacted it.
-_OMITTED_S = 3.0
+_REMOVAL_GRACE_S = 3.0
 
 
-def committed_members(node: ConsensusNode) -> MembersReport:
+def build_members_report(node: ConsensusNode) -> MembersReport:
     """Return the part of the status report from which members that were down learn of removals and
     replacements.
 
@@ -47,13 +47,13 @@ def committed_members(node: ConsensusNode) -> MembersReport:
     return {"members_index": since, "members": list(membership.members), "directories": directories}
 
 
-def replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Run]:
+def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Run]:
     """Return the members that have another data directory in a later committed membership than in this
     node's.
 
     Without this, a member that was down would reject them forever, and one of them may be the leader.
     """
-    latest = _latest_report(peers)
+    latest = _latest_membership_report(peers)
     directories = latest.get("directories")
     if _members_index(latest) <= node.membership_index or not isinstance(directories, dict):
         return {}
@@ -66,7 +66,7 @@ def replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[Nod
 
 class RejectionMonitor:
     def __init__(
-        self, core: NodeCore, on_rejected: Callable[[StartError], None], on_removed: Callable[[], None]
+        self, core: NodeContext, on_rejected: Callable[[StartError], None], on_removed: Callable[[], None]
     ) -> None:
         """At most one callback is called, once: ``on_rejected`` if a majority rejects this node, or
         ``on_removed`` if it was removed while it was down.
@@ -81,11 +81,11 @@ class RejectionMonitor:
         self._acknowledged: dict[str, int] = {}
 
         self._omitted_since_s: float | None = None
-        self._ended = False
+        self._has_triggered_stop = False
 
-    def acknowledged(self, node: NodeId) -> int:
+    def acknowledged_index(self, node: NodeId) -> int:
         """Return the highest committed index that ``node`` has acknowledged to this process."""
-        self._note_acknowledgements()
+        self._record_acknowledgements()
         run = self._node.membership.get_incarnation(node)
         return 0 if run is None else self._acknowledged.get(run.directory, 0)
 
@@ -96,11 +96,11 @@ class RejectionMonitor:
 
     def check(self) -> None:
         """Check whether this node is rejected or removed. Called several times a second."""
-        self._note_acknowledgements()
-        if not self._ended and (self._is_rejected() or self._is_omitted()):
-            self._ended = True
+        self._record_acknowledgements()
+        if not self._has_triggered_stop and (self._stop_if_rejected() or self._stop_if_removed()):
+            self._has_triggered_stop = True
 
-    def _note_acknowledgements(self) -> None:
+    def _record_acknowledgements(self) -> None:
         """On the leader, record what followers have acknowledged and is committed. They can't
         truncate that.
         """
@@ -114,7 +114,7 @@ class RejectionMonitor:
                 index = min(progress.match_index, node.commit_index)
                 self._acknowledged[directory] = max(self._acknowledged.get(directory, 0), index)
 
-    def _is_rejected(self) -> bool:
+    def _stop_if_rejected(self) -> bool:
         me = self._node.node_id
         voters = self._node.membership.voters
         reasons = {
@@ -125,32 +125,32 @@ class RejectionMonitor:
         if not voters or len(reasons) < majority(len(voters)):
             return False
         text = f"a majority of the members rejects this node's data: {'; '.join(reasons.values())}"
-        then = replacement(me)
+        then = replace_member_advice(me)
         if any("another process" in reason for reason in reasons.values()):
             then = (
                 f"If that process is running, it is the member: don't start this one again. Otherwise: {then}"
             )
-        self._on_rejected(StartError(f"{text}. {then}", EXIT_DAMAGED))
+        self._on_rejected(StartError(f"{text}. {then}", EXIT_CORRUPT))
         return True
 
-    def _is_omitted(self) -> bool:
+    def _stop_if_removed(self) -> bool:
         node = self._node
-        report = _latest_report(self._network.views()) if node.leader is None else {}
+        report = _latest_membership_report(self._network.get_peer_views()) if node.leader is None else {}
         now_s = asyncio.get_running_loop().time()
-        if not _omits(report, node):
+        if not _report_shows_removal(report, node):
             self._omitted_since_s = None
             return False
         self._replica.on_removal_reported(Index(_members_index(report)))
         if self._omitted_since_s is None:
             self._omitted_since_s = now_s
-        if now_s - self._omitted_since_s < _OMITTED_S:
+        if now_s - self._omitted_since_s < _REMOVAL_GRACE_S:
             return False
         logger.warning("This node was removed from the cluster earlier, stopping")
         self._on_removed()
         return True
 
 
-def _latest_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
+def _latest_membership_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
     """Return the report with the latest membership. A peer that is behind may not know of later additions."""
     reports = [peer.status for peer in peers if peer.connected and peer.status]
     return max(reports, key=_members_index, default={})
@@ -161,7 +161,7 @@ def _members_index(status: Mapping[str, Any]) -> int:
     return index if type(index) is int else -1
 
 
-def _omits(status: Mapping[str, Any], node: ConsensusNode) -> bool:
+def _report_shows_removal(status: Mapping[str, Any], node: ConsensusNode) -> bool:
     """Whether a peer's report has a committed membership without this node, from after its addition.
 
     NB: the end of this node's log doesn't matter. It may have the removal without knowing that it is

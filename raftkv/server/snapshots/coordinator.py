@@ -19,16 +19,16 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.database.status import LogStatus
 from raftkv.errors import SnapshotFailed, StartError
-from raftkv.server.bootstrap.start import Start
-from raftkv.server.environment import NodeCore, Worker
+from raftkv.server.bootstrap.startup import StartupState
+from raftkv.server.environment import IoThread, NodeContext
 from raftkv.server.snapshots.compaction import LogCompactor
 from raftkv.server.snapshots.policy import SnapshotPolicy
-from raftkv.server.snapshots.retention import Retention
+from raftkv.server.snapshots.retention import LogRetention
 from raftkv.server.snapshots.writing import (
     NO_DURABLE_SNAPSHOT,
+    AsyncSnapshotWriter,
     DurableSnapshot,
     SnapshotExporter,
-    SnapshotFile,
 )
 from raftkv.storage.snapshot import snapshot_name
 
@@ -41,19 +41,19 @@ _STALL_TIMEOUT_S = 2.0
 _RESEND_TIMEOUT_S = 10.0
 
 
-class Snapshots:
+class SnapshotCoordinator:
     """Runs the snapshot task, and tracks the snapshots on disk. Only file access leaves the event loop.
     ``after_turn`` must be called after every turn.
     """
 
-    def __init__(self, core: NodeCore, startup: Start, worker: Worker) -> None:
+    def __init__(self, core: NodeContext, startup: StartupState, worker: IoThread) -> None:
         """``worker`` runs all calls that write snapshot files."""
         self._core = core
         self._replica = core.replica
         self._worker = worker
         self.files = startup.snapshots
         self.policy = SnapshotPolicy(core.config, core.machine.store, startup.snapshot_bytes)
-        self.retention = Retention(asyncio.get_running_loop().time)
+        self.retention = LogRetention(asyncio.get_running_loop().time)
         self.exporter = SnapshotExporter(core, self.files, worker, is_urgent=lambda: self.is_log_full)
         self._compactor = LogCompactor(core, self.policy, self.retention)
 
@@ -69,7 +69,7 @@ class Snapshots:
         self._verified_index = Index(0)
 
         # The index up to which the WAL was discarded; None once a snapshot covers it.
-        self.discarded: Index | None = None
+        self.discarded_index: Index | None = None
 
         # Whether a snapshot from the leader is being written.
         self.is_receiving = False
@@ -100,7 +100,7 @@ class Snapshots:
         if self.policy.should_snapshot(self.newest.size_bytes):
             self._ensure_task()
 
-    async def take(self) -> DurableSnapshot:
+    async def take_snapshot(self) -> DurableSnapshot:
         """Take a snapshot now, or wait for the snapshot in progress. Raises ``SnapshotFailed``."""
         if self._task is None and self.newest.meta.index == self._replica.last_applied > 0:
             return self.newest
@@ -142,7 +142,7 @@ class Snapshots:
         grown_bytes = self.policy.grown_bytes
         grown_entries = self.policy.grown_entries
         try:
-            if self.policy.is_short_of_space:
+            if self.policy.is_low_on_space:
                 # An error means that the newest snapshot is corrupt, so a new one is needed anyway.
                 with suppress(StartError):
                     await self._verify_newest_and_prune()
@@ -163,15 +163,15 @@ class Snapshots:
 
     # -- snapshots from the leader -------------------------------------------------------------------------
 
-    def create_file(self, meta: SnapshotMeta, extra: bytes) -> SnapshotFile:
-        """Start writing a snapshot file; see ``SnapshotFiles.begin``."""
-        return SnapshotFile(self._worker, self.files, meta, extra)
+    def create_file(self, meta: SnapshotMeta, extra: bytes) -> AsyncSnapshotWriter:
+        """Start writing a snapshot file; see ``SnapshotStore.create_writer``."""
+        return AsyncSnapshotWriter(self._worker, self.files, meta, extra)
 
-    def note_rejected(self) -> None:
+    def record_disk_full_rejection(self) -> None:
         """Note that the leader's snapshot didn't fit on the disk."""
         self._rejected_s = asyncio.get_running_loop().time()
 
-    def is_rejecting(self) -> bool:
+    def is_rejecting_snapshots(self) -> bool:
         """Whether the leader keeps sending a snapshot that doesn't fit on the disk. Call it regularly."""
         now_s = asyncio.get_running_loop().time()
         has_expired = self._rejected_s is not None and now_s > self._rejected_s + _RESEND_TIMEOUT_S
@@ -181,19 +181,21 @@ class Snapshots:
 
     # -- pruning -------------------------------------------------------------------------------------------
 
-    def record(self, snapshot: DurableSnapshot) -> None:
+    def record_snapshot(self, snapshot: DurableSnapshot) -> None:
         """Make ``snapshot`` the newest, unless it is outdated. Idempotent."""
-        if snapshot is not self.newest and snapshot.meta.index >= (self.discarded or self.newest.meta.index):
+        if snapshot is not self.newest and snapshot.meta.index >= (
+            self.discarded_index or self.newest.meta.index
+        ):
             self.older_bytes = self.newest.size_bytes
             self.newest = snapshot
-            self.discarded = None
+            self.discarded_index = None
             self.policy.schedule_next(snapshot.size_bytes)
 
     async def record_and_prune(self, snapshot: DurableSnapshot) -> None:
         """Record ``snapshot``, compact the log, and delete obsolete files. Raises ``StartError`` if the disk
         fails, which loses no data.
         """
-        self.record(snapshot)
+        self.record_snapshot(snapshot)
         compactable = await self._compactor.compact(snapshot.meta.index)
         await self._prune_files(compactable, retain=self.policy.retained_snapshots)
 
@@ -209,60 +211,60 @@ class Snapshots:
         newest = self.newest.meta
         if newest.index <= self._verified_index:
             return
-        await self._worker.do(lambda: self.files.check(newest))
+        await self._worker.run(lambda: self.files.verify(newest))
         compactable = await self._compactor.compact(newest.index)
         await self._prune_files(compactable, retain=1)
         self._verified_index = newest.index
 
     async def _prune_files(self, compactable: Index, *, retain: int) -> None:
         """Delete all but the newest ``retain`` snapshots, and the obsolete WAL up to ``compactable``."""
-        await self._worker.do(lambda: self.files.keep_newest(retain))
+        await self._worker.run(lambda: self.files.retain_newest(retain))
         if retain == 1:
             self.older_bytes = 0
-        retained = await self._worker.do(self.files.metas)
+        retained = await self._worker.run(self.files.list_metadata)
         if len(retained) >= retain:
             self._core.disk.drop_before(self.policy.wal_prune_index(retained, compactable), lambda: None)
 
     # -- recovery from corruption and full disks -----------------------------------------------------------
 
-    async def replace_log(self) -> None:
+    async def replace_log_with_snapshot(self) -> None:
         """Take a snapshot, and remove all log files that it covers, because one is corrupt. Raises
         ``SnapshotFailed``, or ``StartError`` if the snapshot is corrupt, too.
         """
-        meta = (await self.take()).meta
-        await self._worker.do(lambda: self.files.check(meta))
+        meta = (await self.take_snapshot()).meta
+        await self._worker.run(lambda: self.files.verify(meta))
         await self._prune_files(min(meta.index, self._replica.last_applied), retain=1)
 
-    async def set_aside(self, path: Path) -> None:
+    async def quarantine(self, path: Path) -> None:
         """Rename a corrupt snapshot. If it is the newest, a new snapshot is taken when needed."""
         if path.name == snapshot_name(self.newest.meta):
             self.newest = NO_DURABLE_SNAPSHOT
         try:
-            await self._worker.do(lambda: self.files.set_aside(path))
+            await self._worker.run(lambda: self.files.quarantine(path))
         except StartError as error:
             logger.error("Can't rename a damaged snapshot", reason=str(error))
 
     @property
-    def is_discarded(self) -> bool:
-        return self.discarded is not None
+    def is_log_discarded(self) -> bool:
+        return self.discarded_index is not None
 
     def discard_log(self, index: Index) -> None:
         """Remove the log up to ``index``, although no snapshot covers it (decision 114). The term, the vote
         and the log's end stay in the last segment. Until the next snapshot, a restart needs a repair.
         """
-        self.discarded = index
+        self.discarded_index = index
         self.newest = NO_DURABLE_SNAPSHOT
         self.older_bytes = 0
         self._core.disk.discard_before(index)
 
-    async def remove_discarded(self) -> None:
+    async def remove_discarded_snapshots(self) -> None:
         """Remove the snapshots from before ``discard_log``. Raises ``StartError``."""
-        if self.is_discarded and not self.is_writing:
-            await self._worker.do(self.files.remove_all)
+        if self.is_log_discarded and not self.is_writing:
+            await self._worker.run(self.files.remove_all)
 
     # -- backpressure --------------------------------------------------------------------------------------
 
-    def limit_log(self, max_bytes: float) -> None:
+    def set_log_budget(self, max_bytes: float) -> None:
         """Set the log's memory budget."""
         self.policy.set_log_budget(max_bytes, self.newest.size_bytes)
 
@@ -286,13 +288,13 @@ class Snapshots:
     # -- status --------------------------------------------------------------------------------------------
 
     @property
-    def is_taking(self) -> bool:
+    def is_taking_snapshot(self) -> bool:
         return self._task is not None
 
     @property
     def is_writing(self) -> bool:
         """Whether a snapshot is being taken or received."""
-        return self.is_taking or self.is_receiving
+        return self.is_taking_snapshot or self.is_receiving
 
     def status(self) -> dict[str, Any]:
         """Return the state of the snapshots as JSON types. ``age_ms`` is the cluster time between the last

@@ -46,18 +46,18 @@ from raftkv.errors import (
     TooManyRequests,
     Unauthenticated,
 )
-from raftkv.server.sharding.group_connections import Connections
+from raftkv.server.sharding.group_connections import GroupConnectionPool
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 CALLS_PATH = "/v1/shards/calls"
-_MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
+_MSGPACK_HEADERS = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
 _HEALTH_CHECK = Forwarded("GET", "/livez", {}, b"", is_repeatable=True)
 
 # A node needs no health check for this long after its last response.
-_ALIVE_S = 1.0
+_HEALTH_TTL_S = 1.0
 
 # The timeout of a health check.
-_CHECK_S = 10.0
+_CHECK_TIMEOUT_S = 10.0
 
 # If a health check has no answer after this time, the next node is checked, too.
 _NEXT_CHECK_S = 0.1
@@ -76,28 +76,28 @@ _MAX_CALL_S = 60.0
 
 # A request that ends with one of these statuses may succeed when it is repeated, because its idempotency key
 # isn't used up.
-_NOT_FINAL = frozenset({401, 403, 429})
+_RETRYABLE_STATUSES = frozenset({401, 403, 429})
 
 
 @dataclass(slots=True, eq=False)
-class _Node:
+class _RemoteNode:
     """What is known about an address of a group. Times are on the event loop's clock."""
 
     url: str
     group: GroupIdentity | None
 
     # When the node last answered. A failure resets this to -inf.
-    answered_s: float = -inf
+    responded_s: float = -inf
 
     failed_s: float = -inf
     failure: str = "no response in time"
-    check: asyncio.Task[None] | None = None
+    health_check: asyncio.Task[None] | None = None
 
-    def fail(self, reason: object) -> None:
-        self.answered_s, self.failed_s, self.failure = -inf, _now(), str(reason)
+    def record_failure(self, reason: object) -> None:
+        self.responded_s, self.failed_s, self.failure = -inf, _now(), str(reason)
 
 
-class HttpGroups:
+class HttpGroupTransport:
     """Implements ``database.sharding.sharding.OtherGroups`` over HTTP."""
 
     own_identity: Callable[[], GroupIdentity]
@@ -117,16 +117,16 @@ class HttpGroups:
         # Calls that move shards have their own connections. Requests that wait get only a part of the rest.
         self.max_waiting = max_connections // 2
 
-        self._for_calls = Connections(tls, max(1, max_connections // 4))
-        self._for_users = Connections(tls, max_connections - max_connections // 4)
-        self._for_checks = Connections(tls, _MAX_CHECKS)
-        self._nodes: dict[tuple[str, GroupIdentity | None], _Node] = {}
+        self._rpc_pool = GroupConnectionPool(tls, max(1, max_connections // 4))
+        self._forwarding_pool = GroupConnectionPool(tls, max_connections - max_connections // 4)
+        self._health_check_pool = GroupConnectionPool(tls, _MAX_CHECKS)
+        self._nodes: dict[tuple[str, GroupIdentity | None], _RemoteNode] = {}
 
     def has_credentials(self) -> bool:
         return self._has_certificate or bool(self._credentials.headers())
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
-        return _HttpGroup(self, self._credentials, urls, identity)
+        return _HttpGroupApi(self, self._credentials, urls, identity)
 
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
@@ -137,8 +137,8 @@ class HttpGroups:
             known = (own, *self._credentials.alternatives())
             tokens = dict.fromkeys(each[AUTHORIZATION].partition(" ")[2] for each in known)
             request = request._replace(headers={**request.headers, NODE_TOKEN: " ".join(tokens)})
-        connections = self._for_calls if is_call else self._for_users
-        nodes = [self._nodes.setdefault((url, identity), _Node(url, identity)) for url in urls]
+        connections = self._rpc_pool if is_call else self._forwarding_pool
+        nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried = sorted(nodes, key=lambda node: node.failed_s)
 
         # If a node has used up nearly all the time, don't try another: in what remains, a write could only
@@ -146,12 +146,12 @@ class HttpGroups:
         last_s = deadline - (deadline - _now() - request.wait_s(_now())) * _MIN_SHARE_FOR_RETRY
         unknown: RaftkvError | None = None
         refusal: Answer | None = None
-        while node := await self._first_alive(untried, deadline - request.wait_s(_now()), _NEXT_CHECK_S):
+        while node := await self._find_live_node(untried, deadline - request.wait_s(_now()), _NEXT_CHECK_S):
             untried.remove(node)
             try:
-                answer = await self._ask(node, untried, connections, request, deadline)
+                answer = await self._send_to_node(node, untried, connections, request, deadline)
             except NotSent as error:
-                node.fail(error)
+                node.record_failure(error)
                 continue
             except Overloaded as error:
                 raise unknown or error from None
@@ -160,13 +160,13 @@ class HttpGroups:
                     # Only the connection has failed, so the node keeps its turn.
                     untried.insert(0, node)
                 else:
-                    node.fail(error)
+                    node.record_failure(error)
                 failure: RaftkvError = TimedOut(f"{node.url}: {error}. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)
             else:
                 if answer.error is not None and answer.error.outcome is Outcome.APPLIED:
                     return answer
-                if answer.error is None or not _is_node_specific(answer.error):
-                    if unknown is not None and not _is_final(answer):
+                if answer.error is None or not _is_node_specific_error(answer.error):
+                    if unknown is not None and not _is_definitive_response(answer):
                         raise unknown
                     return answer
                 node.failed_s, refusal, failure = _now(), answer, answer.error
@@ -184,20 +184,20 @@ class HttpGroups:
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
 
     async def close(self) -> None:
-        checks = [node.check for node in self._nodes.values() if node.check is not None]
+        checks = [node.health_check for node in self._nodes.values() if node.health_check is not None]
         for check in checks:
             check.cancel()
         await asyncio.gather(*checks, return_exceptions=True)
-        for connections in (self._for_calls, self._for_users, self._for_checks):
+        for connections in (self._rpc_pool, self._forwarding_pool, self._health_check_pool):
             await connections.close()
 
     # -- one attempt ---------------------------------------------------------------------------------------
 
-    async def _ask(
+    async def _send_to_node(
         self,
-        node: _Node,
-        others: Sequence[_Node],
-        connections: Connections,
+        node: _RemoteNode,
+        others: Sequence[_RemoteNode],
+        connections: GroupConnectionPool,
         request: Forwarded,
         deadline: float,
     ) -> Answer:
@@ -206,9 +206,9 @@ class HttpGroups:
         """
         left_s = deadline - _now()
         wait_s = request.wait_s(_now())
-        times = f"timeout={_duration(left_s - wait_s)}"
+        times = f"timeout={_format_duration(left_s - wait_s)}"
         if request.wait_until is not None:
-            times += f"&wait={_duration(wait_s)}"
+            times += f"&wait={_format_duration(wait_s)}"
         path = f"{request.path}{'&' if '?' in request.path else '?'}{times}"
         sent = request._replace(path=path)
         head_s = max(0.0, left_s) + _DEADLINE_GRACE_S
@@ -216,8 +216,8 @@ class HttpGroups:
         try:
             async with asyncio.timeout(None) as given_up:
                 if request.is_repeatable and others:
-                    watching = asyncio.create_task(self._give_up_if_hung(node, others, given_up))
-                response = await self._open(node, connections, sent, head_s)
+                    watching = asyncio.create_task(self._abort_if_hung(node, others, given_up))
+                response = await self._send_and_verify_responder(node, connections, sent, head_s)
         except TimeoutError:
             raise NoReply("the node doesn't answer health checks") from None
         finally:
@@ -226,7 +226,7 @@ class HttpGroups:
         status = response.status
         headers = response.headers
         if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
-            return Answer(status, headers, _pieces(node, request, response), response.close)
+            return Answer(status, headers, _stream_body(node, request, response), response.close)
         with closing(response):
             body = await response.read()
         error = read_error(Reply(node.url, status, headers, body))
@@ -234,20 +234,20 @@ class HttpGroups:
         # The response to a HEAD request has no body, so only its header says that the shard has moved.
         if not body and MOVED in headers:
             error = ShardMoved("another group serves the shard")
-        return Answer(status, headers, _once(body), lambda: None, error)
+        return Answer(status, headers, _single_chunk_stream(body), lambda: None, error)
 
-    async def _open(
-        self, node: _Node, connections: Connections, request: Forwarded, head_s: float
+    async def _send_and_verify_responder(
+        self, node: _RemoteNode, connections: GroupConnectionPool, request: Forwarded, head_s: float
     ) -> Response:
         """Send ``request``, and return the response if it comes from the node's group. Raises the same errors
-        as ``Connections.open``.
+        as ``GroupConnectionPool.send_request``.
         """
         names = {SENDER: str(self.own_identity())} | ({RECEIVER: str(node.group)} if node.group else {})
         named = request._replace(headers={**request.headers, **names})
-        response = await connections.open(node.url, named, head_s)
-        responder = _responder(response.headers)
+        response = await connections.send_request(node.url, named, head_s)
+        responder = _parse_responder(response.headers)
         if responder is not None and (node.group is None or node.group.matches(responder)):
-            node.answered_s = _now()
+            node.responded_s = _now()
             return response
         response.close()
 
@@ -259,21 +259,23 @@ class HttpGroups:
 
     # -- health checks -------------------------------------------------------------------------------------
 
-    async def _first_alive(self, nodes: Sequence[_Node], deadline: float, patience_s: float) -> _Node | None:
+    async def _find_live_node(
+        self, nodes: Sequence[_RemoteNode], deadline: float, patience_s: float
+    ) -> _RemoteNode | None:
         """Return the first of ``nodes`` that answers, or None if none does. Each node gets ``patience_s``
         before the next node is checked, too.
         """
         # The limit is fixed now, so that an answer still counts if this node is too busy to see it at once.
-        since_s = _now() - _ALIVE_S
+        since_s = _now() - _HEALTH_TTL_S
 
-        def is_alive(node: _Node) -> bool:
-            return node.answered_s > since_s
+        def is_alive(node: _RemoteNode) -> bool:
+            return node.responded_s > since_s
 
         for asked in count(1):
             for node in nodes[asked - 1 : asked]:
-                if not is_alive(node) and node.check is None:
-                    node.check = asyncio.create_task(self._check(node))
-            checks = [node.check for node in nodes[:asked] if node.check is not None]
+                if not is_alive(node) and node.health_check is None:
+                    node.health_check = asyncio.create_task(self._check_health(node))
+            checks = [node.health_check for node in nodes[:asked] if node.health_check is not None]
             if checks and not any(map(is_alive, nodes[:asked])):
                 left_s = deadline - _now()
                 wait_s = min(left_s / 2, patience_s) if asked < len(nodes) else left_s
@@ -283,37 +285,41 @@ class HttpGroups:
                     for slower in nodes[:at]:
                         slower.failed_s = _now()
                     return node
-            if asked >= len(nodes) and (_now() >= deadline or not any(node.check for node in nodes)):
+            if asked >= len(nodes) and (_now() >= deadline or not any(node.health_check for node in nodes)):
                 break
         return None
 
-    async def _check(self, node: _Node) -> None:
+    async def _check_health(self, node: _RemoteNode) -> None:
         try:
             response = None
             while response is None:
                 with suppress(Stale):
-                    response = await self._open(node, self._for_checks, _HEALTH_CHECK, _CHECK_S)
+                    response = await self._send_and_verify_responder(
+                        node, self._health_check_pool, _HEALTH_CHECK, _CHECK_TIMEOUT_S
+                    )
             with closing(response):
                 await response.read()
         except (NotSent, NoReply, Overloaded) as error:
-            node.fail(error)
+            node.record_failure(error)
         finally:
-            node.check = None
+            node.health_check = None
 
-    async def _give_up_if_hung(self, node: _Node, others: Sequence[_Node], attempt: asyncio.Timeout) -> None:
+    async def _abort_if_hung(
+        self, node: _RemoteNode, others: Sequence[_RemoteNode], attempt: asyncio.Timeout
+    ) -> None:
         """End ``attempt`` once ``node`` doesn't answer health checks, and another node does."""
         while True:
-            await asyncio.sleep(_ALIVE_S)
-            if await self._first_alive([node, *others], inf, _ALIVE_S) not in (node, None):
+            await asyncio.sleep(_HEALTH_TTL_S)
+            if await self._find_live_node([node, *others], inf, _HEALTH_TTL_S) not in (node, None):
                 attempt.reschedule(_now())
                 return
 
 
 @dataclass(frozen=True, slots=True)
-class _HttpGroup:
+class _HttpGroupApi:
     """Implements ``database.types.GroupApi`` over HTTP."""
 
-    groups: HttpGroups
+    groups: HttpGroupTransport
 
     # This node's own credentials.
     credentials: Credentials
@@ -326,7 +332,9 @@ class _HttpGroup:
         deadline = min(deadline, _now() + _MAX_CALL_S)
         for credentials in chain([self.credentials.headers()], self.credentials.alternatives()):
             # The call is repeatable, because the steps of a move tolerate being made twice.
-            request = Forwarded("POST", CALLS_PATH, {**_MSGPACK, **credentials}, body, is_repeatable=True)
+            request = Forwarded(
+                "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **credentials}, body, is_repeatable=True
+            )
             answer = await self.groups.send(self.urls, self.identity, request, deadline)
             if not isinstance(answer.error, Unauthenticated):
                 break
@@ -335,44 +343,44 @@ class _HttpGroup:
         return msgpack.unpackb(await answer.read(deadline), strict_map_key=False)
 
 
-def _is_final(answer: Answer) -> bool:
+def _is_definitive_response(answer: Answer) -> bool:
     """Whether the answer to a repeated write also holds for its earlier attempts.
 
     A key that was released may have been applied before. A copy of the client's process can release it.
     """
     is_released = isinstance(answer.error, KeyReleased)
-    return answer.status < 500 and answer.status not in _NOT_FINAL and not is_released
+    return answer.status < 500 and answer.status not in _RETRYABLE_STATUSES and not is_released
 
 
-def _is_node_specific(error: RaftkvError) -> bool:
+def _is_node_specific_error(error: RaftkvError) -> bool:
     """Whether the error is specific to the node, so that another node of the group may do better."""
     if isinstance(error, ShardMoved):
         return False
     return isinstance(error, TooManyRequests) or error.status in (NoQuorum.status, TimedOut.status)
 
 
-def _responder(headers: Mapping[str, str]) -> GroupIdentity | None:
+def _parse_responder(headers: Mapping[str, str]) -> GroupIdentity | None:
     try:
         return GroupIdentity.parse(headers.get(SENDER.lower(), ""))
     except ValueError:
         return None
 
 
-async def _pieces(node: _Node, request: Forwarded, response: Response) -> AsyncIterator[bytes]:
+async def _stream_body(node: _RemoteNode, request: Forwarded, response: Response) -> AsyncIterator[bytes]:
     try:
         async for piece in response.pieces:
             yield piece
     except NoReply as error:
-        node.fail(error)
+        node.record_failure(error)
         outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
         raise TimedOut(f"{node.url}: {error}", outcome=outcome) from None
 
 
-async def _once(body: bytes) -> AsyncIterator[bytes]:
+async def _single_chunk_stream(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{max(1, int(seconds * 1000))}ms"
 
 

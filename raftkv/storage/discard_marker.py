@@ -8,36 +8,36 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftkv.storage.files import Files, is_out_of_space
-from raftkv.storage.segment import DamageError, disk_errors, numbered_segments
+from raftkv.storage.files import FileSystem, is_out_of_space
+from raftkv.storage.segment import CorruptionError, parse_segment_names, translate_disk_errors
 
 DISCARDING_NAME = "DISCARDING"
 
 
-class DiscardedLogError(DamageError):
+class DiscardedLogError(CorruptionError):
     """No snapshot covers the beginning of the log, because the node has discarded it."""
 
     advice = "Start the node without --no-repair: it then gets the data from the other members"
 
-    def _finding(self) -> str:
+    def _format_finding(self) -> str:
         return f"{self.path}: the earlier log was discarded because the disk was full"
 
 
-class Discarding:
+class DiscardMarker:
     """The file ``DISCARDING`` of a directory. All methods raise ``StartError`` (73, 74) if the disk fails."""
 
-    def __init__(self, files: Files, directory: Path) -> None:
+    def __init__(self, files: FileSystem, directory: Path) -> None:
         self._files = files
         self._directory = directory
         self._path = directory / DISCARDING_NAME
 
-    def is_announced(self) -> bool:
-        with disk_errors(self._directory, "listing the directory"):
-            return DISCARDING_NAME in self._files.names(self._directory)
+    def exists(self) -> bool:
+        with translate_disk_errors(self._directory, "listing the directory"):
+            return DISCARDING_NAME in self._files.list_directory(self._directory)
 
-    def announce(self) -> None:
+    def create(self) -> None:
         """Create the file durably, unless there is no space even for that."""
-        with disk_errors(self._path, "creating a file"):
+        with translate_disk_errors(self._path, "creating a file"):
             try:
                 self._files.create(self._path).close()
                 self._files.sync_directory(self._directory)
@@ -45,20 +45,20 @@ class Discarding:
                 if not is_out_of_space(error):
                     raise
 
-    def end(self) -> None:
+    def remove(self) -> None:
         """Remove the file, if it exists."""
-        if self.is_announced():
-            self._remove(DISCARDING_NAME)
+        if self.exists():
+            self._remove_durably(DISCARDING_NAME)
 
     def remove_segments(self) -> None:
         """Remove all segments but the last, which has the term, the vote and the end of the log."""
-        with disk_errors(self._directory, "listing the directory"):
-            segments = numbered_segments(self._files.names(self._directory))
+        with translate_disk_errors(self._directory, "listing the directory"):
+            segments = parse_segment_names(self._files.list_directory(self._directory))
         for _, name in segments[:-1]:
-            self._remove(name)
+            self._remove_durably(name)
 
-    def _remove(self, name: str) -> None:
+    def _remove_durably(self, name: str) -> None:
         # Each removal is synced separately, because a missing segment in the middle would be damage.
-        with disk_errors(self._directory / name, "removing a file"):
+        with translate_disk_errors(self._directory / name, "removing a file"):
             self._files.unlink(self._directory / name)
             self._files.sync_directory(self._directory)

@@ -18,14 +18,14 @@ from pathlib import Path
 
 from raftkv.consensus.types import HardState, NodeId, SnapshotMeta, StorageWrite
 from raftkv.errors import StartError
-from raftkv.storage.datadir import Reserve
-from raftkv.storage.discarding import DiscardedLogError
-from raftkv.storage.files import Files, is_out_of_space
-from raftkv.storage.manifest import check_end, find_manifest
-from raftkv.storage.recovery import Recovery, recover
-from raftkv.storage.segment import FileOwner, damaged
-from raftkv.storage.snapshot import DamagedSnapshotError
-from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.datadir import DiskSpaceReserve
+from raftkv.storage.discard_marker import DiscardedLogError
+from raftkv.storage.files import FileSystem, is_out_of_space
+from raftkv.storage.manifest import check_log_not_truncated, try_read_manifest
+from raftkv.storage.recovery import WalRecovery, recover
+from raftkv.storage.segment import FileOwner, corruption_error
+from raftkv.storage.snapshot import CorruptSnapshotError
+from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.wal import SEGMENT_BYTES, Wal
 
 
@@ -36,7 +36,7 @@ class SnapshotChoice:
     # This is None if no snapshot is used, and the log is complete.
     snapshot: SnapshotMeta | None
     # Newer snapshots that are damaged, and aren't needed.
-    damaged: tuple[DamagedSnapshotError, ...]
+    corrupt: tuple[CorruptSnapshotError, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,21 +44,21 @@ class OpenedStorage:
     """The opened state of a node."""
 
     wal: Wal
-    recovery: Recovery
+    recovery: WalRecovery
     """The log continues ``snapshot``: the snapshot's last entry is in the log or is its
     boundary. Entries up to there are kept for slow followers, and needn't be applied.
     """
-    snapshots: SnapshotFiles
+    snapshots: SnapshotStore
     # The state machine is restored from this snapshot. With None, it starts empty.
     snapshot: SnapshotMeta | None
     # The file, offset and problem of each damaged snapshot that isn't needed.
-    set_aside: tuple[str, ...]
+    quarantined: tuple[str, ...]
     # What was wrong with the manifest, which has been replaced. Usually this is "".
-    manifest_damage: str
+    manifest_corruption: str
 
 
 def open_storage(
-    files: Files,
+    files: FileSystem,
     directory: Path,
     cluster_id: str,
     node_id: NodeId,
@@ -73,8 +73,8 @@ def open_storage(
     ``wal.py``.
     """
     owner = FileOwner(cluster_id, node_id)
-    recovery, manifest_damage = recover_whole(files, directory, owner)
-    snapshots = SnapshotFiles(files, directory, owner)
+    recovery, manifest_damage = recover_complete_log(files, directory, owner)
+    snapshots = SnapshotStore(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)
     # Do this first, because the disk may be full of temporary files.
     snapshots.remove_temporary()
@@ -83,46 +83,50 @@ def open_storage(
             wal = Wal.resume(files, directory, owner, recovery, segment_bytes, repeats_state=repeats_state)
             break
         except StartError as error:
-            if not (is_out_of_space(error) and _make_room(files, directory, snapshots, choice)):
+            if not (is_out_of_space(error) and _reclaim_space(files, directory, snapshots, choice)):
                 raise
     if choice.snapshot is not None:
-        _join(wal, recovery, choice.snapshot)
-    for bad in choice.damaged:
-        snapshots.set_aside(bad.path)
-    snapshots.discarding.end()
-    set_aside = tuple(f"{bad.path}: byte {bad.offset}: {bad.what}" for bad in choice.damaged)
+        _align_log_with_snapshot(wal, recovery, choice.snapshot)
+    for bad in choice.corrupt:
+        snapshots.quarantine(bad.path)
+    snapshots.discard_marker.remove()
+    set_aside = tuple(f"{bad.path}: byte {bad.offset}: {bad.problem}" for bad in choice.corrupt)
     return OpenedStorage(wal, recovery, snapshots, choice.snapshot, set_aside, manifest_damage)
 
 
-def recover_whole(files: Files, directory: Path, owner: FileOwner) -> tuple[Recovery, str]:
-    """Like ``recover``, but also raises ``ShortenedLogError`` if the log has lost its end. The second value
+def recover_complete_log(files: FileSystem, directory: Path, owner: FileOwner) -> tuple[WalRecovery, str]:
+    """Like ``recover``, but also raises ``TruncatedLogError`` if the log has lost its end. The second value
     says what is wrong with the manifest, or is "".
     """
     recovery = recover(files, directory, owner)
-    manifest, damage = find_manifest(files, directory, owner)
-    check_end(directory, manifest, recovery.last, recovery.incarnation)
+    manifest, damage = try_read_manifest(files, directory, owner)
+    check_log_not_truncated(directory, manifest, recovery.last_scan, recovery.incarnation)
     return recovery, damage if recovery.segments else ""
 
 
-def _make_room(files: Files, directory: Path, snapshots: SnapshotFiles, choice: SnapshotChoice) -> bool:
+def _reclaim_space(
+    files: FileSystem, directory: Path, snapshots: SnapshotStore, choice: SnapshotChoice
+) -> bool:
     """On a full disk, remove what a start doesn't need. Returns whether there was anything."""
-    if Reserve(files, directory).release():
+    if DiskSpaceReserve(files, directory).release():
         return True
     # The newest snapshot has just been found intact, so the older snapshot isn't needed.
-    return choice.snapshot is not None and not choice.damaged and snapshots.keep_newest(1) > 0
+    return choice.snapshot is not None and not choice.corrupt and snapshots.retain_newest(1) > 0
 
 
-def choose_snapshot(snapshots: SnapshotFiles, recovery: Recovery) -> SnapshotChoice:
+def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> SnapshotChoice:
     """The newest intact snapshot, if the log continues it. Raises ``StartError`` if one is missing."""
-    paths = snapshots.paths()
+    paths = snapshots.list_paths()
     log = recovery.log
     if paths and not recovery.segments:
-        raise damaged(paths[0], 0, "the log of this snapshot is missing, and with it the node's votes")
-    bad: list[DamagedSnapshotError] = []
+        raise corruption_error(
+            paths[0], 0, "the log of this snapshot is missing, and with it the node's votes"
+        )
+    bad: list[CorruptSnapshotError] = []
     for path in paths:
         try:
-            meta = snapshots.check_path(path)
-        except DamagedSnapshotError as error:
+            meta = snapshots.verify_path(path)
+        except CorruptSnapshotError as error:
             bad.append(error)
             continue
         # The log begins after an installed snapshot, and no earlier snapshot fits.
@@ -132,25 +136,27 @@ def choose_snapshot(snapshots: SnapshotFiles, recovery: Recovery) -> SnapshotCho
             continues = log.boundary.index <= meta.index
         if continues:
             return SnapshotChoice(meta, tuple(bad))
-        raise _gap(snapshots, bad, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}")
+        raise _log_gap_error(
+            snapshots, bad, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}"
+        )
     if log.boundary.index:
-        raise _gap(snapshots, bad, recovery, "there is no snapshot before it")
+        raise _log_gap_error(snapshots, bad, recovery, "there is no snapshot before it")
     return SnapshotChoice(None, tuple(bad))
 
 
-def _gap(
-    snapshots: SnapshotFiles, bad: Sequence[DamagedSnapshotError], recovery: Recovery, why: str
+def _log_gap_error(
+    snapshots: SnapshotStore, bad: Sequence[CorruptSnapshotError], recovery: WalRecovery, why: str
 ) -> Exception:
     boundary = recovery.log.boundary
     begins = f"the log begins after entry {boundary.index}@{boundary.term}, and {why}"
     if bad:
-        return damaged(bad[0].path, bad[0].offset, f"{bad[0].what}; without it {begins}")
-    if snapshots.discarding.is_announced():
+        return corruption_error(bad[0].path, bad[0].offset, f"{bad[0].problem}; without it {begins}")
+    if snapshots.discard_marker.exists():
         return DiscardedLogError(recovery.segments[0].path, 0, begins)
-    return damaged(recovery.segments[0].path, 0, begins)
+    return corruption_error(recovery.segments[0].path, 0, begins)
 
 
-def _join(wal: Wal, recovery: Recovery, snapshot: SnapshotMeta) -> None:
+def _align_log_with_snapshot(wal: Wal, recovery: WalRecovery, snapshot: SnapshotMeta) -> None:
     """Ensure that the log has ``snapshot``'s last entry, or begins after it, and has at least its term."""
     log = recovery.log
     hard_state = None

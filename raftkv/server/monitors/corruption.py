@@ -14,15 +14,15 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.types import Index
 from raftkv.database.status import DamageStatus
 from raftkv.errors import SnapshotFailed, StartError
-from raftkv.server.bootstrap.start import Start
-from raftkv.server.environment import NodeCore, Worker
-from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.server.bootstrap.startup import StartupState
+from raftkv.server.environment import IoThread, NodeContext
+from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.server.snapshots.throttle import TokenBucket
 from raftkv.storage.identity import IDENTITY_NAME, write_identity
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.repair import remove_replaced_segments
-from raftkv.storage.scrub import Finding, scrub
-from raftkv.storage.segment import disk_errors
+from raftkv.storage.scrub import CorruptFile, scrub
+from raftkv.storage.segment import translate_disk_errors
 
 logger = get_logger(__name__)
 
@@ -33,8 +33,10 @@ _POLL_S = 0.25
 _RETRY_S = 60.0
 
 
-class DamageMonitor:
-    def __init__(self, core: NodeCore, begin: Start, snapshots: Snapshots, worker: Worker) -> None:
+class CorruptionMonitor:
+    def __init__(
+        self, core: NodeContext, begin: StartupState, snapshots: SnapshotCoordinator, worker: IoThread
+    ) -> None:
         """``worker`` makes the calls that read files."""
         self._core = core
         self._node = core.replica.node
@@ -45,11 +47,11 @@ class DamageMonitor:
         self._worker = worker
 
         # The damaged files that haven't been replaced yet.
-        self._damaged: set[Path] = set()
+        self._corrupt_paths: set[Path] = set()
 
-        self._found = len(begin.findings)
-        self._last_found = begin.findings[-1] if begin.findings else None
-        self._passes = 0
+        self._finding_count = len(begin.corruption_findings)
+        self._last_finding = begin.corruption_findings[-1] if begin.corruption_findings else None
+        self._scrub_count = 0
 
         # Whether the log from before a repair may still be on the disk.
         self._has_replaced_log = True
@@ -64,27 +66,27 @@ class DamageMonitor:
     def status(self) -> DamageStatus:
         """Return the part of the status about scrubbing."""
         return {
-            "found": self._found,
-            "last_found": self._last_found,
-            "files": sorted(path.name for path in self._damaged),
-            "scrubs": self._passes,
+            "found": self._finding_count,
+            "last_found": self._last_finding,
+            "files": sorted(path.name for path in self._corrupt_paths),
+            "scrubs": self._scrub_count,
             "scrubbed_bytes": self._checked_bytes,
         }
 
     async def run(self) -> None:
-        await self._follow_repair()
+        await self._wait_for_repair()
         while interval_s := self._core.config.scrub_interval_s:
-            await asyncio.sleep(min(interval_s, _RETRY_S) if self._damaged else interval_s)
+            await asyncio.sleep(min(interval_s, _RETRY_S) if self._corrupt_paths else interval_s)
             if self._has_replaced_log:
                 await self._remove_replaced_log()
             try:
                 await self._scrub()
-                if self._damaged:
-                    await self._replace()
+                if self._corrupt_paths:
+                    await self._replace_corrupt_files()
             except (StartError, SnapshotFailed) as error:
                 logger.error("Scrubbing failed, retrying", reason=str(error))
 
-    async def _follow_repair(self) -> None:
+    async def _wait_for_repair(self) -> None:
         if self._node.is_repairing:
             logger.warning(
                 "This node lacks entries because of damage or a full disk, and waits for a leader that has "
@@ -99,67 +101,67 @@ class DamageMonitor:
     async def _remove_replaced_log(self) -> None:
         """Remove the log that a repair has replaced. After a failure, each pass of scrubbing tries again."""
         try:
-            await self._worker.do(lambda: remove_replaced_segments(self._files, self._directory))
+            await self._worker.run(lambda: remove_replaced_segments(self._files, self._directory))
             self._has_replaced_log = False
         except StartError as error:
             logger.error("Can't remove the damaged log", reason=str(error))
 
     async def _scrub(self) -> None:
-        steps = scrub(self._files, self._snapshots.files, self._wal.durable)
+        steps = scrub(self._files, self._snapshots.files, self._wal.durable_position)
         bucket = TokenBucket(BYTES_PER_S)
         damaged = set()
-        while (step := await self._worker.do(lambda: next(steps, None))) is not None:
-            if isinstance(step, Finding):
+        while (step := await self._worker.run(lambda: next(steps, None))) is not None:
+            if isinstance(step, CorruptFile):
                 damaged.add(step.path)
-                self._note(step)
+                self._record_corruption(step)
             else:
                 self._checked_bytes += step
-                await bucket.take(step)
-        self._damaged = damaged
-        self._passes += 1
+                await bucket.acquire(step)
+        self._corrupt_paths = damaged
+        self._scrub_count += 1
 
-    def _note(self, finding: Finding) -> None:
-        if finding.path not in self._damaged:
-            self._damaged.add(finding.path)
-            self._found, self._last_found = self._found + 1, finding.problem
+    def _record_corruption(self, finding: CorruptFile) -> None:
+        if finding.path not in self._corrupt_paths:
+            self._corrupt_paths.add(finding.path)
+            self._finding_count, self._last_finding = self._finding_count + 1, finding.problem
             logger.error("A file is damaged, replacing it. Check the disk", where=finding.problem)
 
-    async def _replace(self) -> None:
+    async def _replace_corrupt_files(self) -> None:
         """Replace the damaged files. Raises ``StartError`` or ``SnapshotFailed``."""
         files = self._files
         directory = self._directory
-        paths = sorted(self._damaged)
+        paths = sorted(self._corrupt_paths)
         segments = [path for path in paths if path.suffix == ".log"]
         for path in paths:
             if path.name == IDENTITY_NAME:
-                await self._worker.do(lambda: write_identity(files, directory, self._core.identity))
+                await self._worker.run(lambda: write_identity(files, directory, self._core.identity))
             elif path.name == MANIFEST_NAME:
                 # Only the log's thread writes the manifest, and it does so with each new segment.
-                self._wal.retire(self._wal.durable[0])
+                self._wal.retire_segment(self._wal.durable_position[0])
                 await self._wait_for_disk()
             elif path not in segments:
-                await self._snapshots.set_aside(path)
+                await self._snapshots.quarantine(path)
         if segments:
-            await self._discard(segments[-1])
+            await self._discard_log_through(segments[-1])
         elif any(path.suffix == ".snap" for path in paths):
-            await self._snapshots.take()
-        names = await self._worker.do(self._names)
-        self._damaged = {path for path in segments if path.name in names}
-        if not self._damaged:
+            await self._snapshots.take_snapshot()
+        names = await self._worker.run(self._list_data_dir)
+        self._corrupt_paths = {path for path in segments if path.name in names}
+        if not self._corrupt_paths:
             logger.info("Damaged files replaced", files=[path.name for path in paths])
 
-    async def _discard(self, segment: Path) -> None:
+    async def _discard_log_through(self, segment: Path) -> None:
         """Remove the log up to the end of ``segment``."""
         replica = self._core.replica
         log = self._node.log
-        self._wal.retire(segment)
+        self._wal.retire_segment(segment)
 
         # After this wait, a new segment has the term and the vote.
         await self._wait_for_disk()
         end = log.last_index
         while replica.last_applied < min(end, log.last_index):  # noqa: ASYNC110 - nothing tells it
             await asyncio.sleep(_POLL_S)
-        await self._snapshots.replace_log()
+        await self._snapshots.replace_log_with_snapshot()
         await self._wait_for_disk()
 
     async def _wait_for_disk(self) -> None:
@@ -168,6 +170,6 @@ class DamageMonitor:
         self._core.disk.drop_before(Index(0), done.set)
         await done.wait()
 
-    def _names(self) -> list[str]:
-        with disk_errors(self._directory, "listing the directory"):
-            return self._files.names(self._directory)
+    def _list_data_dir(self) -> list[str]:
+        with translate_disk_errors(self._directory, "listing the directory"):
+            return self._files.list_directory(self._directory)
