@@ -9,7 +9,7 @@ from datetime import UTC, datetime, time, timedelta, tzinfo
 
 from raftkv.base.durations import PATTERN, seconds
 
-# The text of a moment that a node has pinned begins with this. See ``database/history/moments.py``.
+# The text of a moment that a node has pinned begins with this. See ``database/history/point_in_time.py``.
 PINNED = "m-"
 _AGE = re.compile(PATTERN)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")

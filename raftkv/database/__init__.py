@@ -6,10 +6,10 @@ it. It knows its node only as an interface (``NodeInterface``), so it imports no
 """
 
 from raftkv.database.authorized import Database
-from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
+from raftkv.database.consistency import LINEARIZABLE, Consistency, ReadFreshness
 from raftkv.database.database import NodeDatabase
 from raftkv.database.locks import AcquireRequest
-from raftkv.database.node_interface import NodeInterface, OpenNode
+from raftkv.database.node_interface import NodeInterface, UnprivilegedNode
 from raftkv.state_machine.store.store import prefix_end
 
 __all__ = [
@@ -17,9 +17,9 @@ __all__ = [
     "AcquireRequest",
     "Consistency",
     "Database",
-    "Freshness",
     "NodeDatabase",
     "NodeInterface",
-    "OpenNode",
+    "ReadFreshness",
+    "UnprivilegedNode",
     "prefix_end",
 ]

@@ -6,12 +6,12 @@ import asyncio
 from typing import Literal, NamedTuple, get_args
 
 from raftkv.base.text import format_duration
-from raftkv.database.node_interface import OpenNode
+from raftkv.database.node_interface import UnprivilegedNode
 from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TimedOut, TooStale
 from raftkv.state_machine.store.store import Store
 
-Level = Literal["linearizable", "lease", "stale"]
-LEVELS: tuple[Level, ...] = get_args(Level)
+ConsistencyLevel = Literal["linearizable", "lease", "stale"]
+CONSISTENCY_LEVELS: tuple[ConsistencyLevel, ...] = get_args(ConsistencyLevel)
 
 # A read with a maximum staleness waits this long for the leader.
 _MAX_REFRESH_S = 1.0
@@ -22,42 +22,42 @@ class Consistency(NamedTuple):
     the same, as long as clocks don't drift more than configured. ``stale``: this node's current state.
     """
 
-    level: Level = "linearizable"
+    level: ConsistencyLevel = "linearizable"
     # The read waits until this node has applied this revision.
     min_revision: int = 0
     # ``max_staleness_ms`` applies only to the level ``stale``.
     max_staleness_ms: float | None = None
 
 
-class Freshness(NamedTuple):
+class ReadFreshness(NamedTuple):
     """How fresh a read was. ``staleness_ms`` is how old the state may be, or None if it is current."""
 
-    level: Level
+    level: ConsistencyLevel
     staleness_ms: float | None
 
 
 LINEARIZABLE = Consistency()
-CURRENT = Freshness("linearizable", None)
+CURRENT = ReadFreshness("linearizable", None)
 
 
 async def wait_until_fresh(
-    service: OpenNode, store: Store, consistency: Consistency, deadline: float
-) -> Freshness:
+    service: UnprivilegedNode, store: Store, consistency: Consistency, deadline: float
+) -> ReadFreshness:
     """Return once this node's state is as fresh as ``consistency`` requires.
 
-    Raises ``NoQuorum``, ``TooStale``, ``RevisionCompacted``, and the errors of ``OpenNode.barrier`` and
-    ``OpenNode.reached``.
+    Raises ``NoQuorum``, ``TooStale``, ``RevisionCompacted``, and the errors of ``UnprivilegedNode.read_barrier`` and
+    ``UnprivilegedNode.wait_for_revision``.
     """
     level, min_revision, max_staleness_ms = consistency
     if level != "stale":
-        await service.barrier(deadline, by_lease=level == "lease")
+        await service.read_barrier(deadline, by_lease=level == "lease")
     else:
-        await service.before_stale_read(deadline)
+        await service.prepare_stale_read(deadline)
     if min_revision:
-        await service.reached(min_revision, deadline)
-        check_same_history(store, min_revision)
+        await service.wait_for_revision(min_revision, deadline)
+        reject_pre_restore_revision(store, min_revision)
     if level != "stale":
-        return Freshness(level, None)
+        return ReadFreshness(level, None)
     if max_staleness_ms is None:
         staleness_ms = service.staleness_ms()
         if staleness_ms is None:
@@ -66,17 +66,19 @@ async def wait_until_fresh(
                 "leader, or it is not a member of the cluster",
                 retry_after_ms=1000,
             )
-        return Freshness(level, staleness_ms)
-    return Freshness(level, await _refreshed(service, max_staleness_ms, deadline))
+        return ReadFreshness(level, staleness_ms)
+    return ReadFreshness(level, await _enforce_max_staleness(service, max_staleness_ms, deadline))
 
 
-async def _refreshed(service: OpenNode, max_staleness_ms: float, deadline: float) -> float:
+async def _enforce_max_staleness(
+    service: UnprivilegedNode, max_staleness_ms: float, deadline: float
+) -> float:
     """Returns how old this node's state may be, in ms. Asks the leader first if it is older than allowed."""
     age_ms = service.confirmed_age_ms()
     if age_ms is None or age_ms > max_staleness_ms:
         # This asks at most once per ``max_staleness_ms``: the answer serves all reads within that time.
         try:
-            await service.barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
+            await service.read_barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
         except (NoQuorum, TimedOut) as error:
             why = "there is no quorum" if isinstance(error, NoQuorum) else "it is behind the others"
             when = "hasn't been confirmed yet"
@@ -92,7 +94,7 @@ async def _refreshed(service: OpenNode, max_staleness_ms: float, deadline: float
     return age_ms or 0.0
 
 
-def check_reached(store: Store, revision: int) -> None:
+def check_revision_applied(store: Store, revision: int) -> None:
     """Raises ``FutureRevision`` if this node hasn't applied ``revision``. Call it when the read may be
     answered, not before.
     """
@@ -103,16 +105,16 @@ def check_reached(store: Store, revision: int) -> None:
         )
 
 
-def check_same_history(store: Store, revision: int) -> None:
+def reject_pre_restore_revision(store: Store, revision: int) -> None:
     """Raises ``RevisionCompacted`` for a revision from before this cluster was restored or recovered.
 
     What a client saw at such a revision may never have happened here. Revision 0 always passes.
     """
     if 0 < revision < store.restored_revision:
-        raise compacted(store, revision, store.restored_revision)
+        raise make_compacted_error(store, revision, store.restored_revision)
 
 
-def compacted(store: Store, revision: int, oldest: int) -> RevisionCompacted:
+def make_compacted_error(store: Store, revision: int, oldest: int) -> RevisionCompacted:
     """The error for a read of ``revision``, when ``oldest`` is the first that can be read."""
     if revision <= store.restored_revision:
         detail = (

@@ -9,7 +9,7 @@ from typing import Required, TypedDict, Unpack
 
 from raftkv.database.consistency import LINEARIZABLE, Consistency
 from raftkv.database.database import NodeDatabase
-from raftkv.database.node_interface import Backup
+from raftkv.database.node_interface import StreamingBackup
 from raftkv.errors import BadRequest
 from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
@@ -28,23 +28,23 @@ class WriteOptions(TypedDict, total=False):
 class EmbeddedDatabase:
     """Reads and writes single keys and leases for a program that embeds a node.
 
-    Writes raise the errors of ``Executor.execute``, and reads those of ``Database.get``.
+    Writes raise the errors of ``CommandExecutor.execute``, and reads those of ``Database.get``.
     """
 
     def __init__(self, database: NodeDatabase) -> None:
-        self._all = database
+        self._database = database
 
     @property
     def revision(self) -> int:
         """The last revision that this node has applied."""
-        return self._all.revision
+        return self._database.revision
 
     async def get(
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
     ) -> Item | None:
         """Returns the key's value and revisions, or None if it doesn't exist."""
-        return await self._all.get(
-            _stored(key), deadline=deadline, consistency=consistency, revision=revision
+        return await self._database.get(
+            _to_stored_key(key), deadline=deadline, consistency=consistency, revision=revision
         )
 
     def put(
@@ -65,14 +65,14 @@ class EmbeddedDatabase:
 
         Raises ``ConditionFailed`` and ``NoSuchLease``.
         """
-        command = Put(_stored(key), value, content_type, _condition(if_revision), lease, ttl_ms)
-        return self._all.execute(command, **options)
+        command = Put(_to_stored_key(key), value, content_type, _to_condition(if_revision), lease, ttl_ms)
+        return self._database.execute(command, **options)
 
     def delete(
         self, key: bytes, *, if_revision: int | Condition | None = None, **options: Unpack[WriteOptions]
     ) -> Awaitable[DeleteResult]:
         """Deletes ``key``, if it exists. ``if_revision`` works as for ``put``."""
-        return self._all.execute(Delete(_stored(key), _condition(if_revision)), **options)
+        return self._database.execute(Delete(_to_stored_key(key), _to_condition(if_revision)), **options)
 
     def grant_lease(
         self, ttl_ms: int, *, lease: int = 0, key: bytes | None = None, **options: Unpack[WriteOptions]
@@ -82,28 +82,28 @@ class EmbeddedDatabase:
         In a sharded store, ``key`` is one of the keys that the lease is for. Raises ``LeaseExists`` and
         ``TooManyLeases``.
         """
-        return self._all.execute(Grant(lease, ttl_ms, key and _stored(key)), **options)
+        return self._database.execute(Grant(lease, ttl_ms, key and _to_stored_key(key)), **options)
 
     def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
         """Restart the lease's time to live. Raises ``NoSuchLease``."""
-        return self._all.execute(KeepAlive(lease), deadline=deadline)
+        return self._database.execute(KeepAlive(lease), deadline=deadline)
 
     def revoke_lease(self, lease: int, **options: Unpack[WriteOptions]) -> Awaitable[RevokeResult]:
         """End the lease now, and delete its keys. Raises ``NoSuchLease``."""
-        return self._all.execute(Revoke(lease), **options)
+        return self._database.execute(Revoke(lease), **options)
 
-    async def backup(self) -> Backup:
+    async def backup(self) -> StreamingBackup:
         """Returns a backup of this node's state, in pieces. Close the backup after use."""
-        return await self._all.service.backup()
+        return await self._database.service.backup()
 
 
-def _stored(key: bytes) -> bytes:
+def _to_stored_key(key: bytes) -> bytes:
     if not key:
         raise BadRequest("the key is empty: give at least one byte")
     return to_stored_key(key)
 
 
-def _condition(if_revision: int | Condition | None) -> Condition | None:
+def _to_condition(if_revision: int | Condition | None) -> Condition | None:
     if isinstance(if_revision, int):
         return Condition(ConditionKind.REVISION_IN, (if_revision,))
     return if_revision

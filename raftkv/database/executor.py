@@ -9,7 +9,7 @@ from raftkv.state_machine.commands.commands import UserCommand
 from raftkv.state_machine.store.fair_share import NO_USER
 
 
-class Executor(Protocol):
+class CommandExecutor(Protocol):
     """Applies commands without checking permissions. ``NodeDatabase`` implements it."""
 
     @property
@@ -30,7 +30,7 @@ class Executor(Protocol):
         """Apply a command, and return the state machine's result, such as a ``PutResult`` for a ``Put``.
 
         ``adds_bytes`` is the size of the keys and values that the command may store; for a ``Put``, it is
-        computed here. ``fingerprint`` is the ``fingerprint_of`` the request. Give it if the command is only a
+        computed here. ``fingerprint`` is the ``compute_fingerprint`` the request. Give it if the command is only a
         part of the request, or differs between retries.
 
         Raises:

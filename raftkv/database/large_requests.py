@@ -28,16 +28,16 @@ ARCHIVE_READ_BYTES = 2 << 20
 # A step of a large request takes about this long, on the leader and then on the followers.
 _S_PER_BYTE = 0.004 / (1 << 20)
 _SLICE_S = 0.001
-_BATCH = 32
+_CALLBACK_BATCH_SIZE = 32
 _LOOP_PASSES = 6
 
 T = TypeVar("T")
 
-# These are the tasks that wait in ``next_slice``, for each event loop.
-_waiting: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {}
+# These are the tasks that wait in ``wait_for_time_slice``, for each event loop.
+_slice_waiters: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {}
 
 
-async def let_others_run() -> None:
+async def yield_to_event_loop() -> None:
     """Pauses between two steps of a long computation, for several passes of the event loop.
 
     Another request needs about fifteen passes. With a single ``sleep(0)``, it would wait for one step in each
@@ -52,28 +52,28 @@ async def let_others_run() -> None:
             return
 
 
-def next_slice() -> asyncio.Future[None]:
+def wait_for_time_slice() -> asyncio.Future[None]:
     """Wait for permission to do about a millisecond of work. Each pass of the event loop gives it to one
     task, in order. After ``sleep(0)``, hundreds of tasks would all work in the same pass.
     """
     loop = asyncio.get_running_loop()
-    if loop not in _waiting:
-        _waiting[loop] = deque()
-        loop.call_soon(_give_slice, loop)
-    _waiting[loop].append(permission := loop.create_future())
+    if loop not in _slice_waiters:
+        _slice_waiters[loop] = deque()
+        loop.call_soon(_grant_time_slice, loop)
+    _slice_waiters[loop].append(permission := loop.create_future())
     return permission
 
 
-def _give_slice(loop: asyncio.AbstractEventLoop) -> None:
-    if not (permission := _waiting[loop].popleft()).cancelled():
+def _grant_time_slice(loop: asyncio.AbstractEventLoop) -> None:
+    if not (permission := _slice_waiters[loop].popleft()).cancelled():
         permission.set_result(None)
-    if _waiting[loop]:
-        loop.call_soon(_give_slice, loop)
+    if _slice_waiters[loop]:
+        loop.call_soon(_grant_time_slice, loop)
     else:
-        del _waiting[loop]
+        del _slice_waiters[loop]
 
 
-def in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
+def call_in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
     """Applies ``action`` to the first ``items`` now, and to the others in the next passes of the event loop.
 
     Use it to wake thousands of tasks.
@@ -81,7 +81,7 @@ def in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
     left = list(items)[::-1]
 
     def next_batch() -> None:
-        for _ in range(min(_BATCH, len(left))):
+        for _ in range(min(_CALLBACK_BATCH_SIZE, len(left))):
             action(left.pop())
         if left:
             asyncio.get_running_loop().call_soon(next_batch)
@@ -89,28 +89,28 @@ def in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
     next_batch()
 
 
-class TimeSlice:
+class TimeSlicer:
     """Lets other tasks run after each millisecond of a long computation."""
 
     def __init__(self) -> None:
-        self._until_s = perf_counter() + _SLICE_S
+        self._slice_end_s = perf_counter() + _SLICE_S
 
     @property
-    def is_due(self) -> bool:
-        return perf_counter() >= self._until_s
+    def should_yield(self) -> bool:
+        return perf_counter() >= self._slice_end_s
 
-    async def step(self) -> None:
-        if self.is_due:
-            await let_others_run()
-            await next_slice()
-            self._until_s = perf_counter() + _SLICE_S
+    async def maybe_yield(self) -> None:
+        if self.should_yield:
+            await yield_to_event_loop()
+            await wait_for_time_slice()
+            self._slice_end_s = perf_counter() + _SLICE_S
 
     async def collect(self, items: Iterable[T]) -> list[T]:
         found = []
         for item in items:
             found.append(item)
-            if perf_counter() >= self._until_s:
-                await self.step()
+            if perf_counter() >= self._slice_end_s:
+                await self.maybe_yield()
         return found
 
 
@@ -122,7 +122,7 @@ async def pause_if_large(size_bytes: int) -> None:
         await asyncio.sleep(size_bytes * _S_PER_BYTE)
 
 
-def within_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list[Any] | None, int]:
+def apply_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list[Any] | None, int]:
     """Applies the read limit of one request to the results of a batch.
 
     Returns the results, with errors for the reads beyond the limit, and the bytes that the other reads

@@ -27,9 +27,9 @@ class LeaseReserve:
         self._machine = machine
 
         # The writes in progress will add this many leases.
-        self._pending = 0
+        self._pending_leases = 0
 
-    def added_by(self, command: UserCommand) -> int:
+    def count_new_leases(self, command: UserCommand) -> int:
         """Returns how many more of the clients' keys may have a TTL after ``command``."""
         match command:
             case Put():
@@ -37,9 +37,12 @@ class LeaseReserve:
                     bool(command.ttl_ms) and command.key >= FIRST_KEY and not self._has_ttl(command.key)
                 )
             case Txn():
-                return max(sum(map(self.added_by, command.then)), sum(map(self.added_by, command.otherwise)))
+                return max(
+                    sum(map(self.count_new_leases, command.then)),
+                    sum(map(self.count_new_leases, command.otherwise)),
+                )
             case Batch():
-                return sum(map(self.added_by, command.commands))
+                return sum(map(self.count_new_leases, command.commands))
             case _:
                 return 0
 
@@ -48,15 +51,15 @@ class LeaseReserve:
         lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
         return lease is not None and lease.is_implicit
 
-    def admits(self, added: int, user: str) -> bool:
+    def can_admit(self, added: int, user: str) -> bool:
         """Whether so many new leases leave the reserve free, and a part of the user's own share."""
         shares = self._machine.leases.shares
-        more = self._pending + added - 1
+        more = self._pending_leases + added - 1
 
         # Each lease of a user adds to what it has, and takes from what is free.
         return shares.has_capacity(user, MAX_LEASES - RESERVED_LEASES - more * (1 if user == NO_USER else 2))
 
-    def refusal(self, user: str) -> TooManyLeases:
+    def make_limit_error(self, user: str) -> TooManyLeases:
         whose = "the leases" if user == NO_USER else f"the leases that user {user} may have"
         return TooManyLeases(
             f"each key with a TTL needs a lease, and the rest of {whose} is reserved for locks and workers. "
@@ -65,10 +68,10 @@ class LeaseReserve:
         )
 
     @contextmanager
-    def in_progress(self, added: int) -> Iterator[None]:
+    def track_pending(self, added: int) -> Iterator[None]:
         """Within the block, so many new leases count as if they existed."""
-        self._pending += added
+        self._pending_leases += added
         try:
             yield
         finally:
-            self._pending -= added
+            self._pending_leases -= added

@@ -11,19 +11,26 @@ from typing import Any, Protocol
 
 from raftkv.archive.archive import Archive, gone
 from raftkv.archive.records import Former
-from raftkv.database.consistency import compacted
-from raftkv.database.large_requests import ARCHIVE_READ_BYTES, let_others_run
+from raftkv.database.consistency import make_compacted_error
+from raftkv.database.large_requests import ARCHIVE_READ_BYTES, yield_to_event_loop
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.range_reader import ListingPage, RangeReader, extract_folder
 from raftkv.state_machine.store.row import FIRST_KEY, Item, has_lease
 from raftkv.state_machine.store.store import Store, prefix_end
 
-__all__ = ["ListingPage", "RangeView", "extract_folder", "item_at", "merged", "oldest_revision"]
+__all__ = [
+    "ListingPage",
+    "RangeView",
+    "extract_folder",
+    "get_item_at_revision",
+    "merge_listings",
+    "oldest_readable_revision",
+]
 
 # One step lists at most this many folders, because each may be in a bucket that must still be sorted.
-_FOLDERS = 40
-_ITEMS = 1_000
+_FOLDERS_PER_STEP = 40
+_ITEMS_PER_STEP = 1_000
 
 
 class RangeView:
@@ -43,14 +50,14 @@ class RangeView:
         """``hides`` says which keys to leave out, if any. ``check`` raises if the store no longer has the
         keys: the history doesn't show that rows have moved.
         """
-        self._check = check
+        self._check_ownership = check
         self.revision = revision
         self._store = store
-        self._hides = hides
+        self._hidden_key_filter = hides
         self._start = start
         self._end = end
         self._archive = archive if start >= FIRST_KEY else None
-        self._view = RangeReader(store, revision, start, end, hides)
+        self._reader = RangeReader(store, revision, start, end, hides)
 
     @property
     def is_in_memory(self) -> bool:
@@ -59,20 +66,20 @@ class RangeView:
 
     async def count(self) -> int:
         """How many keys there are."""
-        if self._hides is None and await self._catch_up():
-            return self._view.count()
+        if self._hidden_key_filter is None and await self._catch_up():
+            return self._reader.count()
 
         # Counting page by page is rare: it happens while shards move, or from the archive.
         count = 0
         bound = None
         while True:
-            page = await self.page(_ITEMS, bound=bound, keys_only=True)
+            page = await self.read_page(_ITEMS_PER_STEP, bound=bound, keys_only=True)
             count += len(page.items)
             if (bound := page.next_bound) is None:
                 return count
-            await let_others_run()
+            await yield_to_event_loop()
 
-    async def page(
+    async def read_page(
         self,
         limit: int | None,
         *,
@@ -88,10 +95,10 @@ class RangeView:
         folders: list[bytes] = []
         size_bytes = 0
         while True:
-            wanted = _FOLDERS if delimiter else _ITEMS
+            wanted = _FOLDERS_PER_STEP if delimiter else _ITEMS_PER_STEP
             if limit is not None:
                 wanted = min(wanted, limit - len(items) - len(folders))
-            part = await self._step(
+            part = await self._read_partial_page(
                 wanted,
                 bound=bound,
                 reverse=reverse,
@@ -109,20 +116,20 @@ class RangeView:
             has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
             if bound is None or ((ended_early or has_enough) and not part.is_paused):
                 return ListingPage(items, folders, bound, size_bytes)
-            await let_others_run()
+            await yield_to_event_loop()
 
-    async def rows(
+    async def read_rows(
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Returns rows and where the range continues, like ``state_machine.store.range_reader.RangeReader.read_rows``."""
         if await self._catch_up():
-            return self._view.read_rows(limit, bound, reverse=reverse)
-        start, end = self._remaining(bound, reverse=reverse)
-        reader, beyond = await self._from_archive(start, end, limit, reverse=reverse)
+            return self._reader.read_rows(limit, bound, reverse=reverse)
+        start, end = self._remaining_range(bound, reverse=reverse)
+        reader, beyond = await self._open_archive_reader(start, end, limit, reverse=reverse)
         rows, rest = reader.read_rows(limit, None, reverse=reverse)
         return rows, rest or beyond
 
-    def _remaining(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
+    def _remaining_range(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
         if bound is None:
             return self._start, self._end
         return (self._start, bound) if reverse else (bound, self._end)
@@ -130,18 +137,22 @@ class RangeView:
     async def _catch_up(self) -> bool:
         """Accounts for the changes since the last step. Returns False if they are no longer in memory."""
         try:
-            while not self._view.catch_up():
-                await let_others_run()
+            while not self._reader.catch_up():
+                await yield_to_event_loop()
         except CompactedError:
             return False
-        self._check()
+        self._check_ownership()
         return True
 
-    async def _step(self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any) -> ListingPage:
+    async def _read_partial_page(
+        self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any
+    ) -> ListingPage:
         if await self._catch_up():
-            return self._view.read_page(limit, bound=bound, reverse=reverse, **options)
-        start, end = self._remaining(bound, reverse=reverse)
-        reader, rest = await self._from_archive(start, end, min(_ITEMS, limit + 1), reverse=reverse)
+            return self._reader.read_page(limit, bound=bound, reverse=reverse, **options)
+        start, end = self._remaining_range(bound, reverse=reverse)
+        reader, rest = await self._open_archive_reader(
+            start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
+        )
         part = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
         if part.next_bound is not None or rest is None:
             return part
@@ -152,7 +163,7 @@ class RangeView:
             rest = beyond and (min if reverse else max)(rest, beyond)
         return replace(part, rest=rest, is_paused=rest is not None)
 
-    async def _from_archive(
+    async def _open_archive_reader(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
     ) -> tuple[RangeReader, bytes | None]:
         """A reader for about ``limit`` keys at the beginning of a range, and where the range continues."""
@@ -161,29 +172,31 @@ class RangeView:
         while archive is not None and await archive.can_read(self.revision):
             now = store.revision
             only_row = store.get_row(start) if end == start + b"\0" else None
-            rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS), None)
+            rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS_PER_STEP), None)
             rest = next((key + b"\0" * reverse for key, _ in rows), None)
             low, high = (rest or start, end) if reverse else (start, rest or end)
-            former = await archive.former(low, high, self.revision, max(limit, _FOLDERS), reverse=reverse)
+            former = await archive.former(
+                low, high, self.revision, max(limit, _FOLDERS_PER_STEP), reverse=reverse
+            )
             if former.gone:
                 raise gone(former.gone[0])
             rest = former.rest or rest
             low, high = (rest or start, end) if reverse else (start, rest or end)
             _check_range_gaps(former, low, high, only_row)
-            reader = RangeReader(store, now, low, high, self._hides)
+            reader = RangeReader(store, now, low, high, self._hidden_key_filter)
             reader.override_rows(
                 (each.key, each.old) for each in former.records if not self._is_hidden(each.key)
             )
             # If the history in memory was trimmed meanwhile, try again.
             with suppress(CompactedError):
                 while not reader.catch_up():
-                    await let_others_run()
-                self._check()
+                    await yield_to_event_loop()
+                self._check_ownership()
                 return reader, rest
-        raise compacted(store, self.revision, oldest_revision(store, archive))
+        raise make_compacted_error(store, self.revision, oldest_readable_revision(store, archive))
 
     def _is_hidden(self, key: bytes) -> bool:
-        return self._hides is not None and self._hides(key)
+        return self._hidden_key_filter is not None and self._hidden_key_filter(key)
 
 
 def _check_range_gaps(former: Former, start: bytes, end: bytes | None, only_row: bytes | None) -> None:
@@ -199,36 +212,38 @@ def _check_range_gaps(former: Former, start: bytes, end: bytes | None, only_row:
             raise gone(key)
 
 
-class Readable(Protocol):
-    """The part of ``Database`` that ``item_at`` needs."""
+class ReadableDatabase(Protocol):
+    """The part of ``Database`` that ``get_item_at_revision`` needs."""
 
-    def item(self, key: bytes, revision: int = 0) -> Item | None: ...
+    def get_local(self, key: bytes, revision: int = 0) -> Item | None: ...
 
-    def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
+    def open_range(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
 
 
-async def item_at(
-    database: Readable, key: bytes, revision: int, reserve: Callable[[int], None] = lambda _: None
+async def get_item_at_revision(
+    database: ReadableDatabase, key: bytes, revision: int, reserve: Callable[[int], None] = lambda _: None
 ) -> Item | None:
     """Returns ``database.item``, even if only the archive has that revision.
 
     Before the archive is read, ``reserve`` is called with the number of bytes that this may need.
     """
     with suppress(RevisionCompacted):
-        return database.item(key, revision)
-    view = database.view(key, key + b"\0", revision)
+        return database.get_local(key, revision)
+    view = database.open_range(key, key + b"\0", revision)
     reserve(ARCHIVE_READ_BYTES)
-    page = await view.page(1)
+    page = await view.read_page(1)
     return next((item for _, item in page.items), None)
 
 
-def oldest_revision(store: Store, archive: Archive | None) -> int:
+def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
     """Returns the oldest revision that can be read by its number."""
     in_memory = store.history.compacted
     return in_memory if archive is None else min(in_memory, archive.oldest_revision)
 
 
-def merged(parts: Sequence[ListingPage], limit: int, max_bytes: int | None, *, reverse: bool) -> ListingPage:
+def merge_listings(
+    parts: Sequence[ListingPage], limit: int, max_bytes: int | None, *, reverse: bool
+) -> ListingPage:
     """Merges the pages that several groups have read with the same options into one page."""
     if len(parts) == 1:
         return parts[0]

@@ -16,13 +16,13 @@ from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
 
 
-def members_unknown(node: str) -> NoQuorum:
+def make_members_unknown_error(node: str) -> NoQuorum:
     """The error of a node that is asked for the members before it has the cluster's data."""
     detail = f"{node} doesn't have the cluster's data, so it doesn't know the members. Ask another node"
     return NoQuorum(detail, retry_after_ms=250)
 
 
-class Backup(Iterator[bytes], Protocol):
+class StreamingBackup(Iterator[bytes], Protocol):
     """The state machine as it was at one moment, as the bytes of a snapshot, in pieces that may be empty.
 
     Close the backup after use: until then, it costs memory with every write.
@@ -51,7 +51,7 @@ class Backup(Iterator[bytes], Protocol):
     def close(self) -> None: ...
 
 
-class OpenNode(Protocol):
+class UnprivilegedNode(Protocol):
     """The part of a node that every user may use: what each response says anyway, and waiting.
 
     NB: nothing checks these members. Declare one that shows more, or changes anything, in ``NodeInterface``.
@@ -59,7 +59,7 @@ class OpenNode(Protocol):
 
     # -- the state machine -----------------------------------------------------------------------------------
 
-    def barrier(self, deadline: float, *, by_lease: bool = False) -> Awaitable[None]:
+    def read_barrier(self, deadline: float, *, by_lease: bool = False) -> Awaitable[None]:
         """Waits until this node holds every write that was acknowledged anywhere before the call (ReadIndex).
 
         With ``by_lease``, the leader may answer under its lease, which saves a round trip and relies on
@@ -69,7 +69,7 @@ class OpenNode(Protocol):
         """
         ...
 
-    def before_stale_read(self, deadline: float) -> Awaitable[None]:
+    def prepare_stale_read(self, deadline: float) -> Awaitable[None]:
         """Has the leader keep this node up to date for stale reads. It never raises.
 
         It usually returns at once. If the leader may have held entries back because this node was idle, it
@@ -77,13 +77,13 @@ class OpenNode(Protocol):
         """
         ...
 
-    def unconfirmed_members(self, deadline: float) -> Awaitable[list[NodeId]]:
+    def wait_for_members_to_apply(self, deadline: float) -> Awaitable[list[NodeId]]:
         """Wait until every member has applied what this node has applied now. Returns the members that
         haven't confirmed that at the deadline, or when this node stops: usually none. It never raises.
         """
         ...
 
-    def reached(self, revision: int, deadline: float) -> Awaitable[None]:
+    def wait_for_revision(self, revision: int, deadline: float) -> Awaitable[None]:
         """Return once this node has applied ``revision``.
 
         Raises ``NotReached``, ``TooManyRequests`` or ``ShuttingDown``; ``ShardMoved`` if any shard comes or
@@ -112,7 +112,7 @@ class OpenNode(Protocol):
         ...
 
     @property
-    def lack_of_space(self) -> str:
+    def disk_full_reason(self) -> str:
         """A sentence that says whose full disk keeps this node's requests from finishing, or ""."""
         ...
 
@@ -169,8 +169,8 @@ class OpenNode(Protocol):
         ...
 
 
-class NodeInterface(OpenNode, Protocol):
-    """The node that a database runs on. Users reach these members only through ``authorized.UserNode``."""
+class NodeInterface(UnprivilegedNode, Protocol):
+    """The node that a database runs on. Users reach these members only through ``authorized.AuthorizedNode``."""
 
     # -- the state machine -----------------------------------------------------------------------------------
 
@@ -178,13 +178,13 @@ class NodeInterface(OpenNode, Protocol):
         """Replicate an encoded command. Returns the state machine's result, once applied *on this node*.
 
         Raises ``TooLarge`` at once if the command couldn't be replicated, and ``UpgradeUnfinished`` if not
-        all members support it. Later, it raises what ``rejections.rejection`` returns if the state machine
+        all members support it. Later, it raises what ``rejections.rejection_to_error`` returns if the state machine
         rejects the command, and otherwise a ``RaftkvError`` whose ``outcome`` says whether the command may
         have been applied.
         """
         ...
 
-    async def backup(self) -> Backup:
+    async def backup(self) -> StreamingBackup:
         """Returns a backup of the state machine as it is now.
 
         Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read,
@@ -197,7 +197,7 @@ class NodeInterface(OpenNode, Protocol):
         ``after``: all that were acknowledged before the call, or the first few MiB of them.
 
         Raises ``RevisionCompacted`` if this node no longer has these entries, and ``BadRequest`` if there is
-        no such index, or the node has a program's own state machine. Also raises the errors of ``barrier``.
+        no such index, or the node has a program's own state machine. Also raises the errors of ``read_barrier``.
         """
         ...
 
@@ -212,7 +212,7 @@ class NodeInterface(OpenNode, Protocol):
     # -- the node and its cluster ----------------------------------------------------------------------------
 
     @property
-    def histograms(self) -> NodeHistograms:
+    def metrics(self) -> NodeHistograms:
         """This node's counters and histograms."""
         ...
 
@@ -230,11 +230,11 @@ class NodeInterface(OpenNode, Protocol):
 
     def members(self) -> dict[str, Any]:
         """The members, as ``GET /v1/cluster/members`` returns them (JSON types only). Raises the error of
-        ``members_unknown``.
+        ``make_members_unknown_error``.
         """
         ...
 
-    def transfer(self, target: NodeId | None, deadline: float) -> Awaitable[tuple[NodeId, Term]]:
+    def transfer_leadership(self, target: NodeId | None, deadline: float) -> Awaitable[tuple[NodeId, Term]]:
         """Transfer leadership to ``target``; None: to the fittest member. Returns the new leader and term.
 
         Raises ``BadRequest`` if ``target`` isn't a member, and otherwise a ``RaftkvError``: ``not_applied``

@@ -17,13 +17,13 @@ from raftkv.state_machine.commands.results import (
 )
 
 # Values up to this size always count as text if they are UTF-8.
-SURELY_TEXT_BYTES = 64 << 10
-_CONTROL = bytes(range(32)).translate(None, b"\t\n\r")
+ALWAYS_TEXT_BYTES = 64 << 10
+_CONTROL_CHARS = bytes(range(32)).translate(None, b"\t\n\r")
 
-REJECTIONS = (ConditionNotMet, RejectedResult, MalformedResult)
+REJECTION_TYPES = (ConditionNotMet, RejectedResult, MalformedResult)
 """The results of commands that changed nothing."""
 
-_REASONS: dict[RejectionCode, type[RaftkvError]] = {
+_ERROR_BY_REASON: dict[RejectionCode, type[RaftkvError]] = {
     RejectionCode.NO_SUCH_LEASE: errors.NoSuchLease,
     RejectionCode.LEASE_EXISTS: errors.LeaseExists,
     RejectionCode.TOO_MANY_LEASES: errors.TooManyLeases,
@@ -45,43 +45,45 @@ _REASONS: dict[RejectionCode, type[RaftkvError]] = {
 }
 
 
-def rejection(result: FailureResult) -> RaftkvError:
+def rejection_to_error(result: FailureResult) -> RaftkvError:
     """The error that ``result`` stands for."""
     match result:
         case ConditionNotMet():
-            error: RaftkvError = condition_failed(result.mod_revision, result.revision)
+            error: RaftkvError = make_condition_error(result.mod_revision, result.revision)
         case MalformedResult():
             error = BadRequest(f"The command was rejected: {result.reason}")
         case RejectedResult():
-            error = _REASONS[result.reason](result.detail, extra={"revision": result.revision})
+            error = _ERROR_BY_REASON[result.reason](result.detail, extra={"revision": result.revision})
         case _:
             assert_never(result)
     error.result = result
     return error
 
 
-def condition_failed(mod_revision: int, revision: int, condition: Condition | None = None) -> ConditionFailed:
+def make_condition_error(
+    mod_revision: int, revision: int, condition: Condition | None = None
+) -> ConditionFailed:
     """Returns the error for an unmet condition.
 
     ``mod_revision`` is the key's revision, or 0 if the key doesn't exist. ``revision`` is the store's.
     """
     found = f"is at revision {mod_revision}" if mod_revision else "doesn't exist"
     return ConditionFailed(
-        f"the key {found}, but the request requires {_requirement(condition)}",
+        f"the key {found}, but the request requires {_describe_condition(condition)}",
         extra={"mod_revision": mod_revision, "revision": revision},
     )
 
 
-def with_condition(error: RaftkvError, command: object) -> RaftkvError:
+def add_condition_detail(error: RaftkvError, command: object) -> RaftkvError:
     """The error to raise for a ``command`` that has failed with ``error``. The state machine's result doesn't
     say what the command required, so this adds it.
     """
     if isinstance(command, Put | Delete) and isinstance(unmet := error.result, ConditionNotMet):
-        return condition_failed(unmet.mod_revision, unmet.revision, command.condition)
+        return make_condition_error(unmet.mod_revision, unmet.revision, command.condition)
     return error
 
 
-def _requirement(condition: Condition | None) -> str:
+def _describe_condition(condition: Condition | None) -> str:
     if condition is None:
         return "something else"
     revisions = " or ".join(str(revision or "none (absent)") for revision in condition.revisions)
@@ -96,13 +98,13 @@ def _requirement(condition: Condition | None) -> str:
             return f"any revision but {revisions}"
 
 
-def text_or_base64(name: str, data: bytes) -> dict[str, Any]:
+def encode_text_or_base64(name: str, data: bytes) -> dict[str, Any]:
     """Bytes as a field of a JSON object: ``{name: text}``, or ``{name_base64: ...}`` if they aren't UTF-8.
 
     Large values with many control characters, such as zeros, don't count as text either: JSON needs six bytes
     for each such character, and 40 ms for a MiB.
     """
-    if len(data) <= SURELY_TEXT_BYTES or len(data.translate(None, _CONTROL)) > len(data) * 3 // 4:
+    if len(data) <= ALWAYS_TEXT_BYTES or len(data.translate(None, _CONTROL_CHARS)) > len(data) * 3 // 4:
         try:
             return {name: data.decode()}
         except UnicodeDecodeError:

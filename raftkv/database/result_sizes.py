@@ -14,65 +14,69 @@ from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, 
 from raftkv.state_machine.store.store import Store
 
 # At most this many rows are visited for one command. Each further row counts as much as their average.
-_MAX_VISITED = 2_000
+_MAX_SAMPLED_ROWS = 2_000
 # A row takes this much memory, besides its key and its own bytes.
-_ROW_BYTES = 100
+_ROW_OVERHEAD_BYTES = 100
 _CLAIM_CANDIDATES = 8
 
 
-def result_bytes(store: Store, command: object) -> int:
+def estimate_result_bytes(store: Store, command: object) -> int:
     """Estimates the size of what ``command`` reads. For a transaction, the larger branch counts."""
-    return min(MAX_READ_BYTES, _Estimate(store).of(command))
+    return min(MAX_READ_BYTES, _ResultSizeEstimator(store).estimate(command))
 
 
-class _Estimate:
+class _ResultSizeEstimator:
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._left = _MAX_VISITED
+        self._remaining_samples = _MAX_SAMPLED_ROWS
 
-    def of(self, command: object) -> int:
+    def estimate(self, command: object) -> int:
         match command:
             case Put():
                 return 0
             case Etcd():
-                return self.of(command.command)
+                return self.estimate(command.command)
             case Txn() | EtcdTxn():
-                return max(sum(map(self.of, command.then)), sum(map(self.of, command.otherwise)))
+                return max(sum(map(self.estimate, command.then)), sum(map(self.estimate, command.otherwise)))
             case EtcdPut():
                 return len(self._store.get_row(command.key) or b"") if command.with_previous else 0
             case EtcdRange():
                 return (
                     0
                     if command.count_only
-                    else self._range(command.start, command.end, max(0, command.limit))
+                    else self._estimate_range(command.start, command.end, max(0, command.limit))
                 )
             case Get():
                 return len(self._store.get_row(command.key) or b"")
             case Batch():
-                return sum(map(self.of, command.commands))
+                return sum(map(self.estimate, command.commands))
             case GetRange():
-                return self._range(command.start, command.end, command.limit, reverse=command.reverse)
+                return self._estimate_range(
+                    command.start, command.end, command.limit, reverse=command.reverse
+                )
             case Claim(lease=lease) if lease:
-                return max(self._sizes(command.start, command.end, _CLAIM_CANDIDATES), default=0)
+                return max(self._sample_row_sizes(command.start, command.end, _CLAIM_CANDIDATES), default=0)
             case EtcdDelete(with_previous=True):
-                return self._range(command.start, command.end, 0)
+                return self._estimate_range(command.start, command.end, 0)
             case _:
                 return 0
 
-    def _range(self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False) -> int:
+    def _estimate_range(self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False) -> int:
         """Estimates the size of the first ``limit`` keys of a range, or of all keys if ``limit`` is 0."""
         if end == start + b"\0":
             row = self._store.get_row(start)
-            return 0 if row is None else len(start) + len(row) + _ROW_BYTES
-        most = max(2, self._left)
-        sizes = self._sizes(start, end, min(limit or most, most), reverse=reverse)
+            return 0 if row is None else len(start) + len(row) + _ROW_OVERHEAD_BYTES
+        most = max(2, self._remaining_samples)
+        sizes = self._sample_row_sizes(start, end, min(limit or most, most), reverse=reverse)
         if len(sizes) < most:
             return sum(sizes)
         count = self._store.count(start, end)
         return sum(sizes) * min(limit or count, count) // most
 
-    def _sizes(self, start: bytes, end: bytes | None, most: int, *, reverse: bool = False) -> list[int]:
+    def _sample_row_sizes(
+        self, start: bytes, end: bytes | None, most: int, *, reverse: bool = False
+    ) -> list[int]:
         rows = islice(self._store.rows(start, end, reverse=reverse), most)
-        sizes = [len(key) + len(row) + _ROW_BYTES for key, row in rows]
-        self._left -= len(sizes)
+        sizes = [len(key) + len(row) + _ROW_OVERHEAD_BYTES for key, row in rows]
+        self._remaining_samples -= len(sizes)
         return sizes

@@ -5,7 +5,7 @@ mypy shows where it must be produced.
 
 Rules:
 
-- The names are a released format. Clients read them, and other nodes read those of ``Summary``.
+- The names are a released format. Clients read them, and other nodes read those of ``StatusSummary``.
 - Read a field as ``status["name"]``. mypy accepts ``get`` with any name, and only notices a wrong one if the
   result is used where a certain type is required.
 - A peer's report (``PeerView.status``) doesn't have these types, because it may come from another release.
@@ -22,7 +22,7 @@ from raftkv.consensus.types import NodeId
 # -- what a node sends to its peers --------------------------------------------------------------------------
 
 
-class SpaceReport(TypedDict, total=False):
+class DiskSpaceReport(TypedDict, total=False):
     """All fields are missing if the free space isn't known, and ``disk_full`` also if it is false."""
 
     disk_free_bytes: int
@@ -42,7 +42,7 @@ class ChecksumReport(TypedDict):
     mark: list[int] | None
 
 
-class StuckReport(TypedDict):
+class LogStallReport(TypedDict):
     log_stuck: bool
 
 
@@ -55,13 +55,13 @@ class MemoryReport(TypedDict, total=False):
     log_full: bool
 
 
-class ReleaseReport(TypedDict):
+class VersionReport(TypedDict):
     version: str
     protocol: int
     supported_level: int
 
 
-class MembersReport(TypedDict):
+class MembershipReport(TypedDict):
     # This is the index of the committed membership.
     members_index: int
     # A summary has the committed members. A status has those of the latest membership instead.
@@ -76,8 +76,14 @@ class AddressReport(TypedDict, total=False):
     internal_url: str
 
 
-class Summary(
-    SpaceReport, ChecksumReport, StuckReport, MemoryReport, ReleaseReport, MembersReport, AddressReport
+class StatusSummary(
+    DiskSpaceReport,
+    ChecksumReport,
+    LogStallReport,
+    MemoryReport,
+    VersionReport,
+    MembershipReport,
+    AddressReport,
 ):
     """The part of the status that is sent to the other nodes."""
 
@@ -95,7 +101,7 @@ class Summary(
 # -- what warnings follow from -------------------------------------------------------------------------------
 
 
-class DamageStatus(TypedDict):
+class ScrubStatus(TypedDict):
     """The results of scrubbing. The numbers count from the start of the node."""
 
     found: int
@@ -114,7 +120,7 @@ class MemoryStatus(TypedDict, total=False):
     quota_member: str | None
 
 
-class Conditions(SpaceReport, MemoryStatus):
+class HealthIndicators(DiskSpaceReport, MemoryStatus):
     """The part of the status from which warnings follow."""
 
     node: NodeId
@@ -123,7 +129,7 @@ class Conditions(SpaceReport, MemoryStatus):
     knows_members: bool
     repairing: bool
     replication_paused: bool
-    damage: DamageStatus
+    damage: ScrubStatus
     rejected_by: dict[str, str]
     archive: ArchiveStatus | None
 
@@ -131,7 +137,7 @@ class Conditions(SpaceReport, MemoryStatus):
 # -- the whole status ----------------------------------------------------------------------------------------
 
 
-class BriefStatus(Summary, Conditions):
+class BriefStatus(StatusSummary, HealthIndicators):
     """The part of the status that the dashboard shows."""
 
     consensus: str

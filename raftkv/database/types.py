@@ -7,10 +7,10 @@ from math import inf
 from typing import Any, NamedTuple, Protocol
 
 # A key takes this much memory, in addition to its name and its row.
-KEY_BYTES = 150
+KEY_OVERHEAD_BYTES = 150
 
 # A lease takes this much memory, including the set of its keys.
-LEASE_BYTES = 600
+LEASE_OVERHEAD_BYTES = 600
 
 
 class LeaseState(NamedTuple):
@@ -26,22 +26,22 @@ class Quota:
     """How much the store may hold. The node keeps it up to date (``server/monitors/memory.py``)."""
 
     limit_bytes: float = inf
-    # ``member`` is the member whose memory determines the limit, or None if ``--quota-bytes`` sets it.
-    member: str | None = None
+    # ``limiting_member`` is the member whose memory determines the limit, or None if ``--quota-bytes`` sets it.
+    limiting_member: str | None = None
     # ``overhead_bytes`` counts towards the limit in addition to the keys and rows.
     overhead_bytes: int = 0
     # If this names members, writes that add data must wait for their snapshots, because their logs are full.
-    waits_for: str = ""
+    full_log_members: str = ""
 
     @property
-    def advice(self) -> str:
+    def increase_hint(self) -> str:
         """How to raise the limit."""
-        if self.member is None:
+        if self.limiting_member is None:
             return "restart the nodes with a larger --quota-bytes"
-        return f"give {self.member} more memory and restart it"
+        return f"give {self.limiting_member} more memory and restart it"
 
 
-class Statistics(NamedTuple):
+class StoreStatistics(NamedTuple):
     """The statistics of this node's copy of the store."""
 
     revision: int
@@ -52,7 +52,7 @@ class Statistics(NamedTuple):
     watchers: int
 
 
-class GroupApi(Protocol):
+class GroupRpcChannel(Protocol):
     """Carries calls to a group of a sharded store. ``sharding.groups.GroupClient`` gives them types."""
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:

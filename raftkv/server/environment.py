@@ -16,7 +16,7 @@ from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
 from raftkv.consensus.types import Index, NodeId, Run
 from raftkv.database import NodeDatabase
-from raftkv.database.sharding.sharding import OtherGroups
+from raftkv.database.sharding.locator import GroupTransport
 from raftkv.replica.interfaces import PeerView, Storage, Transport
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
@@ -163,7 +163,7 @@ class NodeEnvironment(Protocol):
 
     def create_front_end(self, database: NodeDatabase) -> FrontEnd: ...
 
-    def create_group_transport(self) -> OtherGroups | None:
+    def create_group_transport(self) -> GroupTransport | None:
         """Create the connections to the other groups of a sharded store. Returns None if there
         can't be any.
         """

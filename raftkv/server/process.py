@@ -144,7 +144,7 @@ async def _run_node(
     on_run(secrets)
     collecting = asyncio.create_task(run_periodic_gc(lambda: len(begin.machine.store)))
     try:
-        with _measure_gc_pauses(process.histograms.gc_pause):
+        with _measure_gc_pauses(process.metrics.gc_pause):
             await process.run(lambda: notifier.on_open(process.database))
     finally:
         collecting.cancel()

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from raftkv.consensus.types import Index, SnapshotMeta, Term
 from raftkv.etcd.api import server  # noqa: F401 - declares the methods
 from raftkv.etcd.api.calls import JSON_METHODS
-from raftkv.etcd.formats.json_format import Json
+from raftkv.etcd.formats.json_format import JsonCodec
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.cluster.harness import Node
 from tests.support.costs.requests import Costly, Sizes, at_the_end, each, fill, of_etcd
@@ -67,7 +67,7 @@ async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
 def over_grpc(request: Costly) -> Costly:
     """The same call of etcd's API. Its status is 0 if it succeeds."""
     called = JSON_METHODS[request.path]
-    message = Json().decode(called.request, request.body or b"").SerializeToString()
+    message = JsonCodec().decode(called.request_type, request.body or b"").SerializeToString()
     return request._replace(path=called.grpc_path, body=len(message).to_bytes(5) + message, status=0)
 
 

@@ -59,7 +59,7 @@ def _credentials_checked_once() -> Patch:
             return connection.admitted
         found = await original(self, credentials, connection, *rest, **options)
         if isinstance(found, UserDatabase):
-            connection.admitted = UserDatabase(self._database, replace(found.session, _holds=lambda: True))
+            connection.admitted = UserDatabase(self._database, replace(found.session, _validate=lambda: True))
         return found
 
     return Admission, "admit", admit

@@ -20,7 +20,7 @@ _MINUTE_MS = 60_000.0
 
 
 def _unconfirmed(cluster: ScriptedCluster, server: SimServer) -> list[NodeId]:
-    return cluster.call(server, lambda db, until: db.service.unconfirmed_members(until))
+    return cluster.call(server, lambda db, until: db.service.wait_for_members_to_apply(until))
 
 
 @checked_scenario()

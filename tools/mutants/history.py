@@ -13,8 +13,8 @@ from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import Flush, Guard
 from raftkv.database.history import merging, reading
-from raftkv.database.history.merging import pinned
-from raftkv.database.history.moments import Moment, Pin
+from raftkv.database.history.merging import pin_points_in_time
+from raftkv.database.history.point_in_time import HistoryPosition, PointInTime
 from raftkv.server.monitors import handover
 from raftkv.state_machine.engine.timeline import Timeline
 from tools.mutants import history_scenarios as scenarios
@@ -25,8 +25,10 @@ def _nothing(*_: object) -> None:
     pass
 
 
-def _pinned_to_own_revisions(pages: Sequence[reading.HistoryPage]) -> tuple[Moment, ...]:
-    return pinned([replace(page, pins=[Pin(each) for each in page.revisions]) for page in pages])
+def _pinned_to_own_revisions(pages: Sequence[reading.HistoryPage]) -> tuple[PointInTime, ...]:
+    return pin_points_in_time(
+        [replace(page, pins=[HistoryPosition(each) for each in page.revisions]) for page in pages]
+    )
 
 
 async def _always_exact(self: Archive, revision: int) -> bool:
@@ -53,10 +55,12 @@ def _only_the_later(self: Flush, later: Flush) -> Flush:
     return later
 
 
-_PIN_OF_TIME = reading.HistoryReader._pin_of_time
+_PIN_OF_TIME = reading.HistoryReader._resolve_wall_time
 
 
-def _unpinned_after_a_return(self: reading.HistoryReader, moment: Moment, wall_ms: int, now_ms: int) -> Pin:
+def _unpinned_after_a_return(
+    self: reading.HistoryReader, moment: PointInTime, wall_ms: int, now_ms: int
+) -> HistoryPosition:
     has_returned = not (
         self._machine.timeline.is_complete or self._sharding.identity.incarnation in moment.pins
     )
@@ -71,12 +75,15 @@ ALL = (
     ),
     Mutant(
         "a time before a setback is guessed",
-        ((reading, "_check_doubt", _nothing),),
+        ((reading, "_reject_ambiguous_time", _nothing),),
         scenario=scenarios.clock_corrected,
     ),
     Mutant(
         "a preview pins the revision that its member finds",
-        ((history_range, "pinned", _pinned_to_own_revisions), (Archive, "is_exact", _always_exact)),
+        (
+            (history_range, "pin_points_in_time", _pinned_to_own_revisions),
+            (Archive, "is_exact", _always_exact),
+        ),
         scenario=scenarios.preview_at_a_small_member,
     ),
     Mutant(
@@ -86,12 +93,12 @@ ALL = (
     ),
     Mutant(
         "a group that joins again goes by its clock",
-        ((reading.HistoryReader, "_pin_of_time", _unpinned_after_a_return),),
+        ((reading.HistoryReader, "_resolve_wall_time", _unpinned_after_a_return),),
         scenario=scenarios.group_joins_again,
     ),
     Mutant(
         "an earlier deletion counts as the last",
-        ((merging, "_drop_doubtful_deletions", _nothing),),
+        ((merging, "_drop_uncertain_deletions", _nothing),),
         scenario=scenarios.deleted_again_in_a_removed_group,
     ),
     Mutant(

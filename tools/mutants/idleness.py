@@ -111,7 +111,7 @@ def stale_reads_on_an_idle_follower(cluster: ScriptedCluster) -> None:
     spare = writer.spare()
 
     async def read(db: NodeDatabase, deadline: float) -> None:
-        await db.refresh(Consistency("stale"), deadline)
+        await db.wait_until_fresh(Consistency("stale"), deadline)
         lag_ms = writer.lag_ms(spare)
         assert lag_ms <= _PROMPT_MS, f"a stale read is {lag_ms:.0f} ms behind"
 
@@ -126,7 +126,7 @@ def stale_read_without_the_leader(cluster: ScriptedCluster) -> None:
     """The entries that were held back can't arrive. The read must be served all the same."""
     spare = _Writer(cluster).spare()
     cluster.network.cut(cluster.network.links_of(spare.name))
-    took_ms = _duration_ms(cluster, spare, lambda db, until: db.refresh(Consistency("stale"), until))
+    took_ms = _duration_ms(cluster, spare, lambda db, until: db.wait_until_fresh(Consistency("stale"), until))
     assert took_ms < _PROMPT_MS + 1, f"a stale read waits {took_ms:.0f} ms for the leader"
 
 
@@ -137,7 +137,7 @@ def idle_follower_must_confirm(cluster: ScriptedCluster) -> None:
     for is_leader in (True, False):
         spare = writer.spare()
         asking = next(each for each in cluster.nodes if each.leads == is_leader and each is not spare)
-        took_ms = _duration_ms(cluster, asking, lambda db, until: db.service.unconfirmed_members(until))
+        took_ms = _duration_ms(cluster, asking, lambda db, until: db.service.wait_for_members_to_apply(until))
         assert took_ms < _TIMING.pace_ms, f"{spare.name} confirms a write after {took_ms:.0f} ms"
         cluster.wait(2 * _TIMING.idle_after_ms)
 
@@ -148,10 +148,12 @@ def idle_follower_must_check_credentials(cluster: ScriptedCluster) -> None:
     """The accounts change while the follower is behind."""
     writer = _Writer(cluster)
     spare = writer.spare()
-    cluster.send(cluster.leader, lambda db, until: db.accounts.require_everywhere(until))
+    cluster.send(cluster.leader, lambda db, until: db.accounts.set_auth_required(until))
     cluster.wait(_TIMING.pace_ms)
     assert spare.node is not None
-    assert spare.node.database.accounts.required, f"{spare.name} still serves clients without credentials"
+    assert spare.node.database.accounts.auth_required, (
+        f"{spare.name} still serves clients without credentials"
+    )
 
 
 @checked_scenario(**_FAST)

@@ -77,7 +77,7 @@ def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
     cluster.network.cut(cluster.network.links_of(target))
     cluster.wait(timing.election_timeout_max_ms)
     began_ms = cluster.world.now_ms
-    transfer = cluster.send(leader, lambda db, deadline: db.service.transfer(target, deadline))
+    transfer = cluster.send(leader, lambda db, deadline: db.service.transfer_leadership(target, deadline))
     cluster.wait(1)
     cluster.put(leader, b"meanwhile")
     cluster.wait_until(transfer.done, "the transfer doesn't end")

@@ -125,7 +125,9 @@ ALL = (
     ),
     Mutant(
         "revisions from before a restore are accepted",
-        tuple((each, "check_same_history", _nothing) for each in (consistency_module, database_module)),
+        tuple(
+            (each, "reject_pre_restore_revision", _nothing) for each in (consistency_module, database_module)
+        ),
         scenario=scenarios.revision_from_before_a_restore,
     ),
 )

@@ -52,7 +52,7 @@ def overfill(cluster: ScriptedCluster) -> SimServer:
         cluster.wait(50)
     cluster.wait(1_000)
     assert small.node is not None
-    assert small.node.service.lack_of_space, f"the log of {small.name} doesn't wait for space"
+    assert small.node.service.disk_full_reason, f"the log of {small.name} doesn't wait for space"
     return small
 
 
@@ -164,7 +164,7 @@ def full_member_needs_a_snapshot(cluster: ScriptedCluster) -> None:
     _restart_behind_the_leaders_log(cluster, small)
     cluster.wait(3_000)
     assert small.node is not None
-    assert small.node.service.lack_of_space, f"{small.name} doesn't name its full disk"
+    assert small.node.service.disk_full_reason, f"{small.name} doesn't name its full disk"
     _delete(cluster, _MANY_KEYS)
     _recover(cluster)
 

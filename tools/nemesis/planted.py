@@ -151,12 +151,12 @@ def min_revision_ignored() -> Iterator[None]:
 @contextmanager
 def locks_without_queue() -> Iterator[None]:
     """Every client believes to be the first in the queue for a lock."""
-    look = locks._Waiter._entry_and_blockers
+    look = locks._LockWaiter._get_entry_and_blockers
 
-    def look_at_own(self: locks._Waiter) -> tuple[LockEntry, LockEntry | None]:
+    def look_at_own(self: locks._LockWaiter) -> tuple[LockEntry, LockEntry | None]:
         return look(self)[0], None
 
-    with mock.patch.object(locks._Waiter, "_entry_and_blockers", look_at_own):
+    with mock.patch.object(locks._LockWaiter, "_get_entry_and_blockers", look_at_own):
         yield
 
 
@@ -167,7 +167,7 @@ def leases_never_expire() -> AbstractContextManager[object]:
 
 def permissions_ignored() -> AbstractContextManager[object]:
     """Every user may use every key."""
-    return mock.patch.multiple(Session, require_key=lambda *_: None, require=lambda *_: None)
+    return mock.patch.multiple(Session, require_key=lambda *_: None, require_range=lambda *_: None)
 
 
 def moves_lose_keys() -> AbstractContextManager[object]:

@@ -13,9 +13,9 @@ from raftkv.api.http.parameters import flag, string, text
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Returns, Routes, json_only
-from raftkv.database.auth.permissions import ADMINISTRATOR, KEY_ACTIONS
+from raftkv.database.auth.permissions import ADMIN_PERMISSIONS, KEY_ACTIONS
 from raftkv.database.auth.sessions import Session
-from raftkv.database.rejections import text_or_base64
+from raftkv.database.rejections import encode_text_or_base64
 from raftkv.errors import NotFound
 from raftkv.state_machine.store.row import to_client_key
 
@@ -74,7 +74,7 @@ async def get_overview(request: Request) -> Response:
     For the dashboard: the format may change.
     """
     database = request.database
-    histograms = database.node.histograms
+    histograms = database.node.metrics
     table = database.sharding.table
     overview = {
         **database.node.brief_status(),
@@ -97,7 +97,7 @@ async def get_overview(request: Request) -> Response:
     }
     if request[_GROUPS]:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
-        overview["silent_groups"] = await database.sharding.silent_groups(deadline)
+        overview["silent_groups"] = await database.sharding.find_unresponsive_groups(deadline)
     if not request[_ALL_EVENTS]:
         # The dashboard polls constantly, so only a page's first request goes to the audit log.
         request.exchange.record.is_written = True
@@ -108,12 +108,12 @@ async def get_overview(request: Request) -> Response:
 
 
 def _user_fields(session: Session | None) -> dict[str, Any]:
-    access = ADMINISTRATOR if session is None else session.access
+    access = ADMIN_PERMISSIONS if session is None else session.permissions
     permissions = {
         action.value: [
-            text_or_base64("start", to_client_key(start))
-            | ({} if end is None else text_or_base64("end", to_client_key(end)))
-            for start, end in access.ranges(action)
+            encode_text_or_base64("start", to_client_key(start))
+            | ({} if end is None else encode_text_or_base64("end", to_client_key(end)))
+            for start, end in access.permitted_ranges(action)
         ]
         for action in KEY_ACTIONS
     }

@@ -17,7 +17,7 @@ from raftkv.api.rest.key_ranges import SELECTIONS, Keys
 from raftkv.database.auth import account_rows, permissions
 from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS
 from raftkv.database.auth.permissions import Action
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import BadRequest, NotFound
 from raftkv.state_machine.store.row import to_stored_key
 
@@ -75,8 +75,8 @@ class Roles(Document):
 async def list_roles(request: Request) -> Response:
     """List the roles and their permissions."""
     await request.refresh()
-    roles = request.database.accounts.roles()
-    return request.respond(Roles(await TimeSlice().collect(map(_role, roles))))
+    roles = request.database.accounts.iter_roles()
+    return request.respond(Roles(await TimeSlicer().collect(map(_role, roles))))
 
 
 @routes.add(
@@ -85,7 +85,7 @@ async def list_roles(request: Request) -> Response:
 async def get_role(request: Request) -> Response:
     """Show a role's permissions."""
     await request.refresh()
-    role = request.database.accounts.role(request[_ROLE_NAME])
+    role = request.database.accounts.get_role(request[_ROLE_NAME])
     if role is None:
         raise NotFound(f"there is no role {request[_ROLE_NAME]!r}")
     return request.respond(_role(role))
@@ -127,7 +127,7 @@ _ONE_PERMISSION: dict[str, Any] = {
 @routes.add("POST /v1/roles/{name}/grant", _ROLE_NAME, TIMEOUT, **_ONE_PERMISSION)
 async def grant_permission(request: Request) -> Response:
     """Add one permission to a role, and keep its others. Repeating this changes nothing."""
-    return await _change_one(request, permissions.granted)
+    return await _change_one(request, permissions.add_permission)
 
 
 @routes.add("POST /v1/roles/{name}/revoke", _ROLE_NAME, TIMEOUT, **_ONE_PERMISSION)
@@ -136,7 +136,7 @@ async def revoke_permission(request: Request) -> Response:
 
     It is refused if a wider permission of the role would still allow one of these actions on all the keys.
     """
-    return await _change_one(request, permissions.revoked)
+    return await _change_one(request, permissions.remove_permission)
 
 
 async def _change_one(
@@ -201,4 +201,4 @@ def _permission(permission: permissions.Permission) -> Permission:
     end = permission.end
     if Action.ADMIN in actions:
         return Permission(actions)
-    return Permission(actions, **permissions.selection_of(start, end))
+    return Permission(actions, **permissions.range_to_selector(start, end))

@@ -13,14 +13,14 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.database.auth import account_rows
-from raftkv.database.auth.account_rows import TOKEN_ID
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.auth.account_rows import TOKEN_ID_PATTERN
+from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import NotFound
 
 routes = Routes("accounts", served_by="home_cluster")
 
 _MAX_DESCRIPTION_CHARS = 200
-_TOKEN_ID = account_name("id", "TokenId", "The token's id", TOKEN_ID, "is like shop~5f0c1a2b3c4d")
+_TOKEN_ID = account_name("id", "TokenId", "The token's id", TOKEN_ID_PATTERN, "is like shop~5f0c1a2b3c4d")
 
 
 class NewToken(Document):
@@ -57,7 +57,9 @@ class Tokens(Document):
 async def list_tokens(request: Request) -> Response:
     """List the tokens, without their secrets."""
     await request.refresh()
-    tokens = await TimeSlice().collect(Token(*_shown(each)) for each in request.database.accounts.tokens())
+    tokens = await TimeSlicer().collect(
+        Token(*_shown(each)) for each in request.database.accounts.iter_tokens()
+    )
     return request.respond(Tokens(tokens))
 
 

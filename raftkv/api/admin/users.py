@@ -18,9 +18,9 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.database.auth import account_rows
-from raftkv.database.auth.account_rows import NAME, NAME_FORM
-from raftkv.database.auth.passwords import MAX_CHARS, hashed
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.auth.account_rows import NAME_PATTERN, NAME_RULE_TEXT
+from raftkv.database.auth.passwords import MAX_PASSWORD_CHARS, hash_password
+from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import BadRequest, NotFound, TimedOut
 
 routes = Routes("accounts", served_by="home_cluster")
@@ -33,8 +33,8 @@ def account_name(
     name: str,
     component: str,
     of: str,
-    pattern: str = NAME,
-    form: str = NAME_FORM,
+    pattern: str = NAME_PATTERN,
+    form: str = NAME_RULE_TEXT,
 ) -> Parameter[str]:
     """Declare a path parameter that names a user, role or token.
 
@@ -50,8 +50,8 @@ def account_name(
 
 
 _USER_NAME = account_name("name", "UserName", "The user's name")
-AccountName = Annotated[str, described(pattern=f"^{NAME}$")]
-_Password = Annotated[str, described(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_CHARS)]
+AccountName = Annotated[str, described(pattern=f"^{NAME_PATTERN}$")]
+_Password = Annotated[str, described(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_PASSWORD_CHARS)]
 _Limit = Annotated[int, Meta(ge=0, le=_MAX_LIMIT)] | UnsetType
 
 
@@ -123,7 +123,7 @@ class Credentials(AccountChange):
 async def list_users(request: Request) -> Response:
     """List the users."""
     await request.refresh()
-    users = await TimeSlice().collect(map(_user, request.database.accounts.users()))
+    users = await TimeSlicer().collect(map(_user, request.database.accounts.iter_users()))
     return request.respond(Users(users))
 
 
@@ -133,7 +133,7 @@ async def list_users(request: Request) -> Response:
 async def get_user(request: Request) -> Response:
     """Show a user."""
     await request.refresh()
-    user = request.database.accounts.user(request[_USER_NAME])
+    user = request.database.accounts.get_user(request[_USER_NAME])
     if user is None:
         raise NotFound(f"there is no user {request[_USER_NAME]!r}")
     return request.respond(_user(user))
@@ -162,9 +162,9 @@ async def put_user(request: Request) -> Response:
     if password is None:
         stored = ""
     elif password is not UNSET:
-        if not _MIN_PASSWORD_CHARS <= len(password) <= MAX_CHARS:
-            raise BadRequest(f"a password has {_MIN_PASSWORD_CHARS} to {MAX_CHARS} characters")
-        stored = await asyncio.to_thread(hashed, password)
+        if not _MIN_PASSWORD_CHARS <= len(password) <= MAX_PASSWORD_CHARS:
+            raise BadRequest(f"a password has {_MIN_PASSWORD_CHARS} to {MAX_PASSWORD_CHARS} characters")
+        stored = await asyncio.to_thread(hash_password, password)
         if asyncio.get_running_loop().time() >= request.deadline:
             raise TimedOut("hashing the password took longer than the request's timeout: allow more time")
     limits = msgspec.to_builtins(body.limits)
@@ -173,7 +173,7 @@ async def put_user(request: Request) -> Response:
     )
 
     # Another request may have deleted the user by now.
-    user = accounts.user(name) or account_rows.User(name)
+    user = accounts.get_user(name) or account_rows.User(name)
     return await changed(request, _user(user), status=201 if is_new else 200)
 
 
@@ -191,7 +191,7 @@ async def delete_user(request: Request) -> Response:
 
 
 def _user(user: account_rows.User) -> User:
-    return User(user.name, list(user.roles), bool(user.password), UserLimits(*user.limits))
+    return User(user.name, list(user.roles), bool(user.password_hash), UserLimits(*user.limits))
 
 
 @routes.add(
@@ -208,15 +208,15 @@ async def require_credentials(request: Request) -> Response:
     """
     accounts = request.database.accounts
     required = (await request.document(CredentialsRule)).required
-    await request.database.service.barrier(request.deadline)
-    if required and not any(accounts.access(user.name).is_admin for user in accounts.users()):
+    await request.database.service.read_barrier(request.deadline)
+    if required and not any(accounts.get_permissions(user.name).is_admin for user in accounts.iter_users()):
         raise BadRequest(
             "the cluster would have no administrator: first create a user with the permission admin"
         )
     if required and request.database.sharding.shards is not None:
         request.database.shard_admin.require_node_credentials()
-    await accounts.require_everywhere(request.deadline, required=required)
-    return await changed(request, Credentials(accounts.required))
+    await accounts.set_auth_required(request.deadline, required=required)
+    return await changed(request, Credentials(accounts.auth_required))
 
 
 async def changed(request: Request, document: AccountChange, status: int = 200) -> Response:

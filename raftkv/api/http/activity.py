@@ -25,7 +25,7 @@ from typing import Literal
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.documents import Document
 from raftkv.base.metrics import NodeHistograms
-from raftkv.database.auth.permissions import Action, needs_of
+from raftkv.database.auth.permissions import Action, iter_required_permissions
 from raftkv.state_machine.store.locks import effective_key_range
 from raftkv.state_machine.store.row import to_client_key
 
@@ -249,7 +249,7 @@ def _keys_of(record: AuditRecord, named: bytes | None) -> Iterator[bytes]:
     """Yield the first keys of a request. A range stands for its start, and a lock for its name."""
     if named is not None:
         yield named
-    needs = (need for command in record.commands for need in needs_of(command))
+    needs = (need for command in record.commands for need in iter_required_permissions(command))
     for action, start, end, lease in islice(needs, _KEYS):
         if action is not Action.ADMIN and not lease and (keys := effective_key_range(start, end)) is not None:
             yield to_client_key(keys[0])

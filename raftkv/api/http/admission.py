@@ -20,7 +20,7 @@ from collections.abc import Hashable
 from typing import Protocol
 
 from raftkv.database import Database
-from raftkv.database.auth.usage import Usage, require_share
+from raftkv.database.auth.usage import UsageLimiter, check_fair_share
 from raftkv.database.authorized import UserDatabase
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
@@ -52,7 +52,7 @@ class UserConnection(Hashable, Protocol):
     """A client's connection. When it is lost, it must call ``usage.disconnected``."""
 
     # This is the usage of the last user with limits who sent a request on the connection.
-    usage: Usage | None
+    usage: UsageLimiter | None
 
     @property
     def transport(self) -> object:
@@ -86,33 +86,35 @@ class Admission:
         A request that ``shows_state`` of the node or its cluster waits only briefly. It needs no quorum,
         unless the accounts must verify its credentials (decision 119).
 
-        While ``accounts.is_open``, this returns the node's own database, so a caller may skip it.
+        While ``accounts.allows_anonymous``, this returns the node's own database, so a caller may skip it.
 
-        Raises the errors of ``RequestCredentials.find_user``, ``Accounts.catch_up`` and
-        ``AccountsCheck.catch_up``, ``NoQuorum``, ``PermissionDenied`` for a user without any role, and
+        Raises the errors of ``RequestCredentials.find_user``, ``AccountStore.catch_up`` and
+        ``AccountSyncBarrier.catch_up``, ``NoQuorum``, ``PermissionDenied`` for a user without any role, and
         ``UserLimit``.
         """
         accounts = self._accounts
         deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
-        if accounts.required:
-            must_catch_up = not accounts.are_known(for_write=is_write) and credentials.depend_on_accounts()
+        if accounts.auth_required:
+            must_catch_up = (
+                not accounts.can_check_credentials(for_write=is_write) and credentials.depend_on_accounts()
+            )
         else:
             # A node that has just started may yet learn that credentials are required.
-            must_catch_up = not accounts.settles()
+            must_catch_up = not accounts.check_caught_up()
         if must_catch_up:
             try:
                 await self._catch_up(deadline)
             except RaftkvError:
-                if accounts.may_be_required or not shows_state:
+                if accounts.may_require_auth or not shows_state:
                     raise
-        if not accounts.required:
+        if not accounts.auth_required:
             return self._database
         checked_version = accounts.version
         try:
             database = await credentials.find_user(deadline)
         except (Unauthenticated, PermissionDenied):
             # Hashing a password may have used up the time. A healthy node still has to say that it is wrong.
-            has_leader = accounts.are_known(for_write=True)
+            has_leader = accounts.can_check_credentials(for_write=True)
             if has_leader:
                 deadline = asyncio.get_running_loop().time() + timeout_s
 
@@ -123,7 +125,7 @@ class Admission:
 
             # They may also have been created since this group last heard from the home cluster.
             if self._database.sharding.shards is not None and credentials.may_be_new():
-                await self._database.shard_admin.accounts_check.catch_up(deadline)
+                await self._database.shard_admin.accounts_barrier.catch_up(deadline)
 
             # A second check of a wrong password would count as a second guess.
             if accounts.version == checked_version:
@@ -139,7 +141,7 @@ class Admission:
         try:
             await self._accounts.catch_up(deadline)
         except TimedOut as error:
-            if not self._accounts.may_be_required:
+            if not self._accounts.may_require_auth:
                 raise
             detail = "this node is behind the others, and can't check credentials yet: use another node"
 
@@ -150,23 +152,23 @@ class Admission:
         """Count a request of ``user`` as in progress, until ``return_share``. Raises ``UserLimit``."""
         if user != NO_USER:
             what = "requests in progress (--max-connections)"
-            require_share(self._in_progress, user, self._max_connections, what)
+            check_fair_share(self._in_progress, user, self._max_connections, what)
         self._in_progress.add(user, 1)
 
     def return_share(self, user: str) -> None:
         self._in_progress.add(user, -1)
 
 
-def count_request(usage: Usage, connection: UserConnection) -> None:
+def count_request(usage: UsageLimiter, connection: UserConnection) -> None:
     """Count a request towards its user's limits. Raises ``UserLimit``.
 
     A connection belongs to the user who sent the last request on it.
     """
     if connection.usage is not usage and connection.usage is not None:
-        connection.usage.disconnected(connection)
-    usage.request(connection, asyncio.get_running_loop().time())
+        connection.usage.on_disconnect(connection)
+    usage.admit_request(connection, asyncio.get_running_loop().time())
     connection.usage = usage
 
     # The client may have left while its request waited. Then nothing else would end the connection's count.
     if connection.transport is None:
-        usage.disconnected(connection)
+        usage.on_disconnect(connection)

@@ -28,7 +28,7 @@ import msgspec
 
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
-from raftkv.database.auth.permissions import Need, needs_of, permission_text
+from raftkv.database.auth.permissions import RequiredPermission, format_permission, iter_required_permissions
 from raftkv.errors import RaftkvError
 from raftkv.state_machine.commands.commands import UserCommand
 
@@ -125,7 +125,7 @@ class AuditLog:
             "duration_ms": round((perf_counter() - record.began_s) * 1000, 1),
         }
         if record.commands:
-            needs = (need for command in record.commands for need in needs_of(command))
+            needs = (need for command in record.commands for need in iter_required_permissions(command))
             fields["operations"] = [_text(each) for each in islice(needs, _MAX_OPERATIONS)]
             fields["more_operations"] = sum(1 for _ in needs)
         self._add(msgspec.json.encode(fields) + b"\n")
@@ -206,7 +206,7 @@ def _becomes_writable(fd: int, deadline_s: float) -> bool:
     return left_s > 0 and bool(poll.poll(left_s * 1000))
 
 
-def _text(need: Need) -> str:
+def _text(need: RequiredPermission) -> str:
     if need.lease:
         return f"{need.action}:lease {need.lease}"
-    return permission_text([need.action], need.start, need.end)
+    return format_permission([need.action], need.start, need.end)

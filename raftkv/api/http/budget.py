@@ -15,7 +15,7 @@ from collections import OrderedDict
 from typing import Protocol
 
 from raftkv.base.text import size_text
-from raftkv.database.auth.usage import require_share
+from raftkv.database.auth.usage import check_fair_share
 from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import FairShareQuota
 
@@ -64,7 +64,7 @@ class ByteBudget:
     def hold(self, user: str, size_bytes: int) -> None:
         """Count bytes of a request of ``user``, until ``release``. Raises ``Overloaded``, ``UserLimit``."""
         self.check()
-        require_share(self._shares, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)")
+        check_fair_share(self._shares, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)")
         self._shares.add(user, size_bytes)
         self.add(size_bytes)
 

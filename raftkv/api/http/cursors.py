@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import Parameter, decoded, text
-from raftkv.database.history.moments import Moment
+from raftkv.database.history.point_in_time import PointInTime
 from raftkv.errors import BadRequest
 
 
@@ -23,7 +23,7 @@ class Cursor(NamedTuple):
     revision: int = 0
 
     # The moments are pinned, so that they mean the same on every page.
-    moments: tuple[Moment, ...] = ()
+    moments: tuple[PointInTime, ...] = ()
 
     # A rollback continues at this key to free space, before it returns to ``bound``.
     ahead: bytes | None = None
@@ -41,7 +41,7 @@ class Cursor(NamedTuple):
         encoded, *named = given.split(b".")
         try:
             data, *ahead = map(_from_base64, encoded.split(b"~", 1))
-            moments = tuple(Moment.parse(decoded(each)) for each in named)
+            moments = tuple(PointInTime.parse(decoded(each)) for each in named)
         except (binascii.Error, ValueError, BadRequest):
             data = b""
             ahead = []

@@ -17,7 +17,7 @@ from raftkv.api.http.connection import Connection
 from raftkv.api.http.response import AnyResponse, Headers
 from raftkv.base.cluster_id import FORWARDED
 from raftkv.base.packed_headers import OFFERS_SOCKET, PREFER, is_preferred, pack
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import RaftkvError
 
 # Parts of a stream are joined up to this size. Larger parts aren't copied.
@@ -138,12 +138,12 @@ class Exchange:
     async def _write_pieces(self, response: web.StreamResponse, pieces: deque[bytes]) -> None:
         """Write a large body. Pieces that wait count towards the byte budget, like any unread response."""
         connection = self.connection
-        pace = TimeSlice()
+        pace = TimeSlicer()
         connection.queued_bytes = response.content_length or 0
         try:
             while pieces:
                 connection.count_unread()
-                await pace.step()
+                await pace.maybe_yield()
                 connection.queued_bytes -= len(pieces[0])
                 await response.write(pieces.popleft())
         finally:

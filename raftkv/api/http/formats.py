@@ -15,7 +15,7 @@ from multidict import MultiMapping
 from raftkv.api.http.accept import accept_of, best_of
 from raftkv.api.http.origin_check import is_of_page
 from raftkv.base.text import counted
-from raftkv.database.rejections import SURELY_TEXT_BYTES, text_or_base64
+from raftkv.database.rejections import ALWAYS_TEXT_BYTES, encode_text_or_base64
 from raftkv.errors import BadRequest, UnsupportedMediaType
 
 JSON = "application/json"
@@ -56,7 +56,7 @@ def with_text(value: Any) -> Any:
     for name in names:
         each = fields[name]
         if type(each) is bytes:
-            if name in (found := text_or_base64(name, each)):
+            if name in (found := encode_text_or_base64(name, each)):
                 fields[name] = found[name]
             else:
                 fields = _replaced(fields, name, found)
@@ -86,7 +86,7 @@ def _decoded_in_bulk(documents: list[Any]) -> list[Any] | None:
     values = zip(*map(msgspec.structs.astuple, documents), strict=True)
     columns = dict(zip(kind.__struct_fields__, values, strict=True))
     for name in names:
-        if set(map(type, columns[name])) != {bytes} or max(map(len, columns[name])) > SURELY_TEXT_BYTES:
+        if set(map(type, columns[name])) != {bytes} or max(map(len, columns[name])) > ALWAYS_TEXT_BYTES:
             return None
         try:
             columns[name] = tuple(map(bytes.decode, columns[name]))
@@ -150,7 +150,7 @@ def _json_parts(value: Any) -> Iterator[bytes]:
 def _fields_of(document: Struct) -> Iterator[tuple[str, Any]]:
     for name, each in msgspec.structs.asdict(document).items():
         if type(each) is bytes:
-            yield from text_or_base64(name, each).items()
+            yield from encode_text_or_base64(name, each).items()
         elif each is not UNSET:
             yield name, each
 

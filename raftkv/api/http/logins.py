@@ -26,9 +26,9 @@ from raftkv.base.certificate_names import NODE_URI, common_name, is_node
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, SENDER
 from raftkv.database import NodeDatabase
 from raftkv.database.auth.accounts import ROOT
-from raftkv.database.auth.etcd_logins import PREFIX as LOGIN_PREFIX
-from raftkv.database.auth.passwords import Source
-from raftkv.database.auth.sessions import Authentication, Session, looks_like_token
+from raftkv.database.auth.etcd_logins import LOGIN_TOKEN_PREFIX as LOGIN_PREFIX
+from raftkv.database.auth.passwords import LoginSource
+from raftkv.database.auth.sessions import Authenticator, Session, looks_like_token
 from raftkv.database.authorized import UserDatabase
 from raftkv.errors import Unauthenticated
 
@@ -47,7 +47,7 @@ class Logins:
 
     def __init__(self, database: NodeDatabase) -> None:
         self.database = database
-        self._authentication = Authentication(database.accounts)
+        self._authentication = Authenticator(database.accounts)
 
         # The key is the header's value, or a NUL and the name in a certificate, or two NULs for a node's
         # certificate.
@@ -69,14 +69,18 @@ class Logins:
 
     def _database_of_name(self, name: str) -> UserDatabase | None:
         """Return the database of the user that a verified certificate names, or None if ``name`` is empty."""
-        return self._find_or_check(f"\0{name}", self._authentication.by_certificate, name) if name else None
+        return (
+            self._find_or_check(f"\0{name}", self._authentication.authenticate_certificate, name)
+            if name
+            else None
+        )
 
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
         """Whether a node has forwarded the request, as its certificate or the root token proves."""
         if FORWARDED not in http.headers:
             return False
         tokens = http.headers.get(NODE_TOKEN, "").split()[:_MAX_NODE_TOKENS]
-        return is_node(_certificate(http.transport)) or any(map(self._authentication.is_root, tokens))
+        return is_node(_certificate(http.transport)) or any(map(self._authentication.is_root_token, tokens))
 
     def client_of(self, http: web.BaseRequest) -> str:
         """The address of the client, also of a forwarded request."""
@@ -95,14 +99,14 @@ class Logins:
         """Whether the accounts must verify a call's token, or else the client's certificate."""
         if not token:
             return bool(_certificate(transport))
-        return not self._authentication.is_root(token.removeprefix("Bearer "))
+        return not self._authentication.is_root_token(token.removeprefix("Bearer "))
 
     def _has_root_token(self, http: web.BaseRequest) -> bool:
         scheme, _, token = http.headers.get(HEADER, "").partition(" ")
         if scheme.lower() == "basic":
             name, password = _parse_basic(token)
-            return name == ROOT and self._authentication.is_root(password)
-        return scheme.lower() == "bearer" and self._authentication.is_root(token.strip())
+            return name == ROOT and self._authentication.is_root_token(password)
+        return scheme.lower() == "bearer" and self._authentication.is_root_token(token.strip())
 
     async def find(self, http: web.BaseRequest) -> UserDatabase:
         """The database of the user that sends ``http``. Raises ``Unauthenticated`` and ``TooManyLogins``."""
@@ -114,7 +118,7 @@ class Logins:
         # In a call between groups, the token may be valid only in the sender's group.
         is_call = SENDER in http.headers and FORWARDED not in http.headers
         if name == NODE_URI and (is_call or not given):
-            return self._find_or_check("\0\0", self._authentication.by_node)
+            return self._find_or_check("\0\0", self._authentication.create_node_session)
         if not given:
             found = self._database_of_name(unquote(name or ""))
             if found is None:
@@ -131,10 +135,12 @@ class Logins:
         scheme, _, credentials = given[0].partition(" ")
         match scheme.lower():
             case "bearer":
-                session = self._authentication.by_token(credentials.strip())
+                session = self._authentication.authenticate_token(credentials.strip())
             case "basic":
                 name, password = _parse_basic(credentials)
-                session = await self._authentication.by_password((self.client_of(http), name), password)
+                session = await self._authentication.authenticate_password(
+                    (self.client_of(http), name), password
+                )
                 if (connection := _connection_of(http)) is not None:
                     connection.login = session
             case _:
@@ -145,42 +151,44 @@ class Logins:
         """Apply the throttle on password guessing, unless this connection has already logged in."""
         connection = _connection_of(http)
         if connection is None or connection.login is not session:
-            self._authentication.passwords.admit((self.client_of(http), session.user))
+            self._authentication.password_verifier.check_rate_limit((self.client_of(http), session.user))
         if connection is not None:
             connection.login = session
 
-    async def log_in(self, source: Source, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
+    async def log_in(self, source: LoginSource, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
         """Log in to etcd's API, and return a token and the user's database.
 
         If ``password`` is itself a token of the user, that token is returned. Raises the same errors as
         ``find``.
         """
-        if (session := self._authentication.by_token_of(source[1], password)) is not None:
+        if (session := self._authentication.try_user_token(source[1], password)) is not None:
             return password, UserDatabase(self.database, session)
-        session = await self._authentication.by_password(source, password)
-        token = await self.database.etcd_logins.create(session, asyncio.get_running_loop().time() + timeout_s)
+        session = await self._authentication.authenticate_password(source, password)
+        token = await self.database.etcd_tokens.issue_token(
+            session, asyncio.get_running_loop().time() + timeout_s
+        )
         return token, UserDatabase(self.database, session)
 
     async def of_etcd_token(self, token: str, deadline: float) -> UserDatabase:
         """Return the database for a token from ``log_in``, or any raftkv token. Raises
         ``Unauthenticated``.
         """
-        logins = self.database.etcd_logins
+        logins = self.database.etcd_tokens
         is_login = token.startswith(LOGIN_PREFIX)
-        if is_login and not logins.use(token):
+        if is_login and not logins.touch_token(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)
-            if not logins.use(token):
+            if not logins.touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
         found = self._known.get(name := _ETCD_ONLY_PREFIX + token)
         if found is None:
             session = (
-                logins.session(token)
+                logins.create_session(token)
                 if is_login
-                else self._authentication.by_token(token.removeprefix("Bearer "))
+                else self._authentication.authenticate_token(token.removeprefix("Bearer "))
             )
             found = self._remember(name, session)
-        _ = found.session.access
+        _ = found.session.permissions
         return found
 
     def _find_or_check(self, credentials: str, check: Callable[..., Session], *user: str) -> UserDatabase:
@@ -221,14 +229,14 @@ class HttpCredentials:
 
         # The forwarding node has already counted the request towards the user's limits.
         if FORWARDED in http.headers and logins.is_forwarded_by_node(http):
-            session = replace(database.session, is_counted=False)
+            session = replace(database.session, counts_toward_limits=False)
 
             # The user's name may be vouched for only by the node's own token, which can be revoked.
             if CERTIFIED in http.headers:
-                session = session.only_while(lambda: logins.is_forwarded_by_node(http))
+                session = session.with_validity_check(lambda: logins.is_forwarded_by_node(http))
             database = UserDatabase(logins.database, session)
         self._record.database = database
-        if not (database.session.is_root or database.sharding.has_accounts):
+        if not (database.session.is_root or database.sharding.has_store_accounts):
             # This group no longer gets changes of the accounts, so the user may have been deleted.
             database.sharding.require_member()
         return database

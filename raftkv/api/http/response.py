@@ -12,7 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from raftkv.api.http.documents import Document, ErrorCode, LeaseId, Natural, described
 from raftkv.base.cluster_id import MOVED
-from raftkv.database import Freshness, OpenNode
+from raftkv.database import ReadFreshness, UnprivilegedNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
 from raftkv.state_machine.store.row import Item
 
@@ -60,7 +60,7 @@ AnyResponse = Response | web.StreamResponse
 
 
 def common_headers(
-    service: OpenNode, revision: int, content_type: str | None, freshness: Freshness | None = None
+    service: UnprivilegedNode, revision: int, content_type: str | None, freshness: ReadFreshness | None = None
 ) -> Headers:
     """Return the headers of all responses about the store.
 
@@ -83,7 +83,7 @@ def common_headers(
 # -- keys and values ---------------------------------------------------------------------------------------
 
 
-def no_such_key(service: OpenNode, revision: int, freshness: Freshness) -> KeyNotFound:
+def no_such_key(service: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
     """Return the error for a missing key. It has the headers of a read, because it may be stale, too."""
     headers = common_headers(service, revision, "application/json", freshness)
     return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)

@@ -17,11 +17,11 @@ async def read_page(
     """Read a page with ``view.page``. May raise ``MustWait``, unless the page is small and in memory."""
     if view.is_in_memory and not request.exchange.allowance.reserved_bytes:
         few = min(limit or _FEW_ITEMS, _FEW_ITEMS)
-        found = await view.page(few, max_bytes=SMALL_BYTES, **options)
+        found = await view.read_page(few, max_bytes=SMALL_BYTES, **options)
         is_complete = found.next_bound is None or len(found.items) + len(found.folders) == limit
         if is_complete and found.size_bytes <= SMALL_BYTES:
             return found
     request.reserve_from_groups(PAGE_BYTES)
-    found = await view.page(limit, max_bytes=max_bytes, **options)
+    found = await view.read_page(limit, max_bytes=max_bytes, **options)
     request.reserve(found.size_bytes + ITEM_BYTES * (len(found.items) + len(found.folders)))
     return found

@@ -25,7 +25,7 @@ from raftkv.api.rest.pages import read_page
 from raftkv.api.rest.services import StoredInstance
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import TimeSlicer
 from raftkv.state_machine.store.locks import SERVICE, LockId
 
 routes = Routes("services")
@@ -53,7 +53,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
     """List the instances of all services for Prometheus' `http_sd_configs`."""
 
     async def read() -> tuple[list[TargetGroup], int]:
-        view = request.database.view(SERVICE, prefix_end(SERVICE), partial=True)
+        view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
         page = await read_page(request, view, None)
         rows = [(key, item.value) for key, item in page.items]
         return await _target_groups(request, rows, page.size_bytes), view.revision
@@ -63,14 +63,14 @@ async def list_all_targets(request: Request) -> AnyResponse:
 
     parts = await read_parts(request, read, decode)
     merged = merge(*(groups for groups, _ in parts), key=lambda group: group.labels[f"{_PREFIX}service"])
-    return await _respond(request, await TimeSlice().collect(merged), parts[0][1])
+    return await _respond(request, await TimeSlicer().collect(merged), parts[0][1])
 
 
 @routes.add("GET /v1/prometheus/services/{name}", SERVICE_NAME, *READ, returns=_GROUPS)
 async def list_targets(request: Request) -> AnyResponse:
     """List the instances of one service for Prometheus' `http_sd_configs`."""
     await request.refresh()
-    entries = request.database.locks.entries(LockId(SERVICE, request[SERVICE_NAME]))
+    entries = request.database.locks.get_entries(LockId(SERVICE, request[SERVICE_NAME]))
     rows = [(entry.key, entry.value) for entry in entries]
     revision = request.database.revision
     return await _respond(request, await _target_groups(request, rows, entries.size_bytes), revision)
@@ -81,7 +81,7 @@ async def _target_groups(
 ) -> list[TargetGroup]:
     """Convert the keys and values of instances, which total ``size_bytes``. Raises ``MustWait``."""
     request.reserve(_LABEL_GROWTH * size_bytes + ITEM_BYTES * len(rows))
-    return await TimeSlice().collect(_target_group(key, value) for key, value in rows)
+    return await TimeSlicer().collect(_target_group(key, value) for key, value in rows)
 
 
 def _target_group(key: bytes, value: bytes) -> TargetGroup:

@@ -40,7 +40,7 @@ async def confirm(request: Request, revision: int) -> None:
         return
     service = request.database.service
     shards = request.database.sharding.shards
-    if missing := await service.unconfirmed_members(request.deadline):
+    if missing := await service.wait_for_members_to_apply(request.deadline):
         names = f"member{'s' if len(missing) > 1 else ''} {', '.join(missing)}"
         group = "" if shards is None else f" of group {shards.group}"
         when = "before this node stopped" if service.stopping else "in time"

@@ -22,7 +22,7 @@ from raftkv.api.rest.locks import Leased
 from raftkv.api.rest.pages import read_page
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import (
     BadRequest,
     ConditionFailed,
@@ -116,7 +116,7 @@ async def list_services(request: Request) -> Response:
     """List services that have instances."""
 
     async def read() -> tuple[list[bytes], int]:
-        view = request.database.view(SERVICE, prefix_end(SERVICE), partial=True)
+        view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
         # Instances are keys below their service's name, which ends with a NUL byte (``state_machine/store/locks.py``).
         folders = (await read_page(request, view, None, prefix=SERVICE, delimiter=b"\0")).folders
         return [each[len(SERVICE) : -1] for each in folders], view.revision
@@ -124,7 +124,7 @@ async def list_services(request: Request) -> Response:
     parts = await read_parts(request, read, lambda part: ([each["name"] for each in part["services"]], 0))
     found = merge(*(names for names, _ in parts))
     revision = parts[0][1]
-    names = await TimeSlice().collect(map(Service, found))
+    names = await TimeSlicer().collect(map(Service, found))
     return request.respond(Services(names, revision), revision)
 
 
@@ -141,14 +141,14 @@ async def list_instances(request: Request) -> AnyResponse:
     service = LockId(SERVICE, request[SERVICE_NAME])
 
     def instances() -> InstancesEvent:
-        entries = request.database.locks.entries(service)
+        entries = request.database.locks.get_entries(service)
         return InstancesEvent(service.name, [_instance(service, entry, IN_JSON) for entry in entries])
 
     if not request[_WATCH]:
-        known = request.database.locks.entries(service)
+        known = request.database.locks.get_entries(service)
         request.reserve(known.size_bytes + ITEM_BYTES * len(known))
         entries, revision = list(known), request.database.revision
-        found = await TimeSlice().collect(_instance(service, entry, request.form) for entry in entries)
+        found = await TimeSlicer().collect(_instance(service, entry, request.form) for entry in entries)
         return request.respond(Instances(service.name, found, revision), revision)
     with open_watch(request, service.prefix, service.range_end) as watch:
         return await stream(request, States(request, watch, "instances", instances))
@@ -174,7 +174,7 @@ async def register_instance(request: Request) -> Response:
     service = LockId(SERVICE, request[SERVICE_NAME])
     key = service.entry_key(parse_name(body.id.encode(), request.limits))
     value = msgspec.json.encode(StoredInstance(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
-    request.database.locks.require_room(service, key, value)
+    request.database.locks.check_service_capacity(service, key, value)
     condition = Condition(ConditionKind.ABSENT) if body.if_absent else None
     command = Put(key, value, condition=condition, lease=lease, ttl_ms=ttl_ms)
     result: PutResult = await request.database.execute(command, **request.write_options)

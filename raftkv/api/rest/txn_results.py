@@ -19,7 +19,7 @@ from raftkv.api.http.documents import (
     listed,
 )
 from raftkv.api.rest.operations import Fields, GetFields, IncrementFields, OneOperation, Transaction
-from raftkv.database.rejections import rejection
+from raftkv.database.rejections import rejection_to_error
 from raftkv.errors import NotANumber, NumberTooLarge, RaftkvError
 from raftkv.state_machine.commands.results import (
     ClaimResult,
@@ -151,7 +151,7 @@ def _outcome(
             assert isinstance(operation.txn, Transaction)
             return Outcome(txn=branch(operation.txn, result, revision))
         case ConditionNotMet() | MalformedResult() | RejectedResult():
-            error = rejection(result)
+            error = rejection_to_error(result)
             name_keys(error, operation.fields)
             return Outcome(error=Failed(error.code, error.detail))
         case _:

@@ -22,7 +22,7 @@ from raftkv.client.http.tls import TlsSettings
 
 if TYPE_CHECKING:
     from raftkv.etcd.formats.snapshot_file import EtcdSnapshot
-    from raftkv.etcd.importing.copy import Copy
+    from raftkv.etcd.importing.importer import EtcdImporter
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _client_options = with_client("30s", "How long to try each step until a node responds.", writes=True)
@@ -50,13 +50,13 @@ import_data.add_command(import_keys)
 @_client_options
 def from_snapshot(*, file: Path, only_users: bool, client: Client, output: str) -> None:
     """Import FILE, which etcdctl snapshot save has written."""
-    from raftkv.etcd.importing.copy import opened  # noqa: PLC0415 - needs an extra
+    from raftkv.etcd.importing.importer import open_snapshot  # noqa: PLC0415 - needs an extra
 
-    with _copying(client, output) as copy, file.open("rb") as raw, opened(raw, str(file)) as snapshot:
+    with _copying(client, output) as copy, file.open("rb") as raw, open_snapshot(raw, str(file)) as snapshot:
         if only_users:
             _add_users(copy, snapshot, output)
             return
-        copy.load(snapshot)
+        copy.load_snapshot(snapshot)
         copy.finish()
     _report(copy, output)
 
@@ -78,20 +78,20 @@ def from_cluster(
     Meanwhile raftkv is read-only. To switch over: stop the clients of etcd, press Ctrl-C here, and start
     the clients with raftkv's address.
     """
-    from raftkv.etcd.importing.source import Source  # noqa: PLC0415 - needs an extra
+    from raftkv.etcd.importing.source import EtcdSource  # noqa: PLC0415 - needs an extra
 
     user, has_password, password = (etcd["etcd_user"] or "").partition(":")
     if user and not has_password:
         password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
     tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
-    source = Source(urls, tls, user, password)
+    source = EtcdSource(urls, tls, user, password)
     switch = threading.Event()
     with _copying(client, output) as copy:
-        with copy.downloaded(source) as snapshot:
+        with copy.download_snapshot(source) as snapshot:
             if only_users:
                 _add_users(copy, snapshot, output)
                 return
-            copy.load(snapshot, source)
+            copy.load_snapshot(snapshot, source)
         if follow:
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, lambda *_: switch.set())
@@ -100,7 +100,7 @@ def from_cluster(
                 "To switch over: stop the clients of etcd, then press Ctrl-C.",
                 err=True,
             )
-            copy.follow(source, switch)
+            copy.follow_changes(source, switch)
         copy.finish()
     _report(copy, output)
 
@@ -112,34 +112,41 @@ def finish(client: Client, output: str) -> None:
 
     The cluster keeps what was copied. It lacks later changes of etcd, and etcd's users and roles.
     """
-    from raftkv.etcd.importing.copy import finish_any  # noqa: PLC0415 - needs an extra
+    from raftkv.etcd.importing.importer import finish_pending_import  # noqa: PLC0415 - needs an extra
 
-    revision = finish_any(client)
+    revision = finish_pending_import(client)
     show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
 
 
 @contextmanager
-def _copying(client: Client, output: str) -> Iterator[Copy]:
+def _copying(client: Client, output: str) -> Iterator[EtcdImporter]:
     """Yield an import whose progress, warnings and errors are shown."""
-    from raftkv.etcd.importing.copy import Copy  # noqa: PLC0415 - needs an extra
     from raftkv.etcd.importing.errors import ImportFailed  # noqa: PLC0415
+    from raftkv.etcd.importing.importer import EtcdImporter  # noqa: PLC0415 - needs an extra
 
     try:
         with reported(client.endpoints, _AGAIN, writes=True):
-            yield Copy(client, lambda unit, total: bar(unit, total, output), partial(click.echo, err=True))
+            yield EtcdImporter(
+                client, lambda unit, total: bar(unit, total, output), partial(click.echo, err=True)
+            )
     except ImportFailed as error:
         raise Failure(str(error)) from None
 
 
-def _add_users(copy: Copy, snapshot: EtcdSnapshot, output: str) -> None:
+def _add_users(copy: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
     copy.copy_accounts(snapshot, may_exist=True)
-    text = f"Imported {counted(copy.users, 'user')} and {counted(copy.roles, 'role')}."
-    show({"users": copy.users, "roles": copy.roles, "missing": copy.missing}, output, text)
+    text = f"Imported {counted(copy.user_count, 'user')} and {counted(copy.role_count, 'role')}."
+    show({"users": copy.user_count, "roles": copy.role_count, "missing": copy.skipped}, output, text)
     _check_complete(copy)
 
 
-def _report(copy: Copy, output: str) -> None:
-    counts = {"change": copy.changes, "lease": len(copy.leases), "user": copy.users, "role": copy.roles}
+def _report(copy: EtcdImporter, output: str) -> None:
+    counts = {
+        "change": copy.change_count,
+        "lease": len(copy.leases),
+        "user": copy.user_count,
+        "role": copy.role_count,
+    }
     text = (
         f"Imported {', '.join(counted(number, noun) for noun, number in counts.items())}, up to revision "
         f"{copy.revision}. The cluster accepts writes.\n"
@@ -153,13 +160,13 @@ def _report(copy: Copy, output: str) -> None:
     text += "".join(f"\nWarning: {warning}." for warning in copy.warnings)
     fields = {f"{noun}s": number for noun, number in counts.items()}
     show(
-        {"revision": copy.revision, **fields, "missing": copy.missing, "warnings": copy.warnings},
+        {"revision": copy.revision, **fields, "missing": copy.skipped, "warnings": copy.warnings},
         output,
         text,
     )
     _check_complete(copy)
 
 
-def _check_complete(copy: Copy) -> None:
-    if copy.missing:
-        raise Failure("not everything was imported:\n  " + "\n  ".join(copy.missing))
+def _check_complete(copy: EtcdImporter) -> None:
+    if copy.skipped:
+        raise Failure("not everything was imported:\n  " + "\n  ".join(copy.skipped))

@@ -13,18 +13,18 @@ from raftkv.errors import BadRequest
 
 # The name of a user or role. It has no control characters: they separate the name from idempotency keys, and
 # could forge lines of output.
-NAME = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
-NAME_FORM = "has 1 to 256 characters, and no control characters"
-_PLAIN_NAME = r"[A-Za-z0-9._-]{1,64}"
-TOKEN_ID = rf"\+?{_PLAIN_NAME}~[0-9a-f]{{12}}"
-_NAME = re.compile(NAME)
+NAME_PATTERN = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
+NAME_RULE_TEXT = "has 1 to 256 characters, and no control characters"
+_PLAIN_NAME_PATTERN = r"[A-Za-z0-9._-]{1,64}"
+TOKEN_ID_PATTERN = rf"\+?{_PLAIN_NAME_PATTERN}~[0-9a-f]{{12}}"
+_NAME_RE = re.compile(NAME_PATTERN)
 
 
 class User(NamedTuple):
     name: str
     roles: tuple[str, ...] = ()
     # This is the hash of the password, or "" if the user has none.
-    password: str = ""
+    password_hash: str = ""
     limits: UserLimits = UserLimits()
 
 
@@ -34,7 +34,7 @@ class Role(NamedTuple):
 
 
 class Token(NamedTuple):
-    """A stored token. Its ``id`` begins with the user's ``token_prefix``, so it is deleted with the user."""
+    """A stored token. Its ``id`` begins with the user's ``token_id_prefix``, so it is deleted with the user."""
 
     id: str
     user: str
@@ -46,36 +46,42 @@ class Token(NamedTuple):
     expires_s: int = 0
 
 
-def token_prefix(user: str) -> str:
+def token_id_prefix(user: str) -> str:
     """Returns the prefix of a user's token ids: the name if a header can carry it, or else its hash."""
-    return f"{user}~" if re.fullmatch(_PLAIN_NAME, user) else f"+{sha256(user.encode()).hexdigest()[:32]}~"
+    return (
+        f"{user}~"
+        if re.fullmatch(_PLAIN_NAME_PATTERN, user)
+        else f"+{sha256(user.encode()).hexdigest()[:32]}~"
+    )
 
 
-def is_name(name: str) -> bool:
+def is_valid_name(name: str) -> bool:
     """Whether a user or role can have this name."""
-    return _NAME.fullmatch(name) is not None
+    return _NAME_RE.fullmatch(name) is not None
 
 
 def check_name(name: str) -> None:
-    """Raises ``BadRequest`` if ``is_name`` rejects the name."""
-    if not is_name(name):
-        raise BadRequest(f"the name of a user or role {NAME_FORM}")
+    """Raises ``BadRequest`` if ``is_valid_name`` rejects the name."""
+    if not is_valid_name(name):
+        raise BadRequest(f"the name of a user or role {NAME_RULE_TEXT}")
 
 
-def user_of(name: str, row: dict[str, Any]) -> User:
+def user_from_row(name: str, row: dict[str, Any]) -> User:
     return User(name, tuple(row["roles"]), row["password"], UserLimits(**row.get("limits", {})))
 
 
-def role_of(name: str, row: dict[str, Any]) -> Role:
-    permissions = [Permission(_actions(*actions), start, end) for actions, start, end in row["permissions"]]
+def role_from_row(name: str, row: dict[str, Any]) -> Role:
+    permissions = [
+        Permission(_parse_actions(*actions), start, end) for actions, start, end in row["permissions"]
+    ]
     return Role(name, tuple(permissions))
 
 
 @cache
-def _actions(*names: str) -> frozenset[Action]:
+def _parse_actions(*names: str) -> frozenset[Action]:
     """Returns the named actions. Unknown actions, which a later release may add, permit nothing."""
     return frozenset(action for action in Action if action in names)
 
 
-def token_of(token_id: str, row: dict[str, Any]) -> Token:
+def token_from_row(token_id: str, row: dict[str, Any]) -> Token:
     return Token(token_id, row["user"], row["digest"], row["description"], row["created_s"], row["expires_s"])

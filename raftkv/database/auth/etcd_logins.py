@@ -14,54 +14,56 @@ from hashlib import sha256
 from secrets import token_urlsafe
 from typing import NamedTuple
 
-from raftkv.database.auth.accounts import Accounts
+from raftkv.database.auth.accounts import AccountStore
 from raftkv.database.auth.sessions import Session
-from raftkv.database.executor import Executor
+from raftkv.database.executor import CommandExecutor
 from raftkv.state_machine.commands.commands import Etcd
 from raftkv.state_machine.commands.etcd import EtcdLogin
 from raftkv.state_machine.engine.machine import KvMachine
 
-PREFIX = "login."
+LOGIN_TOKEN_PREFIX = "login."
 MAX_IDLE_MS = 3_600_000
 
 # Logins within this time share a token. Keep it short: a node that lacks the token only learns of a new one.
-_SAME_TOKEN_S = 5.0
+_TOKEN_REUSE_S = 5.0
 
 
-class _Issued(NamedTuple):
+class _IssuedToken(NamedTuple):
     token: str
     # This is the digest of the stored password: see ``EtcdLoginSession``.
-    password: bytes
-    at_s: float  # the event loop's time
+    password_digest: bytes
+    issued_s: float  # the event loop's time
 
 
-class EtcdLogins:
-    def __init__(self, executor: Executor, accounts: Accounts, machine: KvMachine) -> None:
+class EtcdTokenProvider:
+    def __init__(self, executor: CommandExecutor, accounts: AccountStore, machine: KvMachine) -> None:
         self._executor = executor
         self._accounts = accounts
         self._machine = machine
         # This has the latest token of each user.
-        self._latest: dict[str, _Issued] = {}
+        self._latest_tokens: dict[str, _IssuedToken] = {}
 
-    async def create(self, session: Session, deadline: float) -> str:
+    async def issue_token(self, session: Session, deadline: float) -> str:
         """Returns a token for a user whose password was just checked."""
         # Reading ``access`` raises an error if the password changed while it was being checked.
-        _ = session.access
+        _ = session.permissions
         user = session.user
-        password = self._password(session.user)
+        password = self._get_password_digest(session.user)
         now_s = asyncio.get_running_loop().time()
-        issued = self._latest.get(user)
-        if issued is None or issued.password != password or now_s - issued.at_s >= _SAME_TOKEN_S:
-            issued = self._latest[user] = _Issued(PREFIX + token_urlsafe(24), password, now_s)
-        if not self.use(issued.token):
-            command = Etcd(EtcdLogin(_digest(issued.token), user, password))
+        issued = self._latest_tokens.get(user)
+        if issued is None or issued.password_digest != password or now_s - issued.issued_s >= _TOKEN_REUSE_S:
+            issued = self._latest_tokens[user] = _IssuedToken(
+                LOGIN_TOKEN_PREFIX + token_urlsafe(24), password, now_s
+            )
+        if not self.touch_token(issued.token):
+            command = Etcd(EtcdLogin(_hash_secret(issued.token), user, password))
             await self._executor.execute(command, deadline=deadline)
         return issued.token
 
-    def use(self, token: str) -> bool:
+    def touch_token(self, token: str) -> bool:
         """Returns whether this node knows the token. If so, restarts the token's idle time."""
         logins = self._machine.etcd.logins
-        digest = _digest(token)
+        digest = _hash_secret(token)
         login, (now_ms, _) = logins.get(digest), self._executor.service.cluster_time()
         if login is None or now_ms - login.last_used_ms > MAX_IDLE_MS:
             return False
@@ -69,20 +71,20 @@ class EtcdLogins:
         logins.move_to_end(digest)
         return True
 
-    def session(self, token: str) -> Session:
-        """Returns the session of a token that ``use`` has accepted."""
-        login = self._machine.etcd.logins[_digest(token)]
+    def create_session(self, token: str) -> Session:
+        """Returns the session of a token that ``touch_token`` has accepted."""
+        login = self._machine.etcd.logins[_hash_secret(token)]
         return Session(
             self._accounts,
             login.user,
             f"the password of {login.user}",
-            lambda: self._password(login.user) == login.password_digest,
+            lambda: self._get_password_digest(login.user) == login.password_digest,
         )
 
-    def _password(self, name: str) -> bytes:
-        user = self._accounts.user(name)
-        return b"" if user is None else _digest(user.password)
+    def _get_password_digest(self, name: str) -> bytes:
+        user = self._accounts.get_user(name)
+        return b"" if user is None else _hash_secret(user.password_hash)
 
 
-def _digest(text: str) -> bytes:
+def _hash_secret(text: str) -> bytes:
     return sha256(text.encode("utf-8", "surrogatepass")).digest()

@@ -21,12 +21,12 @@ from typing import Any
 
 from raftkv.errors import RaftkvError, TooManyLogins, install_advice
 
-MAX_CHARS = 1024
+MAX_PASSWORD_CHARS = 1024
 
 # OWASP recommends these costs for 16 MiB.
-_N = 1 << 14
-_R = 8
-_P = 5
+_SCRYPT_N = 1 << 14
+_SCRYPT_R = 8
+_SCRYPT_P = 5
 _MAX_MEMORY_BYTES = 64 << 20
 _MAX_WAITING = 100
 
@@ -34,35 +34,37 @@ _MAX_WAITING = 100
 _MAX_WAITING_PER_ADDRESS = 50
 _MAX_SHARING_PER_ADDRESS = 1_000
 
-# A user may fail this often from one address within ``_WINDOW_S``.
+# A user may fail this often from one address within ``_FAILURE_WINDOW_S``.
 _MAX_FAILURES = 10
 _MAX_FAILURES_PER_ADDRESS = 100
-_WINDOW_S = 60.0
+_FAILURE_WINDOW_S = 60.0
 
 # Failures are remembered for this many pairs of address and user.
-_MAX_COUNTED = 10_000
+_MAX_TRACKED_SOURCES = 10_000
 
-Source = tuple[str, str]
+LoginSource = tuple[str, str]
 """The address of a client, and the user's name that it gives."""
 
 # This name stands for all users of an address. No real user can have it.
 _ANY_USER = "\0"
 
 
-def hashed(password: str) -> str:
+def hash_password(password: str) -> str:
     """Returns the password's hash as it is stored: ``scrypt$N$R$P$SALT$HASH``. Blocks for a while."""
     salt = token_bytes(16)
-    made = _scrypt(password, salt, _N, _R, _P)
-    return "$".join(["scrypt", str(_N), str(_R), str(_P), _text(salt), _text(made)])
+    made = _scrypt(password, salt, _SCRYPT_N, _SCRYPT_R, _SCRYPT_P)
+    return "$".join(
+        ["scrypt", str(_SCRYPT_N), str(_SCRYPT_R), str(_SCRYPT_P), _encode_base64(salt), _encode_base64(made)]
+    )
 
 
-def matches(password: str, stored: str) -> bool:
+def verify_password(password: str, stored: str) -> bool:
     """Returns whether ``stored`` is the hash of ``password``.
 
     It takes just as long if ``stored`` is "", so that the duration doesn't reveal which users exist.
     """
     if stored.startswith("$"):
-        return _matches_bcrypt(password, stored)
+        return _verify_bcrypt(password, stored)
     _, n, r, p, salt, expected = (stored or _DUMMY_HASH).split("$")
     made = _scrypt(password, b64decode(salt), int(n), int(r), int(p))
     return compare_digest(made, b64decode(expected)) and bool(stored)
@@ -76,7 +78,7 @@ def is_bcrypt(stored: str) -> bool:
     )
 
 
-def _matches_bcrypt(password: str, stored: str) -> bool:
+def _verify_bcrypt(password: str, stored: str) -> bool:
     try:
         import bcrypt  # noqa: PLC0415 - optional
     except ImportError:
@@ -90,91 +92,102 @@ def _scrypt(password: str, salt: bytes, n: int, r: int, p: int) -> bytes:
     return hashlib.scrypt(raw, salt=salt, n=n, r=r, p=p, maxmem=_MAX_MEMORY_BYTES, dklen=32)
 
 
-def _text(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-_DUMMY_HASH = "$".join(["scrypt", str(_N), str(_R), str(_P), _text(bytes(16)), _text(bytes(32))])
+_DUMMY_HASH = "$".join(
+    [
+        "scrypt",
+        str(_SCRYPT_N),
+        str(_SCRYPT_R),
+        str(_SCRYPT_P),
+        _encode_base64(bytes(16)),
+        _encode_base64(bytes(32)),
+    ]
+)
 
 
-class PasswordChecks:
+class PasswordVerifier:
     """Checks passwords for one node."""
 
     def __init__(self) -> None:
-        self._one_at_a_time = asyncio.Lock()
+        self._hashing_lock = asyncio.Lock()
         # These are the checks in progress, by user, password and stored hash.
-        self._checks: dict[tuple[str, str, str], asyncio.Task[bool]] = {}
+        self._pending_checks: dict[tuple[str, str, str], asyncio.Task[bool]] = {}
         # These count the checks in progress by source, and also under ``_ANY_USER`` for each address.
-        self._waiting = Counter[Source]()
+        self._pending_counts = Counter[LoginSource]()
         # These count the logins that share the check of another login, by address.
-        self._sharing = Counter[str]()
+        self._sharing_counts = Counter[str]()
         # For each source, this has the number of failures and the time at which they are forgotten.
-        self._failures: dict[Source, tuple[int, float]] = {}
+        self._failures: dict[LoginSource, tuple[int, float]] = {}
 
-    def admit(self, source: Source) -> None:
+    def check_rate_limit(self, source: LoginSource) -> None:
         """Raises ``TooManyLogins`` if ``source`` may not try a password now.
 
         NB: call it for a password that is known to be right, too. Otherwise the error would tell a client
         that its guess was wrong, and it could guess at any rate.
         """
-        if not (self._failures or self._checks):
+        if not (self._failures or self._pending_checks):
             return
-        self._check_failures(source)
-        waiting, (address, _) = self._waiting, source
+        self._check_lockout(source)
+        waiting, (address, _) = self._pending_counts, source
         if (
             waiting[source] >= _MAX_FAILURES
             or waiting[address, _ANY_USER] >= _MAX_WAITING_PER_ADDRESS
-            or self._sharing[address] >= _MAX_SHARING_PER_ADDRESS
+            or self._sharing_counts[address] >= _MAX_SHARING_PER_ADDRESS
         ):
-            raise _too_many()
+            raise _too_many_logins_error()
 
-    async def check(self, source: Source, password: str, stored: str) -> bool:
+    async def verify(self, source: LoginSource, password: str, stored: str) -> bool:
         """Whether ``stored`` is the hash of ``password``. Raises ``TooManyLogins``."""
-        self.admit(source)
+        self.check_rate_limit(source)
         address, user = source
-        if (checking := self._checks.get(login := (user, password, stored))) is not None:
-            self._sharing[address] += 1
+        if (checking := self._pending_checks.get(login := (user, password, stored))) is not None:
+            self._sharing_counts[address] += 1
             try:
                 return await asyncio.shield(checking)
             finally:
-                _count_down(self._sharing, address)
-        if len(self._checks) >= _MAX_WAITING:
+                _decrement_count(self._sharing_counts, address)
+        if len(self._pending_checks) >= _MAX_WAITING:
             # A right password might have been accepted without a check, so this counts as a guess.
-            self._note_failures(source)
-            raise _too_many()
-        self._waiting.update([source, (address, _ANY_USER)])
+            self._record_failed_login(source)
+            raise _too_many_logins_error()
+        self._pending_counts.update([source, (address, _ANY_USER)])
 
         # NB: a client that cancels its request doesn't stop the thread, so its attempt must still count.
-        checking = self._checks[login] = asyncio.create_task(self._check(source, password, stored))
-        checking.add_done_callback(partial(self._forget, login))
+        checking = self._pending_checks[login] = asyncio.create_task(
+            self._verify_in_thread(source, password, stored)
+        )
+        checking.add_done_callback(partial(self._on_check_done, login))
         return await asyncio.shield(checking)
 
-    def _forget(self, login: tuple[str, str, str], checking: asyncio.Task[bool]) -> None:
-        del self._checks[login]
+    def _on_check_done(self, login: tuple[str, str, str], checking: asyncio.Task[bool]) -> None:
+        del self._pending_checks[login]
         if not checking.cancelled():
             # Retrieve the exception, because the client may be gone.
             checking.exception()
 
-    async def _check(self, source: Source, password: str, stored: str) -> bool:
+    async def _verify_in_thread(self, source: LoginSource, password: str, stored: str) -> bool:
         try:
-            async with self._one_at_a_time:
+            async with self._hashing_lock:
                 # The checks that this one waited for may have failed.
-                self._check_failures(source)
-                is_right = await asyncio.to_thread(matches, password, stored)
+                self._check_lockout(source)
+                is_right = await asyncio.to_thread(verify_password, password, stored)
             if is_right:
                 self._failures.pop(source, None)
             else:
-                self._note_failures(source)
+                self._record_failed_login(source)
         finally:
-            _count_down(self._waiting, source)
-            _count_down(self._waiting, (source[0], _ANY_USER))
+            _decrement_count(self._pending_counts, source)
+            _decrement_count(self._pending_counts, (source[0], _ANY_USER))
         return is_right
 
-    def _note_failures(self, source: Source) -> None:
-        self._note_failure(source)
-        self._note_failure((source[0], _ANY_USER))
+    def _record_failed_login(self, source: LoginSource) -> None:
+        self._increment_failures(source)
+        self._increment_failures((source[0], _ANY_USER))
 
-    def _check_failures(self, source: Source) -> None:
+    def _check_lockout(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
         for each, most in ((source, _MAX_FAILURES), ((source[0], _ANY_USER), _MAX_FAILURES_PER_ADDRESS)):
             failures, until_s = self._failures.get(each, (0, 0.0))
@@ -184,22 +197,22 @@ class PasswordChecks:
                     retry_after_ms=round((until_s - now_s) * 1000),
                 )
 
-    def _note_failure(self, source: Source) -> None:
+    def _increment_failures(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
         failures, until_s = self._failures.pop(source, (0, 0.0))
         if now_s >= until_s:
             failures = 0
-            until_s = now_s + _WINDOW_S
-        while len(self._failures) >= _MAX_COUNTED:
+            until_s = now_s + _FAILURE_WINDOW_S
+        while len(self._failures) >= _MAX_TRACKED_SOURCES:
             del self._failures[next(iter(self._failures))]
         self._failures[source] = failures + 1, until_s
 
 
-def _too_many() -> TooManyLogins:
+def _too_many_logins_error() -> TooManyLogins:
     return TooManyLogins("too many clients are logging in with passwords", retry_after_ms=5000)
 
 
-def _count_down(counts: Counter[Any], key: Hashable) -> None:
+def _decrement_count(counts: Counter[Any], key: Hashable) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]

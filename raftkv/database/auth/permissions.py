@@ -37,7 +37,7 @@ class Action(StrEnum):
 KEY_ACTIONS = (Action.READ, Action.WRITE, Action.WATCH)
 
 # The keys of each recipe begin like this.
-_RECIPE = re.compile(rb"(?:barriers|partitions|queues|rate-limiters|schedules)/\{[^{}]+\}/")
+_RECIPE_PREFIX_RE = re.compile(rb"(?:barriers|partitions|queues|rate-limiters|schedules)/\{[^{}]+\}/")
 
 
 class Permission(NamedTuple):
@@ -47,13 +47,13 @@ class Permission(NamedTuple):
     start: bytes = FIRST_KEY
     end: bytes | None = None
 
-    def has_keys_of(self, other: Permission) -> bool:
+    def has_same_scope(self, other: Permission) -> bool:
         """Whether both are ``admin``, or both are about the same keys."""
         are_alike = (Action.ADMIN in self.actions) == (Action.ADMIN in other.actions)
         return are_alike and (self.start, self.end) == (other.start, other.end)
 
 
-class KeySet:
+class KeyRangeSet:
     """Ranges of keys, in order and without overlaps."""
 
     __slots__ = ("_ends", "_starts")
@@ -89,7 +89,7 @@ class KeySet:
         return last is None or (end is not None and start < last and end <= last)
 
 
-class Access:
+class PermissionSet:
     """The permissions of all roles of a user."""
 
     def __init__(self, permissions: Iterable[Permission] = (), *, has_role: bool = True) -> None:
@@ -97,56 +97,56 @@ class Access:
         self.is_admin = any(Action.ADMIN in each.actions for each in permissions)
         # A user without a role is permitted nothing.
         self.has_role = has_role
-        self._keys: Mapping[Action, KeySet] = {
-            action: KeySet((each.start, each.end) for each in permissions if action in each.actions)
+        self._ranges_by_action: Mapping[Action, KeyRangeSet] = {
+            action: KeyRangeSet((each.start, each.end) for each in permissions if action in each.actions)
             for action in KEY_ACTIONS
         }
 
-    def has_any(self, action: Action) -> bool:
+    def permits_any_key(self, action: Action) -> bool:
         """Whether ``action`` is permitted on any key."""
-        return self.is_admin or bool(self._keys[action])
+        return self.is_admin or bool(self._ranges_by_action[action])
 
-    def ranges(self, action: Action) -> Iterable[tuple[bytes, bytes | None]]:
+    def permitted_ranges(self, action: Action) -> Iterable[tuple[bytes, bytes | None]]:
         """The keys on which ``action`` is permitted."""
-        return [(FIRST_KEY, None)] if self.is_admin else self._keys[action]
+        return [(FIRST_KEY, None)] if self.is_admin else self._ranges_by_action[action]
 
-    def gaps(self, action: Action) -> Iterator[tuple[bytes, bytes | None]]:
+    def denied_ranges(self, action: Action) -> Iterator[tuple[bytes, bytes | None]]:
         """The keys before, between and after ``ranges``."""
         after: bytes | None = b""
-        for start, end in self.ranges(action):
+        for start, end in self.permitted_ranges(action):
             yield after or b"", start
             after = end
         if after is not None:
             yield after, None
 
     def permits_key(self, action: Action, key: bytes) -> bool:
-        if self.is_admin or (key and key[0] and key in self._keys[action]):
+        if self.is_admin or (key and key[0] and key in self._ranges_by_action[action]):
             return True
-        return key[:1] == b"\0" and self.permits(action, key, key + b"\0")
+        return key[:1] == b"\0" and self.permits_range(action, key, key + b"\0")
 
-    def permits(self, action: Action, start: bytes, end: bytes | None) -> bool:
+    def permits_range(self, action: Action, start: bytes, end: bytes | None) -> bool:
         """Whether all keys from ``start`` to before ``end`` (None: to the last) are permitted."""
         if self.is_admin:
             return True
         governing = effective_key_range(start, end)
-        return governing is not None and self._keys[action].covers(*governing)
+        return governing is not None and self._ranges_by_action[action].covers(*governing)
 
 
-ADMINISTRATOR = Access([Permission(frozenset({Action.ADMIN}))])
-NOTHING = Access(has_role=False)
+ADMIN_PERMISSIONS = PermissionSet([Permission(frozenset({Action.ADMIN}))])
+NO_PERMISSIONS = PermissionSet(has_role=False)
 
 
-def granted(before: Iterable[Permission], new: Permission) -> list[Permission]:
+def add_permission(before: Iterable[Permission], new: Permission) -> list[Permission]:
     """Returns ``before`` with ``new``. Its actions join those of a permission for the same keys."""
     after = list(before)
     for at, each in enumerate(after):
-        if each.has_keys_of(new):
+        if each.has_same_scope(new):
             after[at] = each._replace(actions=each.actions | new.actions)
             return after
     return [*after, new]
 
 
-def revoked(before: Iterable[Permission], old: Permission) -> list[Permission]:
+def remove_permission(before: Iterable[Permission], old: Permission) -> list[Permission]:
     """Returns ``before`` without the actions of ``old`` on exactly its keys.
 
     Raises ``BadRequest`` if a wider permission would still allow one of them: the revocation would seem to
@@ -154,21 +154,21 @@ def revoked(before: Iterable[Permission], old: Permission) -> list[Permission]:
     """
     after = []
     for each in before:
-        if not each.has_keys_of(old):
+        if not each.has_same_scope(old):
             after.append(each)
         elif left := each.actions - old.actions:
             after.append(each._replace(actions=left))
     for each in after:
-        access = Access([each])
-        if any(access.permits(action, old.start, old.end) for action in old.actions - {Action.ADMIN}):
+        access = PermissionSet([each])
+        if any(access.permits_range(action, old.start, old.end) for action in old.actions - {Action.ADMIN}):
             raise BadRequest(
-                f"the role's permission {permission_text(*each)} would still allow that. "
+                f"the role's permission {format_permission(*each)} would still allow that. "
                 "Nothing was changed. Grant what is to remain, and revoke that wider permission"
             )
     return after
 
 
-class Need(NamedTuple):
+class RequiredPermission(NamedTuple):
     """A permission that a command needs: ``action`` on the keys from ``start`` to before ``end`` (None: to
     the last), or on the keys of ``lease``.
     """
@@ -179,25 +179,25 @@ class Need(NamedTuple):
     lease: int = 0
 
 
-ADMIN = Need(Action.ADMIN)
+ADMIN_REQUIRED = RequiredPermission(Action.ADMIN)
 
 
-def needs_of(command: UserCommand) -> Iterator[Need]:
-    """Yields the permissions that ``command`` needs. A command that isn't about keys needs ``ADMIN``."""
+def iter_required_permissions(command: UserCommand) -> Iterator[RequiredPermission]:
+    """Yields the permissions that ``command`` needs. A command that isn't about keys needs ``ADMIN_REQUIRED``."""
     try:
         for start, end, reads, writes, lease in command.spans():
             if lease:
-                yield Need(Action.WRITE, lease=lease)
+                yield RequiredPermission(Action.WRITE, lease=lease)
                 continue
             if reads:
-                yield Need(Action.READ, start, end)
+                yield RequiredPermission(Action.READ, start, end)
             if writes:
-                yield Need(Action.WRITE, start, end)
+                yield RequiredPermission(Action.WRITE, start, end)
     except KeylessCommandError:
-        yield ADMIN
+        yield ADMIN_REQUIRED
 
 
-def selection_of(start: bytes, end: bytes | None) -> dict[str, bytes]:
+def range_to_selector(start: bytes, end: bytes | None) -> dict[str, bytes]:
     """A range of stored keys as a client selects it: by ``key``, ``prefix``, or ``start`` and ``end``."""
     # The range is empty, and no client can name its end.
     if end is not None and end < FIRST_KEY:
@@ -212,24 +212,24 @@ def selection_of(start: bytes, end: bytes | None) -> dict[str, bytes]:
     return {"start": first, "end": to_client_key(end)}
 
 
-def permission_to_grant(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
-    """Like ``permission_text``, but names all keys of a recipe instead of those that one request uses."""
+def format_missing_permission(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
+    """Like ``format_permission``, but names all keys of a recipe instead of those that one request uses."""
     governing = effective_key_range(start, end)
-    if governing is not None and (recipe := _RECIPE.match(governing[0])) is not None:
+    if governing is not None and (recipe := _RECIPE_PREFIX_RE.match(governing[0])) is not None:
         after = prefix_end(recipe[0]) or b""
         if governing[1] is not None and governing[1] <= after:
-            return permission_text(actions, recipe[0], after)
-    return permission_text(actions, start, end)
+            return format_permission(actions, recipe[0], after)
+    return format_permission(actions, start, end)
 
 
-def permission_text(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
+def format_permission(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
     """Formats a permission for the command line: ``admin``, ``read,write:app/*``, ``read:key`` or
     ``read:a..b``.
     """
     names = sorted(actions, key=list(Action).index)
     if Action.ADMIN in names or (governing := effective_key_range(start, end)) is None:
         return Action.ADMIN
-    match selection_of(*governing):
+    match range_to_selector(*governing):
         case {"key": key}:
             keys = key
         case {"prefix": prefix}:

@@ -8,7 +8,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 
 NO_SPACE = 1
 CORRUPT = 2
-ALARMS = {NO_SPACE: "NOSPACE", CORRUPT: "CORRUPT"}
+ALARM_NAMES = {NO_SPACE: "NOSPACE", CORRUPT: "CORRUPT"}
 
 _ADVICE = {
     NO_SPACE: "etcd's API rejects writes that add data, because the store was full. Delete keys or "
@@ -17,7 +17,7 @@ _ADVICE = {
 }
 
 
-def active(machine: KvMachine) -> Sequence[tuple[int, int]]:
+def get_active_alarms(machine: KvMachine) -> Sequence[tuple[int, int]]:
     """Returns the active alarms as (member, kind).
 
     A sharded store has none: it doesn't serve etcd's API, through which they would be disarmed.
@@ -25,10 +25,10 @@ def active(machine: KvMachine) -> Sequence[tuple[int, int]]:
     return machine.etcd.alarms if machine.shards is None else ()
 
 
-def explained(machine: KvMachine) -> dict[str, str]:
+def describe_alarms(machine: KvMachine) -> dict[str, str]:
     """The effect and the remedy of each active alarm, by its name."""
     return {
-        ALARMS[kind]: f"Alarm {ALARMS[kind]}: {_ADVICE[kind]}, then run: etcdctl alarm disarm"
-        for _, kind in active(machine)
-        if kind in ALARMS
+        ALARM_NAMES[kind]: f"Alarm {ALARM_NAMES[kind]}: {_ADVICE[kind]}, then run: etcdctl alarm disarm"
+        for _, kind in get_active_alarms(machine)
+        if kind in ALARM_NAMES
     }

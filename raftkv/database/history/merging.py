@@ -11,39 +11,39 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raftkv.archive.records import ChangeRecord, Former, RangeGap
-from raftkv.database.history.moments import Moment, of_another_history
+from raftkv.database.history.point_in_time import PointInTime, make_foreign_history_error
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
 from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import Item, unpack_item, unpack_mod_revision
 
-_REVISION = attrgetter("revision")
+_BY_REVISION = attrgetter("revision")
 
 
-class Then(NamedTuple):
-    """A key's state at a moment. ``item`` is None if the key didn't exist, or that version ``is_gone``."""
+class KeyAtTime(NamedTuple):
+    """A key's state at a moment. ``item`` is None if the key didn't exist, or that version ``is_unavailable``."""
 
     item: Item | None
-    is_gone: bool = False
+    is_unavailable: bool = False
     # This is the key's next change. Without a moment, it is the key's last deletion.
     change: ChangeRecord | None = None
-    # For a version that ``is_gone``, this says that the key is known to have had a lease, or no row.
+    # For a version that ``is_unavailable``, this says that the key is known to have had a lease, or no row.
     was_leased: bool = False
 
     @property
     def may_be_permanent(self) -> bool:
         """Whether the key had a row without a lease, or that isn't known."""
-        return not self.was_leased if self.is_gone else self.item is not None and not self.item.lease
+        return not self.was_leased if self.is_unavailable else self.item is not None and not self.item.lease
 
 
-class KeyStates(NamedTuple):
+class KeyStatesOverTime(NamedTuple):
     key: bytes
-    now: Item | None
+    current: Item | None
     # This has one state for each moment.
-    then: list[Then]
+    past: list[KeyAtTime]
 
 
-class Version(NamedTuple):
+class KeyVersion(NamedTuple):
     """A version of a key.
 
     ``item`` is None for a deletion. ``record`` is None if the change is older than the history.
@@ -54,16 +54,16 @@ class Version(NamedTuple):
     record: ChangeRecord | None
 
 
-def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
+def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
     """The moments of a question, with the pin of each group. Raises ``RevisionCompacted``."""
     first = pages[0]
     groups = {each.cluster_id for each in pages}
     if not all(groups.issuperset(moment.pins) for moment in first.moments):
-        raise of_another_history()
+        raise make_foreign_history_error()
     return tuple(
         moment
         if moment.revision is not None
-        else Moment(
+        else PointInTime(
             first.now_ms if moment.wall_ms is None else moment.wall_ms,
             {each.cluster_id: each.pins[at] for each in pages},
         )
@@ -71,40 +71,42 @@ def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
     )
 
 
-def key_states(
+def merge_key_states(
     pages: Sequence[HistoryPage], start: bytes, end: bytes | None, *, reverse: bool
-) -> tuple[list[KeyStates], bytes | None]:
+) -> tuple[list[KeyStatesOverTime], bytes | None]:
     """The keys of a range that all pages cover, in order, and where the range continues.
 
-    Range gaps hide which keys there were. So each gap adds its first key, which ``is_gone``. For a prefix
+    Range gaps hide which keys there were. So each gap adds its first key, which ``is_unavailable``. For a prefix
     that has given way, that is the only key.
     """
     rest = (max if reverse else min)((each.rest for each in pages if each.rest is not None), default=None)
     rows = {key: row for each in pages for key, row in each.rows}
     pasts = [
-        _Past.of(formers, has_moment=bool(pages[0].moments))
+        _MergedPastRange.from_ranges(formers, has_point_in_time=bool(pages[0].moments))
         for formers in zip(*(each.formers for each in pages), strict=True)
     ]
     if not pages[0].moments:
-        _drop_doubtful_deletions(pasts[0].changes, pages)
-    keys = set(rows).union(*(each.changes for each in pasts), *(each.gone for each in pasts))
+        _drop_uncertain_deletions(pasts[0].changes, pages)
+    keys = set(rows).union(*(each.changes for each in pasts), *(each.unavailable_keys for each in pasts))
     prefixes = sorted(gap for each in pasts for gap in each.gaps if not gap.is_leased)
     for gap in prefixes:
         keys = {key for key in keys if not gap.has(key)}
         if not reverse and rest is not None and gap.start < rest < gap.end:
             rest = gap.end if end is None or gap.end < end else None
     low = rest if reverse and rest is not None else start
-    keys.update(key for each in pasts for key in each.first_unknown(rows, low) if end is None or key < end)
+    keys.update(
+        key for each in pasts for key in each.iter_first_unknown_keys(rows, low) if end is None or key < end
+    )
     found = []
     for key in sorted(keys, reverse=reverse):
         if rest is not None and (key >= rest) != reverse:
             break
-        now = _item(rows.get(key))
-        found.append(KeyStates(key, now, [each.then(key, now) for each in pasts]))
+        now = _decode_optional_row(rows.get(key))
+        found.append(KeyStatesOverTime(key, now, [each.resolve_key(key, now) for each in pasts]))
     return found, rest
 
 
-def _drop_doubtful_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]) -> None:
+def _drop_uncertain_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]) -> None:
     """Remove the deletions that may not be their key's last.
 
     A key whose shard has moved may have been created and deleted again in another group. That is only ruled
@@ -118,69 +120,79 @@ def _drop_doubtful_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequen
             del deletions[key]
 
 
-class _Past(NamedTuple):
+class _MergedPastRange(NamedTuple):
     """What all groups know about one moment."""
 
     changes: dict[bytes, ChangeRecord]
-    gone: set[bytes]
+    unavailable_keys: set[bytes]
     gaps: list[RangeGap]
 
     @staticmethod
-    def of(formers: Sequence[Former], *, has_moment: bool) -> _Past:
+    def from_ranges(formers: Sequence[Former], *, has_point_in_time: bool) -> _MergedPastRange:
         records = [record for each in formers for record in each.records]
 
         # The last record of each key wins below.
-        records.sort(key=_REVISION, reverse=has_moment)
-        return _Past(
+        records.sort(key=_BY_REVISION, reverse=has_point_in_time)
+        return _MergedPastRange(
             {each.key: each for each in records},
             {key for each in formers for key in each.gone},
-            [gap for each in formers for gap in each.range_gaps] if has_moment else [],
+            [gap for each in formers for gap in each.range_gaps] if has_point_in_time else [],
         )
 
-    def then(self, key: bytes, now: Item | None) -> Then:
+    def resolve_key(self, key: bytes, now: Item | None) -> KeyAtTime:
         gaps = [each for each in self.gaps if each.has(key)]
-        if key in self.gone or not all(each.is_leased for each in gaps):
-            return Then(None, is_gone=True)
+        if key in self.unavailable_keys or not all(each.is_leased for each in gaps):
+            return KeyAtTime(None, is_unavailable=True)
         change = self.changes.get(key)
-        then = Then(now) if change is None else Then(_item(change.old), change=change)
-        return Then(None, is_gone=True, was_leased=True) if gaps and not then.may_be_permanent else then
+        then = (
+            KeyAtTime(now) if change is None else KeyAtTime(_decode_optional_row(change.old), change=change)
+        )
+        return (
+            KeyAtTime(None, is_unavailable=True, was_leased=True)
+            if gaps and not then.may_be_permanent
+            else then
+        )
 
-    def first_unknown(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
+    def iter_first_unknown_keys(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
         """Yields, for each gap, the first key from ``start`` on whose state the gap hides."""
         for gap in self.gaps:
             key = max(start, gap.start)
-            while gap.has(key) and not self.then(key, _item(rows.get(key))).is_gone:
+            while (
+                gap.has(key) and not self.resolve_key(key, _decode_optional_row(rows.get(key))).is_unavailable
+            ):
                 key += b"\0"
             if gap.has(key):
                 yield key
 
 
-def _item(row: bytes | None) -> Item | None:
+def _decode_optional_row(row: bytes | None) -> Item | None:
     return None if row is None else unpack_item(row)
 
 
-def is_same(one: Item | None, other: Item | None) -> bool:
+def has_same_content(one: Item | None, other: Item | None) -> bool:
     """Returns whether two items differ at most in their revisions."""
     if one is None or other is None:
         return one is other
     return (one.value, one.content_type, one.lease) == (other.value, other.content_type, other.lease)
 
 
-def versions(parts: Sequence[KeyChanges], until: int | None, limit: int) -> tuple[list[Version], int | None]:
+def merge_versions(
+    parts: Sequence[KeyChanges], until: int | None, limit: int
+) -> tuple[list[KeyVersion], int | None]:
     """Returns up to ``limit`` versions of a key, newest first, and the ``until`` of the next page or None.
 
     The versions end where a change is missing. The version at ``until`` was on the previous page.
     """
     known = max((each.records[-1].revision for each in parts if each.has_more), default=0)
     records = [record for each in parts for record in each.records if record.revision >= known]
-    records.sort(key=_REVISION, reverse=True)
+    records.sort(key=_BY_REVISION, reverse=True)
     row = next((each.row for each in parts if each.row is not None), None)
     if until is not None:
         if not records or records[0].revision != until:
             # The version at ``until`` was removed meanwhile.
             return [], None
         row = records.pop(0).old
-    found: list[Version] = []
+    found: list[KeyVersion] = []
     removed = max((each.gap.revision for each in parts if each.gap), default=0)
     for record in records:
         if len(found) == limit:
@@ -190,11 +202,11 @@ def versions(parts: Sequence[KeyChanges], until: int | None, limit: int) -> tupl
         if record.is_deletion and record.revision < removed:
             # The key may have been created and deleted again since.
             break
-        found.append(Version(record.revision, _item(row), record))
+        found.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
     else:
         if found and (known or (row is not None and len(found) == limit)):
             return found, found[-1].revision
     if row is not None:
-        found.append(Version(unpack_mod_revision(row), unpack_item(row), None))
+        found.append(KeyVersion(unpack_mod_revision(row), unpack_item(row), None))
     return found, None

@@ -13,16 +13,16 @@ from raftkv.database.types import Quota
 from raftkv.errors import QuotaExceeded
 from raftkv.state_machine.store.store import Store
 
-_JOBS_SHARE = 0.95
+_JOB_QUOTA_FRACTION = 0.95
 
 # The share of the remaining capacity for new jobs that one queue's tracebacks may use.
-_TRACEBACKS_SHARE = 0.1
+_TRACEBACK_FRACTION = 0.1
 
-# Short errors may exceed the quota by this much. Most of the reserve for claims remains (``exemptions.py``).
+# Short errors may exceed the quota by this much. Most of the reserve for claims remains (``quota_exemptions.py``).
 _SHORT_ERRORS_BYTES = 128 << 10
 
 
-class JobAdmission:
+class JobAdmissionControl:
     """The room for the new jobs of one node. It can't count the puts in progress at other nodes."""
 
     def __init__(self, store: Store, quota: Quota) -> None:
@@ -34,32 +34,35 @@ class JobAdmission:
     def _used_bytes(self) -> int:
         return self._store.size_bytes + self._quota.overhead_bytes
 
-    def admits(self, adds_bytes: int) -> bool:
-        return self._used_bytes + self._pending_bytes + adds_bytes <= _JOBS_SHARE * self._quota.limit_bytes
+    def can_admit(self, adds_bytes: int) -> bool:
+        return (
+            self._used_bytes + self._pending_bytes + adds_bytes
+            <= _JOB_QUOTA_FRACTION * self._quota.limit_bytes
+        )
 
-    def admits_traceback(self, record_bytes: int, stored_failures: int) -> bool:
+    def can_store_traceback(self, record_bytes: int, stored_failures: int) -> bool:
         """Return whether a queue with ``stored_failures`` may store another complete failure record.
 
         Assume that its other records have the same size, because summing their sizes would need a scan.
         """
-        return self.admits(round((stored_failures + 1) * record_bytes / _TRACEBACKS_SHARE))
+        return self.can_admit(round((stored_failures + 1) * record_bytes / _TRACEBACK_FRACTION))
 
     @property
-    def admits_short_error(self) -> bool:
+    def can_store_short_error(self) -> bool:
         return self._used_bytes <= self._quota.limit_bytes + _SHORT_ERRORS_BYTES
 
-    def refusal(self) -> QuotaExceeded:
+    def make_quota_error(self) -> QuotaExceeded:
         """The error for a put that isn't admitted."""
         quota = self._quota
         return QuotaExceeded(
             f"no job was added: the store holds {size_text(self._used_bytes)}, and new jobs fill it only to "
-            f"{_JOBS_SHARE:.0%} of its quota of {size_text(quota.limit_bytes)}. Let workers catch up, delete "
-            f"jobs or keys, or {quota.advice}",
+            f"{_JOB_QUOTA_FRACTION:.0%} of its quota of {size_text(quota.limit_bytes)}. Let workers catch up, delete "
+            f"jobs or keys, or {quota.increase_hint}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
 
     @contextmanager
-    def in_progress(self, adds_bytes: int) -> Iterator[None]:
+    def reserve(self, adds_bytes: int) -> Iterator[None]:
         """Within the block, ``adds_bytes`` count as stored."""
         self._pending_bytes += adds_bytes
         try:

@@ -13,7 +13,7 @@ from raftkv.base.queues import MAX_PRIORITY, encodable
 from raftkv.state_machine.commands.operations import MAX_NUMBER
 
 # The message after an error's type, in ``TYPE: MESSAGE`` or ``TYPE(MESSAGE)``.
-_MESSAGE = re.compile(r"(: |\().*")
+_ERROR_MESSAGE_RE = re.compile(r"(: |\().*")
 
 
 class FailureRecord(NamedTuple):
@@ -39,7 +39,7 @@ class FailureRecord(NamedTuple):
     def size_bytes(self) -> int:
         return len(self.error) + len(self.traceback) + len(self.worker)
 
-    def cut_to(self, error_bytes: int) -> FailureRecord:
+    def truncate(self, error_bytes: int) -> FailureRecord:
         """Returns the record without its details, and with only the start of its error."""
         # JSON needs several bytes for an escaped character.
         sizes = accumulate(len(json.dumps(character)) - 2 for character in self.error[:error_bytes])
@@ -48,7 +48,7 @@ class FailureRecord(NamedTuple):
 
     def without_message(self) -> FailureRecord:
         """Return the record with an ellipsis for the text that follows its error's type."""
-        return self._replace(error=_MESSAGE.sub(r"\1...", self.error))
+        return self._replace(error=_ERROR_MESSAGE_RE.sub(r"\1...", self.error))
 
     @staticmethod
     def parse(value: bytes) -> FailureRecord:
@@ -59,8 +59,8 @@ class FailureRecord(NamedTuple):
                 encodable(str(fields["error"])),
                 encodable(str(fields["traceback"])),
                 encodable(str(fields["worker"])),
-                _checked_time(fields["started"]),
-                _checked_time(fields["time"]),
+                _normalize_timestamp(fields["started"]),
+                _normalize_timestamp(fields["time"]),
                 max(0, min(MAX_NUMBER, int(fields["attempts"]))),
                 max(-MAX_PRIORITY, min(MAX_PRIORITY, int(fields["priority"]))),
             )
@@ -68,5 +68,5 @@ class FailureRecord(NamedTuple):
             return FailureRecord()
 
 
-def _checked_time(text: str) -> str:
+def _normalize_timestamp(text: str) -> str:
     return datetime.fromisoformat(text).isoformat() if text else ""

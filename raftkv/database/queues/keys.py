@@ -31,16 +31,16 @@ from typing import NamedTuple
 from raftkv.base.queues import MAX_ATTEMPTS, MAX_PRIORITY
 from raftkv.state_machine.store.store import prefix_end
 
-QUEUES = b"queues/{"
+QUEUES_PREFIX = b"queues/{"
 
 # A job without a delay is dated back by this much, so that it is also due by a clock that is a little behind.
-HEAD_START_US = 1_000_000
-_BAND = 8 * 10**12
-_LOW_BANDS = MAX_PRIORITY * _BAND
-_AFTER_BANDS = 2 * MAX_PRIORITY * _BAND
-_JOB = re.compile(rb"([0-9]{17})-(.*)-([0-9]{1,7})(?:\.([0-9]{1,7}))?", re.DOTALL)
+BACKDATE_US = 1_000_000
+_BAND_WIDTH = 8 * 10**12
+_LOW_BANDS_START = MAX_PRIORITY * _BAND_WIDTH
+_BANDS_END = 2 * MAX_PRIORITY * _BAND_WIDTH
+_JOB_KEY_RE = re.compile(rb"([0-9]{17})-(.*)-([0-9]{1,7})(?:\.([0-9]{1,7}))?", re.DOTALL)
 
-Range = tuple[bytes, bytes]
+KeyRange = tuple[bytes, bytes]
 
 
 class JobKey(NamedTuple):
@@ -58,17 +58,17 @@ class JobKey(NamedTuple):
     @property
     def priority(self) -> int:
         """The priority of the job's band. It is 0 for a delayed job."""
-        band = self.due // _BAND
-        return 0 if self.due >= _AFTER_BANDS else MAX_PRIORITY - band - (band >= MAX_PRIORITY)
+        band = self.due // _BAND_WIDTH
+        return 0 if self.due >= _BANDS_END else MAX_PRIORITY - band - (band >= MAX_PRIORITY)
 
     @property
     def due_us(self) -> int:
-        return self.due if self.due >= _AFTER_BANDS else self.due % _BAND * 1000
+        return self.due if self.due >= _BANDS_END else self.due % _BAND_WIDTH * 1000
 
     @property
-    def next_band(self) -> int:
+    def next_band_start(self) -> int:
         """The first DUE after the job's band."""
-        return (self.due // _BAND + 1) * _BAND
+        return (self.due // _BAND_WIDTH + 1) * _BAND_WIDTH
 
     @staticmethod
     def parse(name: bytes) -> JobKey:
@@ -77,28 +77,28 @@ class JobKey(NamedTuple):
         A key that no put has made has no attempts left. If it sorts among the due jobs, it becomes a dead
         letter. Otherwise, it is never due.
         """
-        if (found := _JOB.fullmatch(name)) is None:
+        if (found := _JOB_KEY_RE.fullmatch(name)) is None:
             return JobKey(10**17 - 1, name, MAX_ATTEMPTS, MAX_ATTEMPTS)
         due, job_id, attempts, crashes = found.groups()
         return JobKey(int(due), job_id, int(attempts), int(crashes or 0))
 
 
-def in_band(priority: int, due_ms: int) -> int:
+def encode_priority_due(priority: int, due_ms: int) -> int:
     """Returns the DUE of a job that is due since ``due_ms``, and has a priority other than 0."""
-    return (MAX_PRIORITY - priority - (priority < 0)) * _BAND + due_ms
+    return (MAX_PRIORITY - priority - (priority < 0)) * _BAND_WIDTH + due_ms
 
 
-def band_of(priority: int) -> range:
+def priority_band_range(priority: int) -> range:
     """Returns all DUEs of a priority other than 0."""
-    return range(in_band(priority, 0), in_band(priority, _BAND))
+    return range(encode_priority_due(priority, 0), encode_priority_due(priority, _BAND_WIDTH))
 
 
-class QueueKeys:
+class QueueKeyLayout:
     """The keys and ranges of one queue."""
 
     def __init__(self, name: bytes) -> None:
-        self.prefix = prefix = QUEUES + name + b"}/"
-        self.end = end_of(prefix)
+        self.prefix = prefix = QUEUES_PREFIX + name + b"}/"
+        self.end = prefix_range_end(prefix)
         self.jobs = prefix + b"jobs/"
 
         # The character ":" sorts right after the digits, with which the names of jobs begin.
@@ -110,30 +110,30 @@ class QueueKeys:
         self.failures = prefix + b"failures/"
         self.paused = prefix + b"paused"
 
-    def at(self, due: int) -> bytes:
+    def key_for_due_time(self, due: int) -> bytes:
         return b"%b%017d" % (self.jobs, due)
 
     @property
-    def low(self) -> Range:
+    def low_priority_range(self) -> KeyRange:
         """The range of the due jobs with a priority below 0."""
-        return self.at(_LOW_BANDS), self.at(_AFTER_BANDS)
+        return self.key_for_due_time(_LOW_BANDS_START), self.key_for_due_time(_BANDS_END)
 
-    def due_ranges(self, now_us: int) -> tuple[Range, Range, Range]:
+    def due_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
         """Returns the ranges of the jobs that are due, in the order in which they are delivered."""
-        low = self.low
-        return (self.jobs, low[0]), (low[1], self.at(now_us)), low
+        low = self.low_priority_range
+        return (self.jobs, low[0]), (low[1], self.key_for_due_time(now_us)), low
 
-    def worker_of(self, lease: int) -> bytes:
+    def worker_key(self, lease: int) -> bytes:
         return b"%bworkers/%d" % (self.prefix, lease)
 
-    def later_of(self, job: JobKey) -> bytes:
+    def delayed_priority_key(self, job: JobKey) -> bytes:
         return b"%b%017d-%b" % (self.later, job.due, job.id)
 
-    def due_later(self, now_us: int) -> Range:
+    def promotable_range(self, now_us: int) -> KeyRange:
         """Returns the range in ``later/`` of the jobs that have become due, and must move to their bands."""
         return self.later, b"%b%017d" % (self.later, now_us)
 
 
-def end_of(prefix: bytes) -> bytes:
+def prefix_range_end(prefix: bytes) -> bytes:
     """Returns the first key after all keys with ``prefix``, which ends with a slash."""
     return prefix_end(prefix) or b""

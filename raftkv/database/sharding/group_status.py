@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
-from raftkv.database.sharding.groups import ChangeTable, GroupClient, GroupState
+from raftkv.database.sharding.groups import GroupClient, GroupState, TableUpdater
 from raftkv.errors import RaftkvError, WrongStep
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
@@ -26,27 +26,27 @@ from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 logger = get_logger(__name__)
 
 # The interval between two reports of a group.
-REPORT_S = 1.0
-_CALL_S = 5.0
+REPORT_INTERVAL_S = 1.0
+_RPC_TIMEOUT_S = 5.0
 
 K = TypeVar("K")
 T = TypeVar("T")
-Groups = Mapping[str, GroupClient]
+GroupClients = Mapping[str, GroupClient]
 
 
-class Seen(NamedTuple):
+class GroupReport(NamedTuple):
     """The state and the shards that a group has reported."""
 
     state: GroupState
     shards: GroupShardState
 
 
-def call_deadline() -> float:
+def rpc_deadline() -> float:
     """Returns the deadline for a call between groups that no client waits for."""
-    return asyncio.get_running_loop().time() + _CALL_S
+    return asyncio.get_running_loop().time() + _RPC_TIMEOUT_S
 
 
-async def ask_each(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K, RaftkvError]]:
+async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K, RaftkvError]]:
     """Await calls of several groups together. Returns the results and the errors, by the same keys."""
     results: dict[K, T] = {}
     errors: dict[K, RaftkvError] = {}
@@ -60,12 +60,18 @@ async def ask_each(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K,
     return results, errors
 
 
-async def look(groups: Groups, deadline: float) -> dict[str, Seen]:
+async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str, GroupReport]:
     """Asks the groups for their state. Groups that don't answer are left out."""
-    states, errors = await ask_each({name: each.state(deadline=deadline) for name, each in groups.items()})
+    states, errors = await gather_group_calls(
+        {name: each.state(deadline=deadline) for name, each in groups.items()}
+    )
     for name, error in errors.items():
         logger.debug("Group doesn't answer", group=name, reason=error.detail)
-    return {name: Seen(state, shards) for name, state in states.items() if (shards := state.shards())}
+    return {
+        name: GroupReport(state, shards)
+        for name, state in states.items()
+        if (shards := state.decode_shards())
+    }
 
 
 async def send_steps(
@@ -82,7 +88,7 @@ async def send_step(group: GroupClient, home: str, step: ShardingStep, *, deadli
 
 
 async def save_owners(
-    change_table: ChangeTable, seen: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
+    change_table: TableUpdater, seen: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
 ) -> ShardOwnerTable:
     """Stores ``owners``, which were decided from the table ``seen``, as far as that is still current."""
 
@@ -100,8 +106,8 @@ async def save_owners(
 # -- what the home cluster does ----------------------------------------------------------------------------
 
 
-async def publish(
-    table: ShardOwnerTable, groups: Groups, states: Mapping[str, Seen], deadline: float
+async def publish_table_and_accounts(
+    table: ShardOwnerTable, groups: GroupClients, states: Mapping[str, GroupReport], deadline: float
 ) -> dict[str, RaftkvError]:
     """Give the groups in ``states`` the table and the current accounts. Returns why some didn't get them."""
     home = groups[table.home]
@@ -110,7 +116,7 @@ async def publish(
     lacking = {name for name, state in others.items() if state.accounts_version < version}
     version, accounts = await home.accounts(deadline=deadline) if lacking else (version, None)
     copy = table._replace(accounts_version=version).encode()
-    _, errors = await ask_each(
+    _, errors = await gather_group_calls(
         {
             name: groups[name].keep(copy, accounts if name in lacking else None, deadline=deadline)
             for name, state in others.items()
@@ -120,8 +126,8 @@ async def publish(
     return errors
 
 
-async def confirm_waiting(
-    groups: Groups, states: Mapping[str, Seen], change_table: ChangeTable, deadline: float
+async def confirm_waiting_groups(
+    groups: GroupClients, states: Mapping[str, GroupReport], change_table: TableUpdater, deadline: float
 ) -> list[str]:
     """Confirms the table's groups that aren't members yet, and tells them what they own.
 
@@ -132,18 +138,20 @@ async def confirm_waiting(
     states = {
         name: seen for name, seen in states.items() if table.find_group_name(seen.state.cluster_id) == name
     }
-    waiting = {name: seen.shards for name, seen in states.items() if waits(table, name, seen.shards)}
-    if undone := _undone_moves(table, waiting):
+    waiting = {
+        name: seen.shards for name, seen in states.items() if needs_confirmation(table, name, seen.shards)
+    }
+    if undone := _find_moves_to_revert(table, waiting):
         table = await save_owners(change_table, table, undone, deadline)
     # All groups learn of a new incarnation first. Otherwise one could still send requests to the old one.
-    failed = await publish(table, groups, states, deadline)
+    failed = await publish_table_and_accounts(table, groups, states, deadline)
     missing = [
         name
         for name, group in table.groups.items()
         if (name in failed or name not in states)
         and not (group.is_leaving and name not in table.involved_groups())
     ]
-    if missing or _undone_moves(table, waiting):
+    if missing or _find_moves_to_revert(table, waiting):
         return missing
     epochs = [owner.epoch for owner in table.owners]
 
@@ -159,7 +167,7 @@ async def confirm_waiting(
     return []
 
 
-def waits(table: ShardOwnerTable, name: str, shards: GroupShardState) -> bool:
+def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardState) -> bool:
     """Whether a group of the table must be confirmed."""
     status = shards.membership.status
     return status is GroupStatus.WAITING or (
@@ -167,7 +175,9 @@ def waits(table: ShardOwnerTable, name: str, shards: GroupShardState) -> bool:
     )
 
 
-def _undone_moves(table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]) -> dict[int, ShardOwner]:
+def _find_moves_to_revert(
+    table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]
+) -> dict[int, ShardOwner]:
     """The owners that must be stored before these groups can be confirmed."""
     return {
         shard: after
@@ -180,19 +190,21 @@ def _undone_moves(table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]
 # -- what each group does ----------------------------------------------------------------------------------
 
 
-async def report(table: ShardOwnerTable, name: str, groups: Groups, successors: Groups) -> None:
+async def report_to_home_cluster(
+    table: ShardOwnerTable, name: str, groups: GroupClients, successors: GroupClients
+) -> None:
     """Tells the home cluster where the group ``name`` is, and stops the group if it is no longer a member.
 
     ``successors`` reaches the other groups, in whichever incarnation is at their addresses.
     """
-    own = (await look({name: groups[name]}, call_deadline())).get(name)
+    own = (await fetch_group_reports({name: groups[name]}, rpc_deadline())).get(name)
     if own is None or not own.shards.is_member:
         return
     affiliation = own.shards.membership
     status = None
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
-        return group.report(own.state.cluster_id, affiliation.home, own.state.urls, deadline=call_deadline())
+        return group.report(own.state.cluster_id, affiliation.home, own.state.urls, deadline=rpc_deadline())
 
     if name != table.home:
         with suppress(RaftkvError):
@@ -201,9 +213,9 @@ async def report(table: ShardOwnerTable, name: str, groups: Groups, successors: 
     # The home cluster may have been replaced, and only the new store knows that.
     if status is None:
         calls = {other: report_to(group) for other, group in successors.items()}
-        if GroupStatus.REPLACED in (await ask_each(calls))[0].values():
+        if GroupStatus.REPLACED in (await gather_group_calls(calls))[0].values():
             status = GroupStatus.REPLACED
-    deadline = call_deadline()
+    deadline = rpc_deadline()
     if status is GroupStatus.REPLACED:
         await groups[name].fence(own.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:

@@ -1,6 +1,6 @@
 """The calls that a mover makes to its own group, or to another group through one of its nodes.
 
-``OwnGroup`` answers them, and ``GroupClient`` makes them: ``await group.steps(...)``.
+``GroupRpcHandler`` answers them, and ``GroupClient`` makes them: ``await group.steps(...)``.
 
 NB: a call is sent as the method's name and its arguments in order, and the other group may run an earlier
 release. So the names, the order of the arguments and the fields of the results are a format.
@@ -16,11 +16,11 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, c
 import msgpack
 
 from raftkv.base.logs import get_logger
-from raftkv.database.auth.accounts import CHANGED, REQUIRED, Accounts
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.auth.accounts import AUTH_REQUIRED_KEY, CHANGE_MARKER_KEY, AccountStore
+from raftkv.database.large_requests import TimeSlicer
 from raftkv.database.node_interface import NodeInterface
-from raftkv.database.sharding.sharding import OtherGroups, Sharding
-from raftkv.database.types import GroupApi
+from raftkv.database.sharding.locator import GroupTransport, ShardLocator
+from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import BadRequest, WrongStep
 from raftkv.state_machine.commands.commands import FromHome, decode_step, encode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
@@ -43,8 +43,8 @@ T = TypeVar("T")
 NO_COPY = -1
 
 # One command changes at most this much of the users, roles and tokens, to stay within the work budget.
-_CHANGED_AT_ONCE = 100
-_BYTES_AT_ONCE = 256 << 10
+_MAX_CHANGES_PER_COMMAND = 100
+_MAX_BYTES_PER_COMMAND = 256 << 10
 
 
 # This is cached because the mover asks every second, and the shards seldom change.
@@ -64,50 +64,50 @@ class GroupState(NamedTuple):
     version: int
     accounts_version: int
 
-    def shards(self) -> GroupShardState | None:
+    def decode_shards(self) -> GroupShardState | None:
         """Returns the cluster's shards, or None if it has none. Don't modify them: they are cached."""
         return _decode_shards(self.held, self.restored_revision) if self.held else None
 
 
-ChangeTable = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], Awaitable[ShardOwnerTable]]
+TableUpdater = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], Awaitable[ShardOwnerTable]]
 """Applies a function to the home cluster's current table, until a deadline, and returns the result."""
 
 
-class GroupHost(Protocol):
+class ShardAdminHost(Protocol):
     """What the administration of shards needs of this node. The members are those of ``Database``."""
 
     @property
     def service(self) -> NodeInterface: ...
 
     @property
-    def sharding(self) -> Sharding: ...
+    def sharding(self) -> ShardLocator: ...
 
     @property
-    def accounts(self) -> Accounts: ...
+    def accounts(self) -> AccountStore: ...
 
     @property
-    def other_groups(self) -> OtherGroups | None: ...
+    def group_transport(self) -> GroupTransport | None: ...
 
-    async def admit_moved(self, adds_bytes: int, deadline: float) -> None: ...
+    async def admit_shard_import(self, adds_bytes: int, deadline: float) -> None: ...
 
 
-class OwnGroup:
+class GroupRpcHandler:
     """The group of this node. Use its methods through ``call``, which waits for a barrier first."""
 
-    def __init__(self, host: GroupHost, machine: KvMachine, change_table: ChangeTable) -> None:
+    def __init__(self, host: ShardAdminHost, machine: KvMachine, change_table: TableUpdater) -> None:
         self._host = host
         self._change_table = change_table
         self._machine = machine
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         """Calls a method by name. Also raises ``BadRequest`` for an unknown method or wrong arguments."""
-        found = _METHODS.get(method)
+        found = _RPC_METHODS.get(method)
         if found is None:
             raise BadRequest(f"unknown method {method!r}")
 
         # These two methods need no barrier, because the log orders them.
         if method not in ("steps", "freeze"):
-            await self._host.service.barrier(deadline)
+            await self._host.service.read_barrier(deadline)
         try:
             return await found(self, *arguments, deadline=deadline)
         except (copying.ShardNotFrozenError, copying.ShardPinnedError, CompactedError) as error:
@@ -119,7 +119,7 @@ class OwnGroup:
         """Returns the group's addresses and shards, and the versions of its copies."""
         service = self._host.service
         shards = self._machine.shards
-        copy = self._copy()
+        copy = self._get_home_table_copy()
         members = service.status()["members"]
         return GroupState(
             service.cluster_id,
@@ -147,7 +147,7 @@ class OwnGroup:
         """
         steps = [decode_step(each) for each in encoded]
         if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
-            await self._host.admit_moved(adds_bytes, deadline)
+            await self._host.admit_shard_import(adds_bytes, deadline)
         proposed = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
         results = await asyncio.gather(*proposed, return_exceptions=True)
         for result in results:
@@ -166,7 +166,7 @@ class OwnGroup:
     async def pins(self, *, deadline: float) -> dict[int, PinnedShard]:
         """Return the pinned shards by number. 0.3.0 lacks this method."""
         shards: dict[int, PinnedShard] = {}
-        await TimeSlice().collect(collect_pins(self._machine, shards))
+        await TimeSlicer().collect(collect_pins(self._machine, shards))
         return shards
 
     async def changes(
@@ -209,15 +209,15 @@ class OwnGroup:
     async def accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
         """The version of the users, roles and tokens, and all their rows."""
         store = self._machine.store
-        rows = {key: item.value for key, item in _account_rows(store)}
+        rows = {key: item.value for key, item in _read_account_rows(store)}
 
         # If a root token is what requires credentials, the row may not be written yet.
-        if self._host.accounts.required:
-            rows[REQUIRED] = b""
-        return store.mod_revision(CHANGED), list(rows.items())
+        if self._host.accounts.auth_required:
+            rows[AUTH_REQUIRED_KEY] = b""
+        return store.mod_revision(CHANGE_MARKER_KEY), list(rows.items())
 
     async def accounts_version(self, *, deadline: float) -> int:
-        return self._machine.store.mod_revision(CHANGED)
+        return self._machine.store.mod_revision(CHANGE_MARKER_KEY)
 
     async def keep(
         self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, /, *, deadline: float
@@ -227,12 +227,12 @@ class OwnGroup:
         ``accounts`` may be None. Otherwise this returns when the group's nodes have applied them. Raises
         ``WrongStep`` if the group obeys another home cluster.
         """
-        while not await self._try_to_keep(ShardOwnerTable.decode(table), accounts, deadline):
+        while not await self._try_store_table_and_accounts(ShardOwnerTable.decode(table), accounts, deadline):
             pass
         if accounts is not None:
-            await self._host.accounts.reach_all(deadline)
+            await self._host.accounts.wait_for_propagation(deadline)
 
-    async def _try_to_keep(
+    async def _try_store_table_and_accounts(
         self, table: ShardOwnerTable, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
     ) -> bool:
         """Makes one attempt of ``keep``. Returns False if another change came in between.
@@ -241,13 +241,13 @@ class OwnGroup:
         """
         store = self._machine.store
         shards = self._machine.shards
-        known = self._copy()
+        known = self._get_home_table_copy()
         if shards is None or shards.membership.home != table.home_incarnation:
             raise WrongStep("this cluster obeys another home cluster")
         version = NO_COPY if known is None else known.accounts_version
         changes: list[Put | Delete] = []
         if accounts is not None and table.accounts_version > version:
-            changes = _differences(store, accounts)
+            changes = _diff_accounts(store, accounts)
             version = table.accounts_version
         newest = table if known is None or table.version > known.version else known
         newest = newest._replace(accounts_version=version)
@@ -256,8 +256,10 @@ class OwnGroup:
 
         # Each command applies only if the table and the accounts are as the previous command left them. So
         # two copies that arrive together aren't mixed.
-        revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGED)}
-        commands: list[list[Put | Delete]] = [[*page, Put(CHANGED, b"")] for page in _pages(changes)]
+        revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
+        commands: list[list[Put | Delete]] = [
+            [*page, Put(CHANGE_MARKER_KEY, b"")] for page in _batch_changes(changes)
+        ]
         commands.append([Put(TABLE_KEY, newest.encode())])
         for then in commands:
             unchanged = [
@@ -267,10 +269,10 @@ class OwnGroup:
             result = await self._host.service.propose(encode(Txn(unchanged, then, [])), deadline)
             if not result.succeeded:
                 return False
-            revisions[CHANGED] = result.revision
+            revisions[CHANGE_MARKER_KEY] = result.revision
         return True
 
-    def _copy(self) -> ShardOwnerTable | None:
+    def _get_home_table_copy(self) -> ShardOwnerTable | None:
         """The table, if it is from the home cluster that this group obeys."""
         table = self._host.sharding.table
         shards = self._machine.shards
@@ -293,7 +295,7 @@ class OwnGroup:
         Only the home cluster can tell that the group was removed, and records its addresses.
         """
         sharding = self._host.sharding
-        table = self._copy()
+        table = self._get_home_table_copy()
 
         # A group that is newer than all backups is in neither list. Other groups have its shards now.
         if (
@@ -311,8 +313,9 @@ class OwnGroup:
         return GroupStatus.MEMBER
 
 
-def _client_method(
-    method: Callable[Concatenate[OwnGroup, P], Awaitable[T]], read_result: Callable[[Any], T] | None = None
+def _make_rpc_stub(
+    method: Callable[Concatenate[GroupRpcHandler, P], Awaitable[T]],
+    read_result: Callable[[Any], T] | None = None,
 ) -> Callable[Concatenate[GroupClient, P], Coroutine[Any, Any, T]]:
     """Returns a method of ``GroupClient`` that has the signature of ``method``, and calls it in the group.
 
@@ -327,65 +330,69 @@ def _client_method(
     return call
 
 
-def _read_pins(result: Any) -> dict[int, PinnedShard]:
+def _decode_pins_result(result: Any) -> dict[int, PinnedShard]:
     return {shard: PinnedShard._make(fields) for shard, fields in result.items()}
 
 
-def _read_frozen(result: Any) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
+def _decode_freeze_result(result: Any) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
     changes, rest = result
     return copying.ShardChunk._make(changes), copying.ShardMetadataPage._make(rest)
 
 
 class GroupClient:
-    """Calls the methods of ``OwnGroup`` in any group. They raise ``RaftkvError``.
+    """Calls the methods of ``GroupRpcHandler`` in any group. They raise ``RaftkvError``.
 
     In another group's results, plain tuples arrive as lists.
     """
 
-    def __init__(self, api: GroupApi) -> None:
+    def __init__(self, api: GroupRpcChannel) -> None:
         self._api = api
 
-    state = _client_method(OwnGroup.state, GroupState._make)
-    table = _client_method(OwnGroup.table)
-    is_empty = _client_method(OwnGroup.is_empty)
-    steps = _client_method(OwnGroup.steps)
-    pinned = _client_method(OwnGroup.pinned)
-    pins = _client_method(OwnGroup.pins, _read_pins)
-    rows = _client_method(OwnGroup.rows, copying.ShardChunk._make)
-    changes = _client_method(OwnGroup.changes, copying.ShardChunk._make)
-    freeze = _client_method(OwnGroup.freeze, _read_frozen)
-    rest = _client_method(OwnGroup.rest, copying.ShardMetadataPage._make)
-    left = _client_method(OwnGroup.left)
-    accounts = _client_method(OwnGroup.accounts)
-    accounts_version = _client_method(OwnGroup.accounts_version)
-    keep = _client_method(OwnGroup.keep)
-    report = _client_method(OwnGroup.report, GroupStatus)
-    fence = _client_method(OwnGroup.fence)
+    state = _make_rpc_stub(GroupRpcHandler.state, GroupState._make)
+    table = _make_rpc_stub(GroupRpcHandler.table)
+    is_empty = _make_rpc_stub(GroupRpcHandler.is_empty)
+    steps = _make_rpc_stub(GroupRpcHandler.steps)
+    pinned = _make_rpc_stub(GroupRpcHandler.pinned)
+    pins = _make_rpc_stub(GroupRpcHandler.pins, _decode_pins_result)
+    rows = _make_rpc_stub(GroupRpcHandler.rows, copying.ShardChunk._make)
+    changes = _make_rpc_stub(GroupRpcHandler.changes, copying.ShardChunk._make)
+    freeze = _make_rpc_stub(GroupRpcHandler.freeze, _decode_freeze_result)
+    rest = _make_rpc_stub(GroupRpcHandler.rest, copying.ShardMetadataPage._make)
+    left = _make_rpc_stub(GroupRpcHandler.left)
+    accounts = _make_rpc_stub(GroupRpcHandler.accounts)
+    accounts_version = _make_rpc_stub(GroupRpcHandler.accounts_version)
+    keep = _make_rpc_stub(GroupRpcHandler.keep)
+    report = _make_rpc_stub(GroupRpcHandler.report, GroupStatus)
+    fence = _make_rpc_stub(GroupRpcHandler.fence)
 
 
 # A group answers exactly the calls that a client can make.
-_METHODS = {name: getattr(OwnGroup, name) for name in vars(GroupClient) if not name.startswith("_")}
+_RPC_METHODS = {
+    name: getattr(GroupRpcHandler, name) for name in vars(GroupClient) if not name.startswith("_")
+}
 
 
-def _account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
+def _read_account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
     return store.read_page(ACCOUNTS_PREFIX, prefix_end(ACCOUNTS_PREFIX), len(store) or 1).items
 
 
-def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[Put | Delete]:
+def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[Put | Delete]:
     """The changes that turn this group's accounts into ``accounts``."""
-    new = {key: value for key, value in accounts if key.startswith(ACCOUNTS_PREFIX) and key != CHANGED}
-    old = {key: item.value for key, item in _account_rows(store) if key != CHANGED}
+    new = {
+        key: value for key, value in accounts if key.startswith(ACCOUNTS_PREFIX) and key != CHANGE_MARKER_KEY
+    }
+    old = {key: item.value for key, item in _read_account_rows(store) if key != CHANGE_MARKER_KEY}
     deleted = [Delete(key) for key in old if key not in new]
     return [*deleted, *(Put(key, value) for key, value in new.items() if old.get(key) != value)]
 
 
-def _pages(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
+def _batch_changes(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
     page: list[Put | Delete] = []
     size_bytes = 0
     for change in changes:
         page.append(change)
         size_bytes += len(encode(change))
-        if len(page) == _CHANGED_AT_ONCE or size_bytes >= _BYTES_AT_ONCE:
+        if len(page) == _MAX_CHANGES_PER_COMMAND or size_bytes >= _MAX_BYTES_PER_COMMAND:
             yield page
             page = []
             size_bytes = 0

@@ -25,13 +25,13 @@ from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import SharedEvents
 from raftkv.database import Database
 from raftkv.database.auth.sessions import looks_like_token
-from raftkv.database.auth.usage import Usage
+from raftkv.database.auth.usage import UsageLimiter
 from raftkv.database.authorized import UserDatabase
-from raftkv.database.etcd.held_rows import HeldRows
-from raftkv.database.large_requests import TimeSlice, next_slice
+from raftkv.database.etcd.row_memory import RowMemoryTracker
+from raftkv.database.large_requests import TimeSlicer, wait_for_time_slice
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimit
-from raftkv.etcd.api.status import Code, Status, invalid
-from raftkv.etcd.formats.messages import POOL, Deferred, Descriptor, Fields, Format, Message, Piece
+from raftkv.etcd.api.status import GrpcError, StatusCode, invalid_argument_error
+from raftkv.etcd.formats.messages import POOL, Chunk, DeferredChunk, Descriptor, Fields, Message, MessageCodec
 from raftkv.state_machine.commands.commands import Etcd, UserCommand
 from raftkv.state_machine.commands.etcd import EtcdOperation
 
@@ -43,7 +43,7 @@ _OVERHEAD_BYTES = 512 << 10
 # A request in a stream may have this many bytes besides its two keys.
 _FIELDS_BYTES = 4 << 10
 # A request that waits takes this much memory, besides its own bytes.
-_MESSAGE_BYTES = 64
+_MESSAGE_OVERHEAD_BYTES = 64
 # This limit replaces ``SMALL_BYTES`` if the client hasn't read earlier responses.
 _TINY_BYTES = 4 << 10
 
@@ -51,7 +51,7 @@ _TINY_BYTES = 4 << 10
 PART_BYTES = 512 << 10
 
 # A message keeps its encoded pieces up to an eighth of the byte budget.
-_KEPT_SHARE = 8
+_CHUNK_BUDGET_DIVISOR = 8
 
 # The waiting requests of one stream may take at most this many bytes.
 _MAX_WAITING_BYTES = 8 << 20
@@ -60,60 +60,60 @@ QUEUED_BYTES = 64 << 10
 # As in etcd, a node has lost its leader after this time.
 _NO_LEADER_MS = 3_000
 # As in etcd, a call waits for the request timeout, and this much longer for an election: 7 s by default.
-_ELECTION_S = 2.0
+_ELECTION_GRACE_S = 2.0
 
 
 @dataclass(slots=True)
-class Method:
+class RpcMethod:
     """A method of etcd's API, and how the server treats it.
 
     - ``is_read``: the method changes nothing.
-    - ``is_open``: it needs no credentials.
-    - ``shows_state``: it shows the state of the node or its cluster, even without a quorum.
-    - ``waits``: it may take any time. Its handler must not raise ``MustWait``.
+    - ``allows_anonymous``: it needs no credentials.
+    - ``reports_status``: it shows the state of the node or its cluster, even without a quorum.
+    - ``is_long_running``: it may take any time. Its handler must not raise ``MustWait``.
     - ``is_probe``: it doesn't use the store, and isn't audited.
-    - ``has_value``: it waits, but its request may be large, so its handler calls ``release_request`` first.
+    - ``has_large_request``: it waits, but its request may be large, so its handler calls ``release_request_memory`` first.
     """
 
     grpc_path: str
     handler: Callable[..., Awaitable[Fields | None]]
-    request: Descriptor
-    response: Descriptor
-    takes_stream: bool
-    returns_stream: bool
+    request_type: Descriptor
+    response_type: Descriptor
+    client_streaming: bool
+    server_streaming: bool
     is_read: bool = False
-    is_open: bool = False
-    shows_state: bool = False
-    waits: bool = False
+    allows_anonymous: bool = False
+    reports_status: bool = False
+    is_long_running: bool = False
     is_probe: bool = False
-    has_value: bool = False
+    has_large_request: bool = False
     # Small requests don't count towards the byte budget.
     has_small_requests: bool = field(init=False)
     # The type is named as in the metrics of Go's gRPC.
     grpc_type: str = field(init=False)
 
     def __post_init__(self) -> None:
-        self.has_small_requests = self.waits and not self.has_value
-        one_way = "server_stream" if self.returns_stream else "unary"
-        self.grpc_type = "bidi_stream" if self.takes_stream else one_way
+        self.has_small_requests = self.is_long_running and not self.has_large_request
+        one_way = "server_stream" if self.server_streaming else "unary"
+        self.grpc_type = "bidi_stream" if self.client_streaming else one_way
 
 
-GRPC_METHODS: dict[bytes, Method] = {}
-JSON_METHODS: dict[str, Method] = {}
+GRPC_METHODS: dict[bytes, RpcMethod] = {}
+JSON_METHODS: dict[str, RpcMethod] = {}
 """Both tables are keyed by path."""
 
 
-def method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handler]:
+def rpc_method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handler]:
     """Returns a decorator that declares a method's handler.
 
     ``name`` is the method's name in ``etcd/formats/proto``. ``paths`` are its paths in the gateway, after
-    ``/v3/``. For ``options``, see ``Method``.
+    ``/v3/``. For ``options``, see ``RpcMethod``.
     """
     found = POOL.FindMethodByName(name)
     kinds = found.input_type, found.output_type, found.client_streaming, found.server_streaming
 
     def declare(handler: Handler) -> Handler:
-        made = Method(f"/{found.containing_service.full_name}/{found.name}", handler, *kinds, **options)
+        made = RpcMethod(f"/{found.containing_service.full_name}/{found.name}", handler, *kinds, **options)
         GRPC_METHODS[made.grpc_path.encode()] = made
         JSON_METHODS.update({f"/{version}/{path}": made for version in ("v3", "v3beta") for path in paths})
         return handler
@@ -121,7 +121,7 @@ def method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handl
     return declare
 
 
-class CallContext:
+class ServerContext:
     """What the calls of one node share. Its ``database`` checks no user's permissions."""
 
     def __init__(self, port: ClientPort) -> None:
@@ -132,22 +132,22 @@ class CallContext:
         self.traffic = port.traffic
         self.audit = port.audit
         self.budget = port.clients.budget
-        self.cluster_id = number_of(self.service.cluster_id)
-        self.member_id = number_of(self.service.cluster_id, self.service.node_id)
+        self.cluster_id = derive_etcd_id(self.service.cluster_id)
+        self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
         self.max_message_bytes = self.limits.max_request_bytes + _OVERHEAD_BYTES
         # This limit keeps an incomplete message small, however long its stream stays open.
         self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _FIELDS_BYTES
-        self.events = SharedEvents[bytes]()
-        # ``whole_store`` limits how many calls read the whole store at the same time.
-        self.whole_store = asyncio.Semaphore(self.limits.max_backups)
-        self.health_watches = 0
+        self.event_cache = SharedEvents[bytes]()
+        # ``full_scan_semaphore`` limits how many calls read the whole store at the same time.
+        self.full_scan_semaphore = asyncio.Semaphore(self.limits.max_backups)
+        self.health_watch_count = 0
         self.draining = asyncio.Event()
         self.time = asyncio.get_running_loop().time
-        self.timeout_s = self.limits.request_timeout_ms / 1000 + _ELECTION_S
+        self.timeout_s = self.limits.request_timeout_ms / 1000 + _ELECTION_GRACE_S
         self._started_s = self.time()
 
     @property
-    def lacks_leader(self) -> bool:
+    def is_leaderless(self) -> bool:
         """Whether this node has had no leader for longer than an election takes, or none since its start."""
         if (staleness_ms := self.service.staleness_ms()) is None:
             staleness_ms = (self.time() - self._started_s) * 1000
@@ -157,10 +157,10 @@ class CallContext:
 class EtcdCall:
     """One call of etcd's API, over JSON or gRPC.
 
-    A transport passes on requests with ``feed`` and ``end``, and implements ``write_part`` and ``finish``.
+    A transport passes on requests with ``feed_request`` and ``feed_eof``, and implements ``write_part`` and ``finish``.
     """
 
-    format: Format
+    codec: MessageCodec
     token = ""
     # This is the header ``X-Forwarded-For``.
     forwarded_for = b""
@@ -169,16 +169,16 @@ class EtcdCall:
     # Whether the requests may be compressed.
     is_compressed = False
     # Whether the client has sent its last request.
-    has_ended = False
+    is_half_closed = False
     # This is the size of the last request.
     request_bytes = 0
     # The audit log shows the operation.
     operation: EtcdOperation | None = None
     # The audit log also shows what else the request names, such as a user or a lease.
-    query = ""
+    audit_query = ""
     # This is the usage of the call's user, if that user has limits.
-    usage: Usage | None = None
-    # Whether requests wait because of the user's rate limit: see ``admit``.
+    usage: UsageLimiter | None = None
+    # Whether requests wait because of the user's rate limit: see ``admit_requests``.
     is_throttled = False
     max_waiting_bytes = _MAX_WAITING_BYTES
     # This is why the call was aborted.
@@ -186,15 +186,15 @@ class EtcdCall:
     # ``task`` is the task of the call's handler, while that handler runs.
     task: asyncio.Task[Any] | None = None
     # This is when the call arrived, by ``perf_counter``, once the server has counted it.
-    began_s = 0.0
+    started_s = 0.0
     # This is when its credentials were checked, if it needs any.
     admitted_s = 0.0
-    # This barrier was requested after the call had arrived, and has ended: see ``read_groups``.
+    # This barrier was requested after the call had arrived, and has ended: see ``read_batcher``.
     barrier: asyncio.Future[None] | None = None
     # This is the database as the call's user may use it. It is set once the user is known.
     database: Database
     # Whether a part of a response was sent, so that nothing but its rest may follow.
-    is_within_message = False
+    is_mid_message = False
     # This is when the write began that is in progress, by the event loop's clock.
     writing_since_s = inf
     # The handler keeps changes or values of this size until they are sent.
@@ -203,17 +203,17 @@ class EtcdCall:
     paused_bytes = 0
     was_paused = False
     # The stream had a reservation of this size before it was paused.
-    _returned_bytes = 0
-    _peeked: Message | None = None
-    _rows: HeldRows | None = None
+    _suspended_reservation_bytes = 0
+    _peeked_request: Message | None = None
+    _row_tracker: RowMemoryTracker | None = None
     _waiter: asyncio.Future[None] | None = None
 
-    def __init__(self, context: CallContext, called: Method, connection: Any) -> None:
+    def __init__(self, context: ServerContext, called: RpcMethod, connection: Any) -> None:
         self.context = context
         self.method = called
         self.connection = connection
-        self.allowance = Allowance(context.budget)
-        is_long = called.has_small_requests or called.returns_stream
+        self.reservation = Allowance(context.budget)
+        is_long = called.has_small_requests or called.server_streaming
         self.max_message_bytes = context.max_stream_message_bytes if is_long else context.max_message_bytes
         self.requests: deque[bytes] = deque()
 
@@ -222,7 +222,7 @@ class EtcdCall:
         """The deadline of a step that begins now."""
         return self.context.time() + self.context.timeout_s
 
-    def header(self, revision: int = 0) -> Fields:
+    def make_header(self, revision: int = 0) -> Fields:
         """Returns a response's header, with the ``revision`` of a write or read, or else the current one."""
         context = self.context
         return {
@@ -233,20 +233,20 @@ class EtcdCall:
         }
 
     @property
-    def is_outdated(self) -> bool:
+    def has_stale_admission(self) -> bool:
         """Whether the cluster has begun to require credentials, or to shard its keys, during the call."""
         database = self.context.database
         is_anonymous = self.database.session is None
-        return (is_anonymous and database.accounts.required) or database.sharding.shards is not None
+        return (is_anonymous and database.accounts.auth_required) or database.sharding.shards is not None
 
-    def record(self, error: Status | None = None) -> None:
+    def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
         """Write the call, with its ``operation``, to the audit log if there is one, and tell ``Activity``."""
         audit = self.context.audit
         activity = self.context.traffic.activity
         called = self.method
-        weight = activity.weigh(self.began_s)
+        weight = activity.weigh(self.started_s)
         if (audit is not None or weight is not None) and not called.is_probe:
-            record = self._as_record(error)
+            record = self._make_audit_record(error)
             status = 200 if error is None else error.status
             if audit is not None:
                 audit.write(record, status, error)
@@ -260,21 +260,21 @@ class EtcdCall:
                     key=None,
                     status=status,
                     is_read=called.is_read,
-                    waits=called.waits or called.returns_stream,
+                    waits=called.is_long_running or called.server_streaming,
                 )
         self.operation = None
-        self.query = ""
+        self.audit_query = ""
 
-    def _as_record(self, error: Status | None) -> AuditRecord:
-        database = None if self.method.is_open and error else getattr(self, "database", None)
+    def _make_audit_record(self, error: GrpcError | None) -> AuditRecord:
+        database = None if self.method.allows_anonymous and error else getattr(self, "database", None)
         commands: list[UserCommand] = [] if self.operation is None else [Etcd(self.operation)]
         record = AuditRecord(
-            self.connection.client, "POST", self.method.grpc_path, self.query, database, commands
+            self.connection.client, "POST", self.method.grpc_path, self.audit_query, database, commands
         )
 
         # The age of a stream says nothing about one of its messages.
-        if not self.method.takes_stream:
-            record.began_s = self.began_s
+        if not self.method.client_streaming:
+            record.began_s = self.started_s
         if self.admitted_s:
             record.phases = (("login", self.admitted_s),)
         return record
@@ -283,7 +283,7 @@ class EtcdCall:
 
     def depend_on_accounts(self) -> bool:
         # A call for data waits whatever its token is, so that it never reads a log that is partly applied.
-        if not self.method.shows_state:
+        if not self.method.reports_status:
             return True
         return self.context.logins.etcd_depends_on_accounts(self.token, self.connection.transport)
 
@@ -297,11 +297,11 @@ class EtcdCall:
         if self.token:
             database = await self.context.logins.of_etcd_token(self.token, deadline)
         else:
-            database = self._database_of_certificate()
+            database = self._authenticate_certificate()
         self.database = database
         return database
 
-    def _database_of_certificate(self) -> UserDatabase:
+    def _authenticate_certificate(self) -> UserDatabase:
         if self.connection.transport is None:
             raise ConnectionResetError("the client is gone")
         try:
@@ -310,26 +310,28 @@ class EtcdCall:
             # For etcd, such a certificate names a user without permissions.
             raise PermissionDenied(error.detail) from None
         if database is None:
-            raise invalid("user name is empty")
+            raise invalid_argument_error("user name is empty")
         return database
 
     # -- requests ------------------------------------------------------------------------------------------
 
-    def feed(self, request: bytes) -> None:
+    def feed_request(self, request: bytes) -> None:
         if self.failure is not None:
             return
         self.requests.append(request)
-        if self.method.takes_stream:
-            self.allowance.count_received(len(request) + _MESSAGE_BYTES)
+        if self.method.client_streaming:
+            self.reservation.count_received(len(request) + _MESSAGE_OVERHEAD_BYTES)
             most_bytes = SMALL_BYTES if self.context.budget.is_used_up else _MAX_WAITING_BYTES
-            if self.allowance.received_bytes > min(most_bytes, self.max_waiting_bytes):
-                self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
+            if self.reservation.received_bytes > min(most_bytes, self.max_waiting_bytes):
+                self.abort(
+                    GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
+                )
             elif self.paused_bytes:
                 self.pause()
         self.wake()
 
-    def end(self) -> None:
-        self.has_ended = True
+    def feed_eof(self) -> None:
+        self.is_half_closed = True
         self.wake()
 
     def wake(self) -> None:
@@ -337,48 +339,50 @@ class EtcdCall:
             self._waiter.set_result(None)
 
     def wait(self) -> Awaitable[None]:
-        """Waits until the next ``feed``, ``end`` or ``wake``."""
+        """Waits until the next ``feed_request``, ``feed_eof`` or ``wake``."""
         self._waiter = asyncio.get_running_loop().create_future()
         return self._waiter
 
-    async def receive_some(self, most: int) -> list[Message]:
-        """Returns the next requests of a stream, as far as ``admit`` allows, or [] at the stream's end."""
-        while not (admitted := self.admit(min(most, len(self.requests)))):
-            if self.has_ended and not self.requests:
+    async def receive_batch(self, most: int) -> list[Message]:
+        """Returns the next requests of a stream, as far as ``admit_requests`` allows, or [] at the stream's end."""
+        while not (admitted := self.admit_requests(min(most, len(self.requests)))):
+            if self.is_half_closed and not self.requests:
                 return []
             await self.wait()
-        return [self.take() for _ in range(admitted)]
+        return [self.pop_request() for _ in range(admitted)]
 
     async def receive(self) -> Message | None:
         """Returns the next request, or None if there are no more."""
-        while not (self.requests or self.has_ended):
+        while not (self.requests or self.is_half_closed):
             await self.wait()
         if self.is_compressed:
             # Decompressing a few bytes can take milliseconds, and thousands of calls can arrive at once.
-            await next_slice()
-        return self.take() if self.requests else None
+            await wait_for_time_slice()
+        return self.pop_request() if self.requests else None
 
-    def peek(self) -> Message:
+    def peek_request(self) -> Message:
         """Decodes the first request without removing it. It must not be compressed. Raises ValueError."""
-        self._peeked = self.format.decode(self.method.request, self.requests[0])
-        return self._peeked
+        self._peeked_request = self.codec.decode(self.method.request_type, self.requests[0])
+        return self._peeked_request
 
-    def take(self) -> Message:
+    def pop_request(self) -> Message:
         """Removes the first of the ``requests``, and returns it decoded."""
         data = self.requests.popleft()
-        is_stream = self.method.takes_stream
+        is_stream = self.method.client_streaming
         if is_stream:
-            self.allowance.count_received(-len(data) - _MESSAGE_BYTES)
+            self.reservation.count_received(-len(data) - _MESSAGE_OVERHEAD_BYTES)
         if self.is_compressed:
             data = self.decompress(data)
         self.request_bytes = len(data)
-        if (peeked := self._peeked) is not None:
-            self._peeked = None
+        if (peeked := self._peeked_request) is not None:
+            self._peeked_request = None
             return peeked
         try:
-            return self.format.decode(self.method.request, data)
+            return self.codec.decode(self.method.request_type, data)
         except ValueError as error:
-            raise Status(Code.UNKNOWN if is_stream else Code.INVALID_ARGUMENT, str(error)) from None
+            raise GrpcError(
+                StatusCode.UNKNOWN if is_stream else StatusCode.INVALID_ARGUMENT, str(error)
+            ) from None
 
     def decompress(self, request: bytes) -> bytes:
         """Returns a request decompressed, to at most ``max_message_bytes``.
@@ -392,13 +396,13 @@ class EtcdCall:
         checked.
         """
         if self.request_bytes > self.context.limits.max_request_bytes:
-            raise invalid("request is too large")
+            raise invalid_argument_error("request is too large")
 
-    def release_request(self) -> None:
+    def release_request_memory(self) -> None:
         """Stops counting the request towards the byte budget. Call it when nothing refers to the request."""
         raise NotImplementedError
 
-    def admit(self, most: int) -> int:
+    def admit_requests(self, most: int) -> int:
         """Returns how many of a stream's next requests may be taken now, up to ``most``.
 
         Requests beyond the user's rate wait while the call ``is_throttled``, because an error would end the
@@ -411,11 +415,11 @@ class EtcdCall:
                 count_request(self.usage, self.connection)
             except UserLimit as error:
                 self.is_throttled = True
-                asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._continue)
+                asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._unthrottle)
                 return admitted
         return 0 if self.is_throttled else most
 
-    def _continue(self) -> None:
+    def _unthrottle(self) -> None:
         self.is_throttled = False
         self.wake()
 
@@ -428,114 +432,122 @@ class EtcdCall:
 
     # -- responses -----------------------------------------------------------------------------------------
 
-    def count(self, items: int, size_bytes: int) -> None:
+    def count_response_memory(self, items: int, size_bytes: int) -> None:
         """Counts more keys and bytes of the next response towards the byte budget."""
-        self.allowance.count_response(size_bytes + items * ITEM_BYTES)
+        self.reservation.count_response(size_bytes + items * ITEM_BYTES)
 
-    def hold(self, items: int, size_bytes: int) -> None:
-        """Counts keys and bytes like ``count``, and raises an error if there is no memory for them."""
-        self.allowance.count_response(size_bytes + items * ITEM_BYTES)
-        if self.context.budget.is_used_up and self._is_large:
-            if self.allowance.response_bytes > self.context.limits.max_buffer_bytes // 2:
+    def charge_response_memory(self, items: int, size_bytes: int) -> None:
+        """Counts keys and bytes like ``count_response_memory``, and raises an error if there is no memory for them."""
+        self.reservation.count_response(size_bytes + items * ITEM_BYTES)
+        if self.context.budget.is_used_up and self._is_response_large:
+            if self.reservation.response_bytes > self.context.limits.max_buffer_bytes // 2:
                 text = (
                     "raftkv: the response needs too much memory, for its number of keys or for values that "
                     "have been replaced: read in pages (limit), or raise --max-buffer-bytes"
                 )
-                raise Status(Code.RESOURCE_EXHAUSTED, text)
+                raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             self.context.budget.check()
 
-    def held_rows(self) -> HeldRows:
+    def get_row_tracker(self) -> RowMemoryTracker:
         """Returns the counter for the memory of the ranges that the call reads."""
-        self._rows = self._rows or HeldRows(self.allowance.reserve, self.hold, self.abort)
-        return self._rows
+        self._row_tracker = self._row_tracker or RowMemoryTracker(
+            self.reservation.reserve, self.charge_response_memory, self.abort
+        )
+        return self._row_tracker
 
-    def check_written(self) -> None:
+    def check_write_response_fits(self) -> None:
         """Raises an error if other requests have left no memory for the response to an applied write."""
         budget = self.context.budget
-        if budget.is_used_up and self._is_large and budget.is_used_up_without(self.allowance.response_bytes):
+        if (
+            budget.is_used_up
+            and self._is_response_large
+            and budget.is_used_up_without(self.reservation.response_bytes)
+        ):
             text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
-            raise Status(Code.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
+            raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
 
     @property
-    def _is_large(self) -> bool:
-        return self.allowance.response_bytes > (_TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES)
+    def _is_response_large(self) -> bool:
+        return self.reservation.response_bytes > (
+            _TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES
+        )
 
-    def release(self) -> None:
+    def release_memory(self) -> None:
         """Releases the call's memory, when the call has ended."""
-        if self._rows is not None:
-            self._rows.close()
-            self._rows = None
-        self.allowance.release()
+        if self._row_tracker is not None:
+            self._row_tracker.close()
+            self._row_tracker = None
+        self.reservation.release()
 
-    def release_response(self) -> None:
+    def release_response_memory(self) -> None:
         """Releases all memory except that of the request, before the handler is called again."""
-        received_bytes = self.allowance.received_bytes
-        self.release()
-        self.allowance.count_received(received_bytes)
+        received_bytes = self.reservation.received_bytes
+        self.release_memory()
+        self.reservation.count_received(received_bytes)
 
     @property
-    def is_in_pieces(self) -> bool:
-        """Whether the next response is encoded in pieces, so that its fields may be ``Repeated``."""
-        return self.allowance.response_bytes > SMALL_BYTES
+    def is_chunked(self) -> bool:
+        """Whether the next response is encoded in pieces, so that its fields may be ``LazyRepeatedField``."""
+        return self.reservation.response_bytes > SMALL_BYTES
 
-    async def encode(self, response: Fields) -> list[Piece]:
-        if self.allowance.response_bytes <= SMALL_BYTES:
-            return [self.format.encode(self.method.response, response)]
-        pieces = self.format.pieces(self.method.response, response, self.make_piece)
-        return list(filter(None, await TimeSlice().collect(pieces)))
+    async def encode_response(self, response: Fields) -> list[Chunk]:
+        if self.reservation.response_bytes <= SMALL_BYTES:
+            return [self.codec.encode(self.method.response_type, response)]
+        pieces = self.codec.encode_chunks(self.method.response_type, response, self.make_chunk)
+        return list(filter(None, await TimeSlicer().collect(pieces)))
 
-    def make_piece(self, encode: Callable[[], bytes]) -> Piece:
+    def make_chunk(self, encode: Callable[[], bytes]) -> Chunk:
         """Encodes a piece of a message, and keeps its bytes only while there is plenty of memory.
 
         A message begins with its length, so all pieces are encoded before the first is sent.
         """
         data = encode()
         most_bytes = self.context.limits.max_buffer_bytes
-        kept_bytes = self.allowance.response_bytes
+        kept_bytes = self.reservation.response_bytes
         has_room = self.context.budget.used_bytes < most_bytes // 2
-        if kept_bytes <= SMALL_BYTES or (has_room and kept_bytes < most_bytes // _KEPT_SHARE):
-            self.count(0, len(data))
+        if kept_bytes <= SMALL_BYTES or (has_room and kept_bytes < most_bytes // _CHUNK_BUDGET_DIVISOR):
+            self.count_response_memory(0, len(data))
             return data
-        self.count(1, 0)
-        return Deferred(len(data), encode)
+        self.count_response_memory(1, 0)
+        return DeferredChunk(len(data), encode)
 
     async def send(self, response: Fields) -> None:
         """Sends one message of a stream. Returns when the client has read nearly all of it."""
-        await self.send_encoded(await self.encode(response))
+        await self.send_encoded(await self.encode_response(response))
 
-    async def send_encoded(self, pieces: Sequence[Piece]) -> None:
+    async def send_encoded(self, pieces: Sequence[Chunk]) -> None:
         await self.write(pieces)
-        self.allowance.count_response(-self.allowance.response_bytes)
+        self.reservation.count_response(-self.reservation.response_bytes)
 
-    async def write(self, pieces: Sequence[Piece]) -> None:
+    async def write(self, pieces: Sequence[Chunk]) -> None:
         """Writes one encoded message, as fast as the client reads. Raises ConnectionError if it is gone."""
         left_bytes = sum(map(len, pieces))
-        pace = TimeSlice()
+        pace = TimeSlicer()
         part: list[bytes] = []
         size_bytes = 0
         for piece in pieces:
             if size_bytes >= PART_BYTES and piece:
                 left_bytes -= size_bytes
-                await self._write_with_pause(part, left_bytes)
+                await self._write_pausable_part(part, left_bytes)
                 part = []
                 size_bytes = 0
-            if pace.is_due:
-                await pace.step()
+            if pace.should_yield:
+                await pace.maybe_yield()
             part.append(bytes(piece))
             size_bytes += len(piece)
-        await self._write_with_pause(part, 0)
+        await self._write_pausable_part(part, 0)
 
-    async def _write_with_pause(self, pieces: list[bytes], left_bytes: int) -> None:
+    async def _write_pausable_part(self, pieces: list[bytes], left_bytes: int) -> None:
         """Calls ``write_part``, during which the server may call ``pause``."""
         self.writing_since_s = self.context.time()
         try:
             await self.write_part(pieces, left_bytes)
-            if self._returned_bytes:
-                await self.allowance.wait_and_reserve(self._returned_bytes)
+            if self._suspended_reservation_bytes:
+                await self.reservation.wait_and_reserve(self._suspended_reservation_bytes)
         finally:
             self.writing_since_s = inf
             self.context.budget.paused_bytes -= self.paused_bytes
-            self.paused_bytes = self._returned_bytes = 0
+            self.paused_bytes = self._suspended_reservation_bytes = 0
 
     def pause(self) -> None:
         """Let the current write wait for its client without a time limit, if the memory for paused streams
@@ -544,29 +556,31 @@ class EtcdCall:
         The stream's waiting requests count, too. So call this again after each request: it may end the pause.
         """
         budget = self.context.budget
-        sending_bytes = max(self.unsent_bytes, self.allowance.response_bytes)
-        size_bytes = sending_bytes + self.allowance.received_bytes + QUEUED_BYTES
+        sending_bytes = max(self.unsent_bytes, self.reservation.response_bytes)
+        size_bytes = sending_bytes + self.reservation.received_bytes + QUEUED_BYTES
         other_bytes = budget.paused_bytes - self.paused_bytes
         self.paused_bytes = size_bytes if other_bytes + size_bytes <= budget.max_paused_bytes else 0
         budget.paused_bytes = other_bytes + self.paused_bytes
         if self.paused_bytes:
             self.was_paused = True
-            self._returned_bytes = max(self._returned_bytes, self.allowance.reserved_bytes)
-            self.allowance.release_reservation()
+            self._suspended_reservation_bytes = max(
+                self._suspended_reservation_bytes, self.reservation.reserved_bytes
+            )
+            self.reservation.release_reservation()
 
     async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
         """Writes the next pieces of a message, after which ``left_bytes`` follow.
 
-        Sets ``is_within_message``, and returns when the client has read nearly all.
+        Sets ``is_mid_message``, and returns when the client has read nearly all.
         """
         raise NotImplementedError
 
-    def finish(self, response: list[bytes], error: Status | None) -> None:
+    def finish(self, response: list[bytes], error: GrpcError | None) -> None:
         """Ends the call. ``response`` is encoded. It is [] after an ``error``, and after ``write``."""
         raise NotImplementedError
 
 
 @lru_cache(maxsize=256)
-def number_of(*names: str) -> int:
+def derive_etcd_id(*names: str) -> int:
     """Returns the id that etcd's clients see for a cluster or a member. It has 16 hex digits."""
     return int.from_bytes(sha256("/".join(names).encode()).digest()[:8]) >> 2 | 1 << 62

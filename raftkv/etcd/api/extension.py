@@ -18,11 +18,11 @@ from raftkv.base.logs import get_logger
 from raftkv.errors import install_advice
 
 if TYPE_CHECKING:
-    from raftkv.etcd.api.gateway import Gateway
+    from raftkv.etcd.api.gateway import JsonGateway
 
 logger = get_logger(__name__)
 
-_PATH = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
+_PATH_RE = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 
 
 class EtcdApi:
@@ -30,18 +30,18 @@ class EtcdApi:
 
     def __init__(self, port: ClientPort) -> None:
         # This is None until the first request.
-        self.gateway: Gateway | None = None
+        self.gateway: JsonGateway | None = None
         self._port = port
-        self._importing: asyncio.Future[None] | None = None
+        self._import_future: asyncio.Future[None] | None = None
 
     def has_path(self, path: str) -> bool:
-        return _PATH.match(path) is not None
+        return _PATH_RE.match(path) is not None
 
     async def handle(self, exchange: Exchange) -> web.StreamResponse:
-        return await (self.gateway or await self._load()).handle(exchange)
+        return await (self.gateway or await self._load_gateway()).handle(exchange)
 
     async def http2(self, client: str) -> asyncio.Protocol | None:
-        gateway = self.gateway or await self._load()
+        gateway = self.gateway or await self._load_gateway()
         if not _has_grpc():
             return None
         from raftkv.etcd.api.grpc import GrpcConnection  # noqa: PLC0415 - optional
@@ -52,18 +52,18 @@ class EtcdApi:
         if self.gateway is not None:
             self.gateway.server.drain()
 
-    async def _load(self) -> Gateway:
+    async def _load_gateway(self) -> JsonGateway:
         """Loads the gateway. Its imports take a tenth of a second, so they run in a thread."""
-        if self._importing is None:
-            self._importing = asyncio.get_running_loop().run_in_executor(None, _import_all)
-        await asyncio.shield(self._importing)
-        from raftkv.etcd.api.gateway import Gateway  # noqa: PLC0415
+        if self._import_future is None:
+            self._import_future = asyncio.get_running_loop().run_in_executor(None, _import_api_modules)
+        await asyncio.shield(self._import_future)
+        from raftkv.etcd.api.gateway import JsonGateway  # noqa: PLC0415
 
-        self.gateway = self.gateway or Gateway(self._port)
+        self.gateway = self.gateway or JsonGateway(self._port)
         return self.gateway
 
 
-def _import_all() -> None:
+def _import_api_modules() -> None:
     import_module("raftkv.etcd.api.gateway")
 
     # gRPC needs an optional package.

@@ -11,65 +11,67 @@ from secrets import token_hex
 from raftkv.api.admin.members import peer_address
 from raftkv.consensus.types import AddLearner, MembershipChange, Move, NodeId, Promote, Remove
 from raftkv.errors import BadRequest
-from raftkv.etcd.api.calls import EtcdCall, method, number_of
-from raftkv.etcd.api.status import Code, Status, impossible, invalid
+from raftkv.etcd.api.calls import EtcdCall, derive_etcd_id, rpc_method
+from raftkv.etcd.api.status import GrpcError, StatusCode, failed_precondition_error, invalid_argument_error
 from raftkv.etcd.formats.messages import Fields, Message
 
 
-@method("etcdserverpb.Cluster.MemberList", "cluster/member/list", is_read=True, shows_state=True)
+@rpc_method("etcdserverpb.Cluster.MemberList", "cluster/member/list", is_read=True, reports_status=True)
 async def list_members(call: EtcdCall, request: Message) -> Fields:
     if request.linearizable:
-        await call.database.service.barrier(call.deadline)
-    return _listed(call)
+        await call.database.service.read_barrier(call.deadline)
+    return _build_member_list(call)
 
 
-@method("etcdserverpb.Cluster.MemberAdd", "cluster/member/add")
-async def add(call: EtcdCall, request: Message) -> Fields:
+@rpc_method("etcdserverpb.Cluster.MemberAdd", "cluster/member/add")
+async def add_member(call: EtcdCall, request: Message) -> Fields:
     """Adds a member. etcd's request has no name, so the new node must start with the name chosen here."""
     call.database.etcd.require_admin()
     name = NodeId(f"n{token_hex(4)}")
-    address = _address(request)
+    address = _parse_peer_address(request)
     if any(each["address"] == address for each in call.database.node.members()["members"]):
-        raise impossible("Peer URLs already exists")
-    listed = await _change(call, AddLearner(name, address, not request.isLearner, None))
+        raise failed_precondition_error("Peer URLs already exists")
+    listed = await _change_membership(call, AddLearner(name, address, not request.isLearner, None))
     added = next((each for each in listed["members"] if each["name"] == name), None)
     return {"header": listed["header"], "member": added, "members": listed["members"]}
 
 
-@method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
-async def remove(call: EtcdCall, request: Message) -> Fields:
-    return await _change(call, Remove(await _find(call, request.ID)))
+@rpc_method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
+async def remove_member(call: EtcdCall, request: Message) -> Fields:
+    return await _change_membership(call, Remove(await _resolve_member_id(call, request.ID)))
 
 
-@method("etcdserverpb.Cluster.MemberUpdate", "cluster/member/update")
-async def update(call: EtcdCall, request: Message) -> Fields:
-    return await _change(call, Move(await _find(call, request.ID), _address(request)))
+@rpc_method("etcdserverpb.Cluster.MemberUpdate", "cluster/member/update")
+async def update_member(call: EtcdCall, request: Message) -> Fields:
+    return await _change_membership(
+        call, Move(await _resolve_member_id(call, request.ID), _parse_peer_address(request))
+    )
 
 
-@method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
-async def promote(call: EtcdCall, request: Message) -> Fields:
-    name = await _find(call, request.ID)
+@rpc_method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
+async def promote_member(call: EtcdCall, request: Message) -> Fields:
+    name = await _resolve_member_id(call, request.ID)
     if name not in call.database.node.status()["learners"]:
-        raise impossible("can only promote a learner member")
-    return await _change(call, Promote(name))
+        raise failed_precondition_error("can only promote a learner member")
+    return await _change_membership(call, Promote(name))
 
 
-@method("etcdserverpb.Maintenance.MoveLeader", "maintenance/transfer-leadership")
+@rpc_method("etcdserverpb.Maintenance.MoveLeader", "maintenance/transfer-leadership")
 async def move_leader(call: EtcdCall, request: Message) -> Fields:
     try:
-        name = await _find(call, request.targetID)
-    except Status:
-        raise impossible("bad leader transferee") from None
-    await call.database.node.transfer(name, call.deadline)
+        name = await _resolve_member_id(call, request.targetID)
+    except GrpcError:
+        raise failed_precondition_error("bad leader transferee") from None
+    await call.database.node.transfer_leadership(name, call.deadline)
     return {}
 
 
-def _listed(call: EtcdCall) -> Fields:
+def _build_member_list(call: EtcdCall) -> Fields:
     service = call.database.service
     scheme = (service.client_url(service.node_id) or "http").partition(":")[0]
     members = [
         {
-            "ID": number_of(service.cluster_id, each["id"]),
+            "ID": derive_etcd_id(service.cluster_id, each["id"]),
             "name": each["id"],
             "peerURLs": [f"{scheme}://{each['address']}"],
             "clientURLs": list(filter(None, [service.client_url(each["id"])])),
@@ -78,28 +80,28 @@ def _listed(call: EtcdCall) -> Fields:
         for each in call.database.node.members()["members"]
     ]
     return {
-        "header": call.header() | {"revision": 0},
+        "header": call.make_header() | {"revision": 0},
         "members": sorted(members, key=lambda each: each["ID"]),
     }
 
 
-async def _find(call: EtcdCall, number: int) -> NodeId:
+async def _resolve_member_id(call: EtcdCall, number: int) -> NodeId:
     call.database.etcd.require_admin()
-    await call.database.service.barrier(call.deadline)
-    for each in _listed(call)["members"]:
+    await call.database.service.read_barrier(call.deadline)
+    for each in _build_member_list(call)["members"]:
         if each["ID"] == number:
             return NodeId(each["name"])
-    raise Status(Code.NOT_FOUND, "etcdserver: member not found")
+    raise GrpcError(StatusCode.NOT_FOUND, "etcdserver: member not found")
 
 
-def _address(request: Message) -> str:
+def _parse_peer_address(request: Message) -> str:
     try:
         (url,) = request.peerURLs
         return peer_address(url.partition("://")[2])
     except (ValueError, BadRequest):
-        raise invalid("given member URLs are invalid") from None
+        raise invalid_argument_error("given member URLs are invalid") from None
 
 
-async def _change(call: EtcdCall, change: MembershipChange) -> Fields:
+async def _change_membership(call: EtcdCall, change: MembershipChange) -> Fields:
     await call.database.node.change_members(change, force=False, deadline=call.deadline)
-    return _listed(call)
+    return _build_member_list(call)

@@ -21,33 +21,33 @@ import msgspec
 from google.protobuf.descriptor import FieldDescriptor as Field
 
 from raftkv.etcd.formats.messages import (
+    Chunk,
+    ChunkFactory,
     Descriptor,
     Fields,
-    MakePiece,
+    LazyRepeatedField,
     Message,
-    Piece,
-    Repeated,
-    class_of,
-    is_nested,
+    get_message_class,
+    is_nested_response,
 )
 
-Convert = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 
 # A request may have at most this many values: reading more would delay other clients.
 _MAX_VALUES = 50_000
-_BOUNDS = {
+_GO_INT_RANGES = {
     "int64": range(-(1 << 63), 1 << 63),
     "uint64": range(1 << 64),
     "protoreflect.EnumNumber": range(-(1 << 31), 1 << 31),
     "uint32": range(1 << 32),
     "uint8": range(256),
 }
-_NUMBERS = {Field.TYPE_INT64: "int64", Field.TYPE_UINT64: "uint64", Field.TYPE_UINT32: "uint32"}
-_KINDS = {str: "string", bool: "bool", list: "array", dict: "object"}
-_BASE64 = string.ascii_letters + string.digits + "+/"
+_GO_INT_TYPES = {Field.TYPE_INT64: "int64", Field.TYPE_UINT64: "uint64", Field.TYPE_UINT32: "uint32"}
+_JSON_TYPE_NAMES = {str: "string", bool: "bool", list: "array", dict: "object"}
+_BASE64_ALPHABET = string.ascii_letters + string.digits + "+/"
 
 # These are Go's error texts, keyed by the beginning of Python's message.
-_EXPECTED = {
+_GO_SYNTAX_ERRORS = {
     "Expecting value": "looking for beginning of value",
     "Expecting property": "looking for beginning of object key string",
     "Expecting ':'": "after object key",
@@ -55,15 +55,15 @@ _EXPECTED = {
 }
 
 
-class _Fraction(str):
+class _FloatLiteral(str):
     """A number with a point or an exponent, as it was written."""
 
 
-_read = json.JSONDecoder(parse_float=_Fraction).raw_decode
+_raw_decode = json.JSONDecoder(parse_float=_FloatLiteral).raw_decode
 
 
-class Json:
-    """The ``messages.Format`` of the gateway."""
+class JsonCodec:
+    """The ``messages.MessageCodec`` of the gateway."""
 
     separator = b","
 
@@ -73,99 +73,101 @@ class Json:
             raise ValueError("etcdserver: request is too large")
         try:
             try:
-                return self.read(kind, msgspec.json.decode(data))
+                return self.from_document(kind, msgspec.json.decode(data))
             except ValueError:
                 # The slower reader knows where a value ends, and how a number was written.
-                return self.read(kind, _first_value(data.decode("utf-8", "replace").strip() or "{}"))
+                return self.from_document(
+                    kind, _parse_first_value(data.decode("utf-8", "replace").strip() or "{}")
+                )
         except RecursionError:
             raise ValueError("exceeded max depth") from None
 
-    def read(self, kind: Descriptor, document: Any) -> Message:
+    def from_document(self, kind: Descriptor, document: Any) -> Message:
         """Converts JSON that is already parsed to a message."""
-        return class_of(kind)(**_read_message(kind, document))
+        return get_message_class(kind)(**_read_message(kind, document))
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes:
         return msgspec.json.encode(_write_message(kind, fields))
 
-    def pieces(self, kind: Descriptor, fields: Fields, make: MakePiece) -> Iterator[Piece]:
+    def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
         yield b"{"
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
         for at, (name, value) in enumerate(present):
             field = kind.fields_by_name[name]
-            write = _writers(kind)[name]
+            write = _get_field_writers(kind)[name]
             yield b'%b"%b":%b' % (b"," * bool(at), name.encode(), b"[" * field.is_repeated)
-            if is_nested(field, value):
+            if is_nested_response(field, value):
                 for index, each in enumerate(value if field.is_repeated else [value]):
                     yield b"," * bool(index)
-                    yield from self.pieces(field.message_type, each, make)
+                    yield from self.encode_chunks(field.message_type, each, make)
             elif field.is_repeated:
-                repeated = Repeated.of(value)
+                repeated = LazyRepeatedField.from_values(value)
                 for index, part in enumerate(repeated.parts):
                     yield b"," * bool(index)
-                    yield make(partial(_encode_part, write, repeated, part))
+                    yield make(partial(_encode_repeated_part, write, repeated, part))
             else:
                 yield msgspec.json.encode(write(value))
             yield b"]" * field.is_repeated
         yield b"}"
 
-    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+    def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
         return self.encode(kind.fields_by_name[name].message_type, fields)
 
-    def with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[Piece]
-    ) -> list[Piece]:
+    def encode_with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+    ) -> list[Chunk]:
         head = b'%b,"%b":[' % (self.encode(kind, fields)[:-1], name.encode())
         return [head, *[piece for each in elements for piece in (self.separator, each)][1:], b"]}"]
 
 
-class Splitter:
+class JsonStreamSplitter:
     """Divides a stream of bytes into JSON objects, without checking them."""
 
-    _SIGNS = re.compile(rb'\\.?|["{}]', re.DOTALL)
+    _DELIMITER_RE = re.compile(rb'\\.?|["{}]', re.DOTALL)
 
     def __init__(self) -> None:
         # This is the beginning of the next object.
-        self.rest = bytearray()
-        self._at = self._depth = 0
+        self.buffer = bytearray()
+        self._scan_offset = self._depth = 0
         self._is_in_string = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        self.rest += data
-        while match := self._SIGNS.search(self.rest, self._at):
+        self.buffer += data
+        while match := self._DELIMITER_RE.search(self.buffer, self._scan_offset):
             sign = match[0]
             # The character that the backslash escapes hasn't arrived yet.
             if sign == b"\\":
                 return
-            self._at = match.end()
+            self._scan_offset = match.end()
             if sign == b'"':
                 self._is_in_string = not self._is_in_string
             elif not self._is_in_string:
                 self._depth += 1 if sign == b"{" else -1
                 if self._depth <= 0:
-                    yield bytes(self.rest[: self._at])
-                    del self.rest[: self._at]
-                    self._at = self._depth = 0
-        self._at = len(self.rest)
+                    yield bytes(self.buffer[: self._scan_offset])
+                    del self.buffer[: self._scan_offset]
+                    self._scan_offset = self._depth = 0
+        self._scan_offset = len(self.buffer)
 
 
 # -- writing -----------------------------------------------------------------------------------------------
 
 
-def _encode_part(write: Convert, repeated: Repeated, part: Any) -> bytes:
+def _encode_repeated_part(write: Converter, repeated: LazyRepeatedField, part: Any) -> bytes:
     return msgspec.json.encode(write(repeated.convert(part)))[1:-1]
 
 
 def _write_message(kind: Descriptor, fields: Fields) -> dict[str, Any]:
-    writers = _writers(kind)
+    writers = _get_field_writers(kind)
     return {name: writers[name](value) for name, value in fields.items() if value or type(value) is dict}
 
 
 @cache
-def _writers(kind: Descriptor) -> dict[str, Convert]:
-    return {field.name: _for_all(field, _writer(field)) for field in kind.fields}
+def _get_field_writers(kind: Descriptor) -> dict[str, Converter]:
+    return {field.name: _wrap_if_repeated(field, _make_field_writer(field)) for field in kind.fields}
 
 
-def _writer(field: Descriptor) -> Convert:
+def _make_field_writer(field: Descriptor) -> Converter:
     match field.type:
         case Field.TYPE_MESSAGE:
             return partial(_write_message, field.message_type)
@@ -181,24 +183,25 @@ def _writer(field: Descriptor) -> Convert:
             return int if field.type == Field.TYPE_UINT32 else str
 
 
-def _for_all(field: Descriptor, convert: Convert) -> Convert:
+def _wrap_if_repeated(field: Descriptor, convert: Converter) -> Converter:
     if not field.is_repeated:
         return convert
-    return lambda values: [convert(each) for each in _expect(list, "[]json.RawMessage", values)]
+    return lambda values: [convert(each) for each in _expect_type(list, "[]json.RawMessage", values)]
 
 
 # -- reading -----------------------------------------------------------------------------------------------
 
 
-def _first_value(text: str) -> Any:
+def _parse_first_value(text: str) -> Any:
     try:
-        return _read(text)[0]
+        return _raw_decode(text)[0]
     except json.JSONDecodeError as error:
         if error.pos >= len(text) or error.msg.startswith("Unterminated"):
             raise ValueError("unexpected EOF") from None
         at = error.pos
         where = next(
-            (go for python, go in _EXPECTED.items() if error.msg.startswith(python)), "in string literal"
+            (go for python, go in _GO_SYNTAX_ERRORS.items() if error.msg.startswith(python)),
+            "in string literal",
         )
         for word in ("null", "true", "false") if error.msg == "Expecting value" else ():
             if same := max(size for size in range(len(word)) if text.startswith(word[:size], error.pos)):
@@ -211,25 +214,25 @@ def _first_value(text: str) -> Any:
 def _read_message(kind: Descriptor, given: Any) -> Fields:
     if given is None:
         return {}
-    readers = _readers(kind)
+    readers = _get_field_readers(kind)
     fields = {}
-    for name, value in _expect(dict, "map[string]json.RawMessage", given).items():
+    for name, value in _expect_type(dict, "map[string]json.RawMessage", given).items():
         if value is not None and (reader := readers.get(name)):
             fields[reader[0]] = reader[1](value)
     return fields
 
 
 @cache
-def _readers(kind: Descriptor) -> dict[str, tuple[str, Convert]]:
+def _get_field_readers(kind: Descriptor) -> dict[str, tuple[str, Converter]]:
     """Returns the readers of a message's fields, by both spellings: ``range_end`` and ``rangeEnd``."""
     return {
-        name: (field.name, _for_all(field, _reader(field)))
+        name: (field.name, _wrap_if_repeated(field, _make_field_reader(field)))
         for field in kind.fields
         for name in (field.name, field.json_name)
     }
 
 
-def _reader(field: Descriptor) -> Convert:
+def _make_field_reader(field: Descriptor) -> Converter:
     match field.type:
         case Field.TYPE_MESSAGE:
             return partial(_read_message, field.message_type)
@@ -238,20 +241,20 @@ def _reader(field: Descriptor) -> Convert:
         case Field.TYPE_ENUM:
             return partial(_read_enum, field.enum_type)
         case Field.TYPE_BOOL:
-            return partial(_expect, bool, "bool")
+            return partial(_expect_type, bool, "bool")
         case Field.TYPE_STRING:
-            return partial(_expect, str, "string")
+            return partial(_expect_type, str, "string")
         case _:
-            return partial(_read_number, _NUMBERS[field.type])
+            return partial(_read_number, _GO_INT_TYPES[field.type])
 
 
-def _expect(kind: type, go_type: str, value: Any) -> Any:
+def _expect_type(kind: type, go_type: str, value: Any) -> Any:
     if type(value) is not kind:
-        raise _mismatch(_KINDS.get(type(value), "number"), go_type)
+        raise _type_mismatch_error(_JSON_TYPE_NAMES.get(type(value), "number"), go_type)
     return value
 
 
-def _mismatch(found: str, go_type: str) -> ValueError:
+def _type_mismatch_error(found: str, go_type: str) -> ValueError:
     return ValueError(f"json: cannot unmarshal {found[:100]} into Go value of type {go_type}")
 
 
@@ -259,19 +262,19 @@ def _read_number(go_type: str, value: Any) -> int:
     if type(value) is str:
         if not (text := value.strip()):
             raise ValueError("unexpected end of JSON input")
-        value = _first_value(text)
+        value = _parse_first_value(text)
         if type(value) is int and text != str(value) and text != "-0":
             raise ValueError(f"invalid character {text[len(str(value))]!r} after top-level value")
-        if type(value) is _Fraction and text != value:
+        if type(value) is _FloatLiteral and text != value:
             raise ValueError(f"invalid character {text[len(value)]!r} after top-level value")
-    if type(value) is _Fraction:
-        value = _whole(value)
-    if type(value) is not int or value not in _BOUNDS[go_type]:
-        raise _mismatch(_KINDS.get(type(value), f"number {value}"), go_type)
+    if type(value) is _FloatLiteral:
+        value = _to_int_if_exact(value)
+    if type(value) is not int or value not in _GO_INT_RANGES[go_type]:
+        raise _type_mismatch_error(_JSON_TYPE_NAMES.get(type(value), f"number {value}"), go_type)
     return value
 
 
-def _whole(written: _Fraction) -> int | _Fraction:
+def _to_int_if_exact(written: _FloatLiteral) -> int | _FloatLiteral:
     """Returns the exact integer if the number is whole and has at most 20 digits, or else ``written``."""
     with suppress(InvalidOperation):
         number = Decimal(written)
@@ -292,7 +295,7 @@ def _read_bytes(value: Any) -> bytes:
     if type(value) is list:
         return bytes(_read_number("uint8", each) for each in value)
     try:
-        return binascii.a2b_base64(_expect(str, "[]uint8", value), strict_mode=True)
+        return binascii.a2b_base64(_expect_type(str, "[]uint8", value), strict_mode=True)
     except ValueError:
         if type(value) is not str:
             raise
@@ -303,7 +306,7 @@ def _read_bytes(value: Any) -> bytes:
         return binascii.a2b_base64(
             usual if "=" in usual else usual + "=" * (-len(usual) % 4), strict_mode=True
         )
-    at = len(value) - len(value.lstrip(_BASE64))
+    at = len(value) - len(value.lstrip(_BASE64_ALPHABET))
     if at == len(value):
         at -= at % 4
     elif value[at] == "=" and at % 4 >= 2:

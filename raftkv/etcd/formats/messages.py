@@ -33,19 +33,19 @@ _SLICE_BYTES = 256 << 10
 
 # NB: not the default pool. A program with an embedded node may use a client of etcd, with the same names.
 POOL = descriptor_pool.DescriptorPool()
-DESCRIPTORS = Path(__file__).with_name("proto") / "descriptors.binpb"
-for _file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS.read_bytes()).file:
+DESCRIPTORS_PATH = Path(__file__).with_name("proto") / "descriptors.binpb"
+for _file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS_PATH.read_bytes()).file:
     POOL.Add(_file)
 
-class_of = cache(message_factory.GetMessageClass)
+get_message_class = cache(message_factory.GetMessageClass)
 
 
-def named(name: str) -> Any:
+def find_message_class(name: str) -> Any:
     """The class of a message, such as ``mvccpb.KeyValue``."""
-    return class_of(POOL.FindMessageTypeByName(name))
+    return get_message_class(POOL.FindMessageTypeByName(name))
 
 
-def key_value(key: bytes, item: Item) -> Fields:
+def make_key_value(key: bytes, item: Item) -> Fields:
     """Returns the fields of a ``KeyValue``. ``key`` is in its stored form."""
     value, created, modified, version, _, lease = item
     return {
@@ -58,8 +58,8 @@ def key_value(key: bytes, item: Item) -> Fields:
     }
 
 
-def key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
-    """Returns ``key_value`` for many rows, without making an ``Item``, which takes as long as encoding."""
+def make_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
+    """Returns ``make_key_value`` for many rows, without making an ``Item``, which takes as long as encoding."""
     return [
         {
             "key": key if key[0] else to_client_key(key),
@@ -76,7 +76,7 @@ def key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool)
 
 
 @dataclass(frozen=True, slots=True)
-class Deferred:
+class DeferredChunk:
     """A piece of a large message that was only measured. It is encoded again when it is sent."""
 
     size_bytes: int
@@ -89,24 +89,28 @@ class Deferred:
         return self.encode()
 
 
-Piece = bytes | Deferred
-MakePiece = Callable[[Callable[[], bytes]], Piece]
+Chunk = bytes | DeferredChunk
+ChunkFactory = Callable[[Callable[[], bytes]], Chunk]
 """Calls the function that encodes a piece, and decides whether to keep the bytes."""
 
 
 @dataclass(frozen=True, slots=True)
-class Repeated:
+class LazyRepeatedField:
     """A large repeated field. ``convert`` returns the elements of one of its ``parts``, at least one."""
 
     parts: Iterable[Any]
     convert: Callable[[Any], list[Any]] = list
 
     @staticmethod
-    def of(value: Repeated | Iterable[Any] | None) -> Repeated:
-        return value if isinstance(value, Repeated) else Repeated(slices(value or (), _size_of))
+    def from_values(value: LazyRepeatedField | Iterable[Any] | None) -> LazyRepeatedField:
+        return (
+            value
+            if isinstance(value, LazyRepeatedField)
+            else LazyRepeatedField(split_into_batches(value or (), _element_size_bytes))
+        )
 
 
-class Format(Protocol):
+class MessageCodec(Protocol):
     """An encoding of messages."""
 
     # This goes between the elements of a repeated field.
@@ -118,26 +122,26 @@ class Format(Protocol):
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes: ...
 
-    def pieces(self, kind: Descriptor, fields: Fields, make: MakePiece) -> Iterator[Piece]:
+    def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
         """Encodes a large message in pieces. Each takes about a millisecond, and may be empty.
 
-        A repeated field may be ``Repeated``.
+        A repeated field may be ``LazyRepeatedField``.
         """
         ...
 
-    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
-        """One element of the repeated field ``name``. Many messages can share it: see ``with_elements``."""
+    def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+        """One element of the repeated field ``name``. Many messages can share it: see ``encode_with_elements``."""
         ...
 
-    def with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[Piece]
-    ) -> list[Piece]:
+    def encode_with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+    ) -> list[Chunk]:
         """The pieces of a message with ``fields``, followed by the field ``name``. Neither may be empty."""
         ...
 
 
-class Protobuf:
-    """The ``Format`` of gRPC."""
+class ProtobufCodec:
+    """The ``MessageCodec`` of gRPC."""
 
     separator = b""
 
@@ -147,13 +151,13 @@ class Protobuf:
 
     def decode(self, kind: Descriptor, data: bytes) -> Message:
         try:
-            return class_of(kind).FromString(data)
+            return get_message_class(kind).FromString(data)
         except DecodeError as error:
             raise ValueError(f"grpc: error unmarshalling request: {error}") from None
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes:
         """Encodes a message. All responses at one revision have the same header, which is encoded once."""
-        message_of = class_of(kind)
+        message_of = get_message_class(kind)
         header = fields.get("header")
         if header is None:
             encoded: bytes = message_of(**fields).SerializeToString()
@@ -168,46 +172,48 @@ class Protobuf:
             encoded += message_of(**others).SerializeToString()
         return encoded
 
-    def pieces(self, kind: Descriptor, fields: Fields, make: MakePiece) -> Iterator[Piece]:
+    def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
         """Encodes each field as a message of its own: concatenated, they are one message with all fields."""
         for name, value in fields.items():
             field = kind.fields_by_name[name]
-            if not is_nested(field, value):
+            if not is_nested_response(field, value):
                 if field.is_repeated:
-                    repeated = Repeated.of(value)
+                    repeated = LazyRepeatedField.from_values(value)
                     for part in repeated.parts:
-                        yield make(partial(self._encode_part, kind, name, repeated, part))
+                        yield make(partial(self._encode_repeated_part, kind, name, repeated, part))
                 else:
                     yield self.encode(kind, {name: value})
                 continue
             for each in value if field.is_repeated else [value]:
                 inner = []
-                for piece in self.pieces(field.message_type, each, make):
+                for piece in self.encode_chunks(field.message_type, each, make):
                     # NB: keep no empty pieces. Their number would double with each level.
                     if piece:
                         inner.append(piece)
                     yield b""
-                yield _varint(field.number << 3 | 2) + _varint(sum(map(len, inner)))
+                yield _encode_varint(field.number << 3 | 2) + _encode_varint(sum(map(len, inner)))
                 yield from inner
 
-    def _encode_part(self, kind: Descriptor, name: str, repeated: Repeated, part: Any) -> bytes:
+    def _encode_repeated_part(
+        self, kind: Descriptor, name: str, repeated: LazyRepeatedField, part: Any
+    ) -> bytes:
         return self.encode(kind, {name: repeated.convert(part)})
 
-    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+    def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
         return self.encode(kind, {name: [fields]})
 
-    def with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[Piece]
-    ) -> list[Piece]:
+    def encode_with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+    ) -> list[Chunk]:
         return [self.encode(kind, fields), *elements]
 
 
-def is_nested(field: Descriptor, value: Any) -> bool:
+def is_nested_response(field: Descriptor, value: Any) -> bool:
     """Whether a field has responses within a transaction, each of which may be large."""
     return bool(value) and field.name.startswith("response")
 
 
-def slices(values: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[list[Any]]:
+def split_into_batches(values: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[list[Any]]:
     """Divides a repeated field into parts that are quickly encoded."""
     part: list[Any] = []
     size_bytes = 0
@@ -222,12 +228,12 @@ def slices(values: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[lis
         yield part
 
 
-def _size_of(value: Any) -> int:
+def _element_size_bytes(value: Any) -> int:
     """The bytes of a key, or of the key and value in a ``KeyValue``."""
     if type(value) is not dict:
         return len(value or b"")
     return len(value.get("key", b"")) + len(value.get("value", b""))
 
 
-def _varint(number: int) -> bytes:
-    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
+def _encode_varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _encode_varint(number >> 7)

@@ -7,7 +7,7 @@ class ImportFailed(Exception):
     """The message says what is wrong with etcd or its data, and what to do."""
 
 
-class SourceError(ImportFailed):
+class EtcdSourceError(ImportFailed):
     """etcd has rejected a request with this gRPC ``code``, or hasn't responded if the code is 0."""
 
     def __init__(self, message: str, code: int = 0) -> None:

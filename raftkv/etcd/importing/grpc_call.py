@@ -10,7 +10,7 @@ from urllib.parse import unquote, urlsplit
 
 from raftkv.client.http.tls import Tls
 from raftkv.errors import NotInstalled, install_advice
-from raftkv.etcd.importing.errors import SourceError
+from raftkv.etcd.importing.errors import EtcdSourceError
 
 try:
     import ngh2
@@ -26,10 +26,10 @@ _READ_BYTES = 256 << 10
 _PREFIX_BYTES = 5
 
 
-def call(url: str, tls: Tls, path: str, request: bytes, token: str) -> Iterator[bytes]:
+def call_grpc(url: str, tls: Tls, path: str, request: bytes, token: str) -> Iterator[bytes]:
     """Makes a call, and yields the encoded responses as they arrive.
 
-    Raises ``SourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
+    Raises ``EtcdSourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
     ``ValueError`` if the server doesn't speak gRPC.
     """
     target = urlsplit(url)
@@ -48,10 +48,10 @@ def call(url: str, tls: Tls, path: str, request: bytes, token: str) -> Iterator[
             context = tls.context()
             context.set_alpn_protocols(["h2"])
             connection = stack.enter_context(context.wrap_socket(connection, server_hostname=target.hostname))
-        yield from _responses(url, _events(connection, http2))
+        yield from _iter_responses(url, _iter_http2_events(connection, http2))
 
 
-def _events(connection: socket.socket, http2: ngh2.Connection) -> Iterator[Any]:
+def _iter_http2_events(connection: socket.socket, http2: ngh2.Connection) -> Iterator[Any]:
     try:
         connection.sendall(http2.data_to_send())
         data = connection.recv(_READ_BYTES)
@@ -66,7 +66,7 @@ def _events(connection: socket.socket, http2: ngh2.Connection) -> Iterator[Any]:
         raise ValueError(str(error)) from None
 
 
-def _responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
+def _iter_responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
     pending = bytearray()
     for event in events:
         if isinstance(event, ngh2.DataReceived):
@@ -79,7 +79,7 @@ def _responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
             if not headers.get(b"content-type", b"application/grpc").startswith(b"application/grpc"):
                 raise ValueError("it doesn't speak gRPC")
             if code := int(headers.get(b"grpc-status", 0)):
-                raise SourceError(f"etcd at {url}: {unquote(headers.get(b'grpc-message', b''))}", code)
+                raise EtcdSourceError(f"etcd at {url}: {unquote(headers.get(b'grpc-message', b''))}", code)
             if b"grpc-status" in headers and not pending:
                 return
         elif isinstance(event, ngh2.StreamClosed):

@@ -8,133 +8,138 @@ from itertools import groupby
 from typing import Any
 
 from raftkv.client.http.tls import Tls, TlsSettings
-from raftkv.etcd.formats.messages import POOL, Fields, Message, Protobuf
-from raftkv.etcd.formats.snapshot_file import Version, row_of
-from raftkv.etcd.importing.errors import ImportFailed, SourceError
-from raftkv.etcd.importing.grpc_call import call
+from raftkv.etcd.formats.messages import POOL, Fields, Message, ProtobufCodec
+from raftkv.etcd.formats.snapshot_file import KeyVersion, key_value_to_row
+from raftkv.etcd.importing.errors import EtcdSourceError, ImportFailed
+from raftkv.etcd.importing.grpc_call import call_grpc
 
-_FORMAT = Protobuf()
+_CODEC = ProtobufCodec()
 _OUT_OF_RANGE = 11
 _UNAUTHENTICATED = 16
 _DELETE = 1
 
 
-class Source:
-    """Reads from a running etcd. Its methods raise ``SourceError``. ``user`` is "" if etcd needs none."""
+class EtcdSource:
+    """Reads from a running etcd. Its methods raise ``EtcdSourceError``. ``user`` is "" if etcd needs none."""
 
     def __init__(self, urls: Sequence[str], tls: TlsSettings, user: str, password: str) -> None:
         self._urls = list(urls)
-        self._settings = tls
+        self._tls_settings = tls
         self._tls = Tls(tls)
-        self._login = {"name": user, "password": password} if user else None
+        self._credentials = {"name": user, "password": password} if user else None
         self._token = ""
         self._cluster_id = 0
 
-    def revision(self, at: int = 0) -> int:
+    def fetch_revision(self, at: int = 0) -> int:
         """Returns etcd's current revision. Fails if the revision ``at`` is given, and can't be read."""
-        return int(self._call("KV.Range", key=b"\0", revision=at).header.revision)
+        return int(self._call_unary("KV.Range", key=b"\0", revision=at).header.revision)
 
-    def compacted(self, low: int, high: int) -> int:
+    def find_compact_revision(self, low: int, high: int) -> int:
         """Returns the revision of etcd's last compaction, within these bounds."""
 
         def is_kept(revision: int) -> bool:
             try:
-                return bool(self.revision(at=max(1, revision)))
-            except SourceError as error:
+                return bool(self.fetch_revision(at=max(1, revision)))
+            except EtcdSourceError as error:
                 if error.code != _OUT_OF_RANGE:
                     raise
                 return False
 
         return low if is_kept(low) else low + bisect_left(range(low, high), True, key=is_kept)
 
-    def leases(self, known: dict[int, int]) -> dict[int, int]:
+    def fetch_lease_ttls(self, known: dict[int, int]) -> dict[int, int]:
         """Returns the TTL of each lease, in seconds. TTLs in ``known``, an earlier result, aren't
         read again.
         """
         ttls = {
-            each.ID: known.get(each.ID) or self._call("Lease.LeaseTimeToLive", ID=each.ID).grantedTTL
-            for each in self._call("Lease.LeaseLeases").leases
+            each.ID: known.get(each.ID) or self._call_unary("Lease.LeaseTimeToLive", ID=each.ID).grantedTTL
+            for each in self._call_unary("Lease.LeaseLeases").leases
         }
         return {lease: ttl for lease, ttl in ttls.items() if ttl}
 
     @property
-    def encrypts(self) -> bool:
+    def uses_tls(self) -> bool:
         return self._urls[0].startswith("https:")
 
     def requires_certificates(self) -> bool:
         """Returns whether the member that has just responded rejects a client without a certificate."""
-        if not (self.encrypts and self._settings.cert):
+        if not (self.uses_tls and self._tls_settings.cert):
             return False
         try:
-            Source(self._urls[:1], TlsSettings(self._settings.ca), "", "").revision()
-        except SourceError as error:
+            EtcdSource(self._urls[:1], TlsSettings(self._tls_settings.ca), "", "").fetch_revision()
+        except EtcdSourceError as error:
             # Without a certificate, etcd ends the handshake, and raftkv rejects the call.
             return error.code in (0, _UNAUTHENTICATED)
         return False
 
     def has_accounts(self) -> bool:
-        return bool(self._call("Auth.UserList").users or self._call("Auth.RoleList").roles)
+        return bool(self._call_unary("Auth.UserList").users or self._call_unary("Auth.RoleList").roles)
 
-    def snapshot(self) -> Iterator[Message]:
+    def stream_snapshot(self) -> Iterator[Message]:
         # After this read, the member has all acknowledged writes.
-        self.revision()
-        return self._stream("Maintenance.Snapshot", {})
+        self.fetch_revision()
+        return self._call_streaming("Maintenance.Snapshot", {})
 
-    def changes(self, after: int) -> Iterator[list[Version]]:
+    def watch_changes(self, after: int) -> Iterator[list[KeyVersion]]:
         """Yields the changes of each revision after ``after``. Raises ``ImportFailed`` if some are lost."""
         # This call renews the token.
-        self.revision()
+        self.fetch_revision()
         # NB: not from ``after + 1``. If that is the revision of a compaction, etcd leaves out its deletions.
         request = {"create_request": {"key": b"\0", "range_end": b"\0", "start_revision": after}}
-        for message in self._stream("Watch.Watch", request):
+        for message in self._call_streaming("Watch.Watch", request):
             if message.compact_revision:
                 raise ImportFailed("etcd has compacted changes that weren't copied yet. Run the import again")
             if message.canceled:
-                raise SourceError(f"etcd has ended the watch: {message.cancel_reason}")
+                raise EtcdSourceError(f"etcd has ended the watch: {message.cancel_reason}")
             for revision, events in groupby(message.events, key=lambda event: event.kv.mod_revision):
                 if revision > after:
                     yield [
-                        (revision, at, each.kv.key, None if each.type == _DELETE else row_of(each.kv, at))
+                        (
+                            revision,
+                            at,
+                            each.kv.key,
+                            None if each.type == _DELETE else key_value_to_row(each.kv, at),
+                        )
                         for at, each in enumerate(events)
                     ]
 
-    def _call(self, method: str, **request: Any) -> Message:
+    def _call_unary(self, method: str, **request: Any) -> Message:
         """Makes a call with one response. Tries each member, and authenticates again if necessary."""
         for tries_left in range(len(self._urls), -1, -1):
             try:
-                if self._login and not self._token:
-                    (login,) = self._stream("Auth.Authenticate", self._login)
+                if self._credentials and not self._token:
+                    (login,) = self._call_streaming("Auth.Authenticate", self._credentials)
                     self._token = login.token
-                (response,) = self._stream(method, request)
+                (response,) = self._call_streaming(method, request)
                 return response
-            except SourceError as error:
+            except EtcdSourceError as error:
                 if error.code == _OUT_OF_RANGE or not tries_left:
                     raise
                 self._token, self._urls = "", [*self._urls[1:], self._urls[0]]
         raise AssertionError("the last try raises")
 
-    def _stream(self, name: str, request: Fields) -> Iterator[Message]:
+    def _call_streaming(self, name: str, request: Fields) -> Iterator[Message]:
         method = POOL.FindMethodByName(f"etcdserverpb.{name}")
         url = self._urls[0]
         path = f"/etcdserverpb.{name.replace('.', '/')}"
-        encoded = _FORMAT.encode(method.input_type, request)
+        encoded = _CODEC.encode(method.input_type, request)
         try:
-            for response in call(url, self._tls, path, encoded, self._token):
-                message = _FORMAT.decode(method.output_type, response)
-                self._check_cluster(url, message.header.cluster_id)
+            for response in call_grpc(url, self._tls, path, encoded, self._token):
+                message = _CODEC.decode(method.output_type, response)
+                self._check_cluster_id(url, message.header.cluster_id)
                 yield message
-        except SourceError as error:
+        except EtcdSourceError as error:
             if "user name" not in str(error) and "permission denied" not in str(error):
                 raise
             hint = "Use --etcd-user or --etcd-cert, for a user with the role root"
-            raise SourceError(f"{error}. {hint}", error.code) from None
+            raise EtcdSourceError(f"{error}. {hint}", error.code) from None
         except OSError as error:
-            raise SourceError(f"can't reach etcd at {url}: {error}") from None
+            raise EtcdSourceError(f"can't reach etcd at {url}: {error}") from None
         except ValueError:
             hint = "Use etcd's client port (usually 2379), and https:// if it has TLS"
-            raise SourceError(f"{url} doesn't respond like etcd over gRPC. {hint}") from None
+            raise EtcdSourceError(f"{url} doesn't respond like etcd over gRPC. {hint}") from None
 
-    def _check_cluster(self, url: str, cluster_id: int) -> None:
+    def _check_cluster_id(self, url: str, cluster_id: int) -> None:
         self._cluster_id = self._cluster_id or cluster_id
         if cluster_id not in (0, self._cluster_id):
-            raise SourceError(f"{url} belongs to another cluster than the one that is being imported")
+            raise EtcdSourceError(f"{url} belongs to another cluster than the one that is being imported")

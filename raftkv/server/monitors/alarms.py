@@ -20,7 +20,7 @@ class AlarmMonitor:
         """
         if not (self._machine.etcd.alarms or self._logged):
             return
-        active = alarms.explained(self._machine)
+        active = alarms.describe_alarms(self._machine)
         for name in sorted(active.keys() ^ self._logged.keys()):
             if name in active:
                 logger.warning(active[name], alarm=name)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import Index
-from raftkv.database.status import DamageStatus
+from raftkv.database.status import ScrubStatus
 from raftkv.errors import SnapshotFailed, StartError
 from raftkv.server.bootstrap.startup import StartupState
 from raftkv.server.environment import IoThread, NodeContext
@@ -63,7 +63,7 @@ class CorruptionMonitor:
         config = self._core.config
         return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
 
-    def status(self) -> DamageStatus:
+    def status(self) -> ScrubStatus:
         """Return the part of the status about scrubbing."""
         return {
             "found": self._finding_count,

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from raftkv import __version__
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
-from raftkv.database.status import ReleaseReport
+from raftkv.database.status import VersionReport
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
@@ -133,7 +133,7 @@ def _tick_due_ms(machine: KvMachine) -> float:
     return machine.time_ms + min(left_ms / 4, _MAX_TIME_LOST_MS) if left_ms < float("inf") else left_ms
 
 
-def build_version_report() -> ReleaseReport:
+def build_version_report() -> VersionReport:
     """Return the part of the status report about what this node supports."""
     return {"version": __version__, "protocol": PROTOCOL_VERSION, "supported_level": FEATURE_LEVEL}
 

@@ -91,7 +91,7 @@ class IdleMonitor:
                 self._catch_up_until_s = now_s + _CATCH_UP_PACES * self._node.timing.pace_ms / 1000
 
     async def before_stale_read(self, deadline: float) -> None:
-        """See ``OpenNode.before_stale_read``."""
+        """See ``UnprivilegedNode.prepare_stale_read``."""
         self.on_client_activity()
         if self._catch_up_barrier is None:
             return

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.base.logs import get_logger
-from raftkv.database.status import StuckReport
+from raftkv.database.status import LogStallReport
 from raftkv.server.environment import NodeContext
 
 logger = get_logger(__name__)
@@ -52,7 +52,7 @@ class StuckLogMonitor:
             for report in reports
         )
 
-    def status_fields(self) -> StuckReport:
+    def status_fields(self) -> LogStallReport:
         """Return the part of the status report that says whether the log is stuck."""
         return {_STUCK_FIELD: self.is_stuck}
 

@@ -23,7 +23,7 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import joint_majority_value
 from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database.status import MemoryReport, MemoryStatus
-from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
+from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.server.memory import MemoryBudget
@@ -80,15 +80,17 @@ class MemoryMonitor:
         self._snapshots.set_log_budget(budget.log_bytes)
         self._housekeeping.max_history_bytes = budget.history_bytes
         if not self._core.config.quota_bytes:
-            self.quota.limit_bytes, self.quota.member = budget.store_bytes, member
+            self.quota.limit_bytes, self.quota.limiting_member = budget.store_bytes, member
             logger.info("Quota set from the smallest member", quota_bytes=budget.store_bytes, member=member)
 
     def after_turn(self) -> None:
         """Update the quota's overhead, and whether a log is full. Called when entries were applied."""
         quota = self.quota
         machine = self._core.machine
-        if quota.member is not None:
-            quota.overhead_bytes = KEY_BYTES * len(machine.store) + LEASE_BYTES * len(machine.leases)
+        if quota.limiting_member is not None:
+            quota.overhead_bytes = KEY_OVERHEAD_BYTES * len(machine.store) + LEASE_OVERHEAD_BYTES * len(
+                machine.leases
+            )
         if self._is_log_full or self._snapshots.is_log_full:
             self._update_backpressure()
 
@@ -105,9 +107,9 @@ class MemoryMonitor:
         awaited = members_blocking_writes(node.membership, node.leader, reports, self._commit_indexes[0])
         self._blocks_writes = me in awaited
         if awaited:
-            self.quota.waits_for = " and ".join(f"{member} ({why})" for member, why in awaited.items())
+            self.quota.full_log_members = " and ".join(f"{member} ({why})" for member, why in awaited.items())
         else:
-            self.quota.waits_for = f"this node ({me})" if self._is_log_full else ""
+            self.quota.full_log_members = f"this node ({me})" if self._is_log_full else ""
 
         # Under heavy load, all logs are full at times. So a leader only resigns if its snapshot is stalled.
         leads = node.leader == me
@@ -142,7 +144,7 @@ class MemoryMonitor:
             "memory_bytes": self._core.memory_bytes,
             "store_bytes": self._core.machine.store.size_bytes + quota.overhead_bytes,
             "quota_bytes": quota.limit_bytes,
-            "quota_member": quota.member,
+            "quota_member": quota.limiting_member,
         }
 
 

@@ -17,7 +17,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId, Run
-from raftkv.database.status import MembersReport
+from raftkv.database.status import MembershipReport
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
@@ -32,7 +32,7 @@ logger = get_logger(__name__)
 _REMOVAL_GRACE_S = 3.0
 
 
-def build_members_report(node: ConsensusNode) -> MembersReport:
+def build_members_report(node: ConsensusNode) -> MembershipReport:
     """Return the part of the status report from which members that were down learn of removals and
     replacements.
 

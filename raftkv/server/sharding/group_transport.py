@@ -33,8 +33,8 @@ from raftkv.client.http.credentials import HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.transport import NoReply, NotSent, Response, Stale
 from raftkv.client.requests import Reply, read_error
-from raftkv.database.sharding.sharding import Answer, Forwarded
-from raftkv.database.types import GroupApi
+from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
+from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import (
     KeyReleased,
     NoQuorum,
@@ -51,7 +51,7 @@ from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK_HEADERS = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
-_HEALTH_CHECK = Forwarded("GET", "/livez", {}, b"", is_repeatable=True)
+_HEALTH_CHECK = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=True)
 
 # A node needs no health check for this long after its last response.
 _HEALTH_TTL_S = 1.0
@@ -98,9 +98,9 @@ class _RemoteNode:
 
 
 class HttpGroupTransport:
-    """Implements ``database.sharding.sharding.OtherGroups`` over HTTP."""
+    """Implements ``database.sharding.locator.GroupTransport`` over HTTP."""
 
-    own_identity: Callable[[], GroupIdentity]
+    get_local_identity: Callable[[], GroupIdentity]
 
     def __init__(
         self,
@@ -125,12 +125,12 @@ class HttpGroupTransport:
     def has_credentials(self) -> bool:
         return self._has_certificate or bool(self._credentials.headers())
 
-    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupRpcChannel:
         return _HttpGroupApi(self, self._credentials, urls, identity)
 
     async def send(
-        self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
-    ) -> Answer:
+        self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
+    ) -> GroupResponse:
         is_call = FORWARDED not in request.headers
         if not is_call and (own := self._credentials.headers()):
             # Send all tokens, because the other node may know only one of them.
@@ -143,10 +143,12 @@ class HttpGroupTransport:
 
         # If a node has used up nearly all the time, don't try another: in what remains, a write could only
         # get an unknown outcome.
-        last_s = deadline - (deadline - _now() - request.wait_s(_now())) * _MIN_SHARE_FOR_RETRY
+        last_s = deadline - (deadline - _now() - request.remaining_wait_s(_now())) * _MIN_SHARE_FOR_RETRY
         unknown: RaftkvError | None = None
-        refusal: Answer | None = None
-        while node := await self._find_live_node(untried, deadline - request.wait_s(_now()), _NEXT_CHECK_S):
+        refusal: GroupResponse | None = None
+        while node := await self._find_live_node(
+            untried, deadline - request.remaining_wait_s(_now()), _NEXT_CHECK_S
+        ):
             untried.remove(node)
             try:
                 answer = await self._send_to_node(node, untried, connections, request, deadline)
@@ -172,7 +174,7 @@ class HttpGroupTransport:
                 node.failed_s, refusal, failure = _now(), answer, answer.error
             if failure.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD"):
                 unknown = failure
-                if not request.is_repeatable:
+                if not request.is_idempotent:
                     break
             if _now() >= last_s:
                 break
@@ -198,14 +200,14 @@ class HttpGroupTransport:
         node: _RemoteNode,
         others: Sequence[_RemoteNode],
         connections: GroupConnectionPool,
-        request: Forwarded,
+        request: ForwardedRequest,
         deadline: float,
-    ) -> Answer:
+    ) -> GroupResponse:
         """Send ``request`` to ``node``, and return its answer. Raises ``NotSent``, ``NoReply`` and
         ``Overloaded``.
         """
         left_s = deadline - _now()
-        wait_s = request.wait_s(_now())
+        wait_s = request.remaining_wait_s(_now())
         times = f"timeout={_format_duration(left_s - wait_s)}"
         if request.wait_until is not None:
             times += f"&wait={_format_duration(wait_s)}"
@@ -215,7 +217,7 @@ class HttpGroupTransport:
         watching = None
         try:
             async with asyncio.timeout(None) as given_up:
-                if request.is_repeatable and others:
+                if request.is_idempotent and others:
                     watching = asyncio.create_task(self._abort_if_hung(node, others, given_up))
                 response = await self._send_and_verify_responder(node, connections, sent, head_s)
         except TimeoutError:
@@ -226,7 +228,7 @@ class HttpGroupTransport:
         status = response.status
         headers = response.headers
         if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
-            return Answer(status, headers, _stream_body(node, request, response), response.close)
+            return GroupResponse(status, headers, _stream_body(node, request, response), response.close)
         with closing(response):
             body = await response.read()
         error = read_error(Reply(node.url, status, headers, body))
@@ -234,15 +236,15 @@ class HttpGroupTransport:
         # The response to a HEAD request has no body, so only its header says that the shard has moved.
         if not body and MOVED in headers:
             error = ShardMoved("another group serves the shard")
-        return Answer(status, headers, _single_chunk_stream(body), lambda: None, error)
+        return GroupResponse(status, headers, _single_chunk_stream(body), lambda: None, error)
 
     async def _send_and_verify_responder(
-        self, node: _RemoteNode, connections: GroupConnectionPool, request: Forwarded, head_s: float
+        self, node: _RemoteNode, connections: GroupConnectionPool, request: ForwardedRequest, head_s: float
     ) -> Response:
         """Send ``request``, and return the response if it comes from the node's group. Raises the same errors
         as ``GroupConnectionPool.send_request``.
         """
-        names = {SENDER: str(self.own_identity())} | ({RECEIVER: str(node.group)} if node.group else {})
+        names = {SENDER: str(self.get_local_identity())} | ({RECEIVER: str(node.group)} if node.group else {})
         named = request._replace(headers={**request.headers, **names})
         response = await connections.send_request(node.url, named, head_s)
         responder = _parse_responder(response.headers)
@@ -317,7 +319,7 @@ class HttpGroupTransport:
 
 @dataclass(frozen=True, slots=True)
 class _HttpGroupApi:
-    """Implements ``database.types.GroupApi`` over HTTP."""
+    """Implements ``database.types.GroupRpcChannel`` over HTTP."""
 
     groups: HttpGroupTransport
 
@@ -332,8 +334,8 @@ class _HttpGroupApi:
         deadline = min(deadline, _now() + _MAX_CALL_S)
         for credentials in chain([self.credentials.headers()], self.credentials.alternatives()):
             # The call is repeatable, because the steps of a move tolerate being made twice.
-            request = Forwarded(
-                "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **credentials}, body, is_repeatable=True
+            request = ForwardedRequest(
+                "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **credentials}, body, is_idempotent=True
             )
             answer = await self.groups.send(self.urls, self.identity, request, deadline)
             if not isinstance(answer.error, Unauthenticated):
@@ -343,7 +345,7 @@ class _HttpGroupApi:
         return msgpack.unpackb(await answer.read(deadline), strict_map_key=False)
 
 
-def _is_definitive_response(answer: Answer) -> bool:
+def _is_definitive_response(answer: GroupResponse) -> bool:
     """Whether the answer to a repeated write also holds for its earlier attempts.
 
     A key that was released may have been applied before. A copy of the client's process can release it.
@@ -366,7 +368,9 @@ def _parse_responder(headers: Mapping[str, str]) -> GroupIdentity | None:
         return None
 
 
-async def _stream_body(node: _RemoteNode, request: Forwarded, response: Response) -> AsyncIterator[bytes]:
+async def _stream_body(
+    node: _RemoteNode, request: ForwardedRequest, response: Response
+) -> AsyncIterator[bytes]:
     try:
         async for piece in response.pieces:
             yield piece

@@ -28,7 +28,7 @@ _LOOP_SHARE = 0.2
 
 
 class StateMachineBackup(Iterator[bytes]):
-    """Implements ``database.node_interface.Backup`` for the node ``owner``, which had applied the log up to
+    """Implements ``database.node_interface.StreamingBackup`` for the node ``owner``, which had applied the log up to
     ``meta``.
     """
 

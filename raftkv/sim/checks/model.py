@@ -197,7 +197,7 @@ class StoreModel:
 
     def _end_lease(self, lease: int) -> int:
         self._leases = {each: row for each, row in self._leases.items() if each != lease}
-        keys = sorted(key for key, version in self.keys.now.items() if version.lease == lease)
+        keys = sorted(key for key, version in self.keys.current.items() if version.lease == lease)
         self._pending = dict.fromkeys(keys, ABSENT)
         self._commit()
         self._worked += ROW * len(keys)
@@ -305,7 +305,7 @@ class StoreModel:
             self.keys.change(pending)
         # A lease that a put with a TTL has created ends as soon as no key uses it.
         if any(row.own for row in self._leases.values()):
-            used = {each.lease for each in self.keys.now.values()}
+            used = {each.lease for each in self.keys.current.values()}
             self._leases = {lease: row for lease, row in self._leases.items() if lease in used or not row.own}
 
     # -- operations, which take one revision together ------------------------------------------------------
@@ -446,7 +446,7 @@ class StoreModel:
         return version
 
     def _remove(self, key: bytes) -> None:
-        if key in self.keys.now:
+        if key in self.keys.current:
             self._pending[key] = ABSENT
         else:
             # This command created the key, so there is no change.
@@ -465,11 +465,11 @@ class StoreModel:
         return self.keys.revision + bool(self._pending)
 
     def _current(self, key: bytes) -> KeyVersion:
-        return self._pending.get(key) or self.keys.now.get(key, ABSENT)
+        return self._pending.get(key) or self.keys.current.get(key, ABSENT)
 
     def _range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
         self._budget.spend(len(self._pending) // 8)
-        keys = sorted(key for key in {**self.keys.now, **self._pending} if key >= start)
+        keys = sorted(key for key in {**self.keys.current, **self._pending} if key >= start)
         rows = [(key, self._current(key)) for key in keys if end is None or key < end]
         return [(key, version) for key, version in rows if version.value is not None]
 
@@ -482,7 +482,7 @@ class StoreModel:
     def _check(self, key: bytes, condition: Condition | None) -> None:
         modified = self._current(key).modified
         if condition is not None and not _holds(condition.kind, condition.revisions, modified):
-            raise _Undone(ConditionNotMet(self.keys.now.get(key, ABSENT).modified, self.keys.revision))
+            raise _Undone(ConditionNotMet(self.keys.current.get(key, ABSENT).modified, self.keys.revision))
 
     def _compare(self, compare: Compare) -> bool:
         key = compare.key

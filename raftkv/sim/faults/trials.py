@@ -245,7 +245,7 @@ def _log_bytes(server: SimServer) -> int:
 
 def _has_room_in_log(server: SimServer) -> bool:
     node = server.node
-    return node is not None and not (node.replica.node.is_paused or node.database.quota.waits_for)
+    return node is not None and not (node.replica.node.is_paused or node.database.quota.full_log_members)
 
 
 def _leader(core: Sequence[SimServer]) -> SimServer:
@@ -272,7 +272,7 @@ def _has_repeated_batches(leader: SimServer) -> bool:
 
 
 def _accepts_writes(server: SimServer) -> bool:
-    return server.node is not None and server.node.database.write_space.take(1)
+    return server.node is not None and server.node.database.disk_budget.try_consume(1)
 
 
 def _wait_until_fit(sim: Cluster, core: Sequence[SimServer]) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
 
-from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME, ShardAdmin
 from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryClients
 from raftkv.sim.history.groups import HistoryClusters
@@ -54,11 +54,11 @@ class Operators:
         self, is_done: Callable[[], object], what: str, call: Callable[[ShardAdmin, float], Awaitable[object]]
     ) -> None:
         while not is_done():
-            self._live[HOME].ask(what, call)
+            self._live[HOME_GROUP_NAME].ask(what, call)
             await asyncio.sleep(_RETRY_S)
 
     def _is_in_table(self, name: str) -> bool:
-        return (table := self._live[HOME].table) is not None and name in table.groups
+        return (table := self._live[HOME_GROUP_NAME].table) is not None and name in table.groups
 
     async def join(self) -> None:
         """Writes keys to the second cluster that the store has, too.
@@ -74,8 +74,8 @@ class Operators:
             if any(group.machine.store.get_row(key) for key in SETTING_KEYS):
                 workload.write_in(group, Txn([], [Delete(key) for key in SETTING_KEYS], []))
             else:
-                self._live[HOME].ask(
-                    "add g2", lambda admin, deadline: admin.add(SECOND, group.urls, deadline)
+                self._live[HOME_GROUP_NAME].ask(
+                    "add g2", lambda admin, deadline: admin.add_group(SECOND, group.urls, deadline)
                 )
             await asyncio.sleep(_RETRY_S)
         self._world.probes["cluster with a past joined"] += 1
@@ -88,14 +88,14 @@ class Operators:
         await self._ask_until(
             lambda: self._live[SECOND].serving[shard],
             f"move {shard}",
-            lambda admin, deadline: admin.move(shard, SECOND, deadline),
+            lambda admin, deadline: admin.move_shard(shard, SECOND, deadline),
         )
 
     async def remove(self) -> None:
         await self._ask_until(
             lambda: not self._is_in_table(SECOND) and not self._live[SECOND].is_member,
             "remove g2",
-            lambda admin, deadline: admin.remove(SECOND, deadline),
+            lambda admin, deadline: admin.remove_group(SECOND, deadline),
         )
         self.begins_ms = self._world.now_ms
         self._world.probes["group with history removed"] += 1
@@ -103,7 +103,9 @@ class Operators:
     async def restore(self) -> None:
         """Replaces a group by a backup that is a few seconds old."""
         clusters = self._clusters
-        name = self._random.choice([HOME, SECOND] if self._is_in_table(SECOND) else [HOME])
+        name = self._random.choice(
+            [HOME_GROUP_NAME, SECOND] if self._is_in_table(SECOND) else [HOME_GROUP_NAME]
+        )
         old = self._live[name]
         backup = old.backup()
         await self._pause(0.15)
@@ -115,12 +117,12 @@ class Operators:
             urls = {
                 each: group.urls
                 for each, group in self._live.items()
-                if each != HOME and self._is_in_table(each)
+                if each != HOME_GROUP_NAME and self._is_in_table(each)
             }
             await self._ask_until(
                 lambda: new.is_member,
                 "confirm",
-                lambda admin, deadline: admin.confirm(deadline, replace=True, addresses=urls),
+                lambda admin, deadline: admin.confirm_restore(deadline, replace=True, addresses=urls),
             )
         while not all(server.is_open for server in new.servers.values()):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
@@ -129,7 +131,7 @@ class Operators:
 
     async def replace_member(self) -> None:
         """Replaces a member of the first cluster by its spare server, and deletes the old archive."""
-        group = self._live[HOME]
+        group = self._live[HOME_GROUP_NAME]
         *voters, new = group.servers.values()
         old = self._random.choice(voters)
         sizes = group.plan.archives

@@ -16,7 +16,7 @@ from random import Random
 from typing import Any
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.database.sharding.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryClients, Keys, Time
 from raftkv.sim.history.groups import HistoryClusters
@@ -68,7 +68,7 @@ class HistoryRun:
         self.world = clusters.world
         self.groups = clusters.all
         self.model = clusters.model
-        for name in (HOME, SECOND)[: 1 + self.plan.joins]:
+        for name in (HOME_GROUP_NAME, SECOND)[: 1 + self.plan.joins]:
             clusters.live[name] = clusters.create(name)
         self.clients = HistoryClients(clusters)
         self.workload = Workload(clusters, self.clients)

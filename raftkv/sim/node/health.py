@@ -30,10 +30,10 @@ def ailments(server: SimServer, true_warnings: Collection[str] = ()) -> list[str
         found.append("it is a voter, but may not stand for election")
     if node.log.last_index > len(server.durable.entries):
         found.append("its disk lacks entries")
-    if service.lack_of_space:
-        found.append(service.lack_of_space)
+    if service.disk_full_reason:
+        found.append(service.disk_full_reason)
     if service.is_log_stuck:
         found.append("it says that the log is stuck")
-    if not server.node.database.write_space.may_grow:
+    if not server.node.database.disk_budget.may_grow:
         found.append("it rejects writes for lack of space")
     return found

@@ -20,7 +20,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import InvariantBroken, MembershipChange, NodeId, Promote, SnapshotMeta
 from raftkv.database import NodeDatabase
-from raftkv.database.sharding.sharding import OtherGroups
+from raftkv.database.sharding.locator import GroupTransport
 from raftkv.errors import RaftkvError, StartError
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap.initial_members import BootstrapPhase
@@ -77,7 +77,7 @@ class Setup(Protocol):
 
     def prepare(self, machine: KvMachine) -> None: ...
 
-    def other_groups(self, server: SimServer) -> OtherGroups | None: ...
+    def other_groups(self, server: SimServer) -> GroupTransport | None: ...
 
 
 class SimServer:
@@ -558,7 +558,7 @@ class SimEnvironment:
     def create_archive_file(self, path: Path, cluster_id: str) -> ArchiveFile:
         return self._server.archive.open(cluster_id)
 
-    def create_group_transport(self) -> OtherGroups | None:
+    def create_group_transport(self) -> GroupTransport | None:
         return self._server.setup.other_groups(self._server)
 
     def create_front_end(self, database: NodeDatabase) -> FrontEnd:

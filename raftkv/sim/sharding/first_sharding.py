@@ -64,11 +64,13 @@ class FirstShardingRun(SimStore):
             group.network.cut(group.network.links_of(server.name))
 
         while home.table is None or other.name not in home.table.groups:
-            home.ask("add a group", lambda admin, deadline: admin.add(other.name, other.urls[:2], deadline))
+            home.ask(
+                "add a group", lambda admin, deadline: admin.add_group(other.name, other.urls[:2], deadline)
+            )
             await asyncio.sleep(_TIMEOUT_S / 4)
         shard = shard_of_key(random.choice(_KEYS).encode())
         while not other.serving[shard]:
-            home.ask("move a shard", lambda admin, deadline: admin.move(shard, other.name, deadline))
+            home.ask("move a shard", lambda admin, deadline: admin.move_shard(shard, other.name, deadline))
             await asyncio.sleep(_TIMEOUT_S / 4)
 
         for group in self.groups:

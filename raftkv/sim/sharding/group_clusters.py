@@ -20,9 +20,9 @@ from unittest.mock import patch
 from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken, Limits, NodeId
 from raftkv.database import NodeDatabase, large_requests
-from raftkv.database.sharding import restoring
+from raftkv.database.sharding import restore_confirmation
+from raftkv.database.sharding.locator import GroupTransport, ShardLocator
 from raftkv.database.sharding.shard_admin import ShardAdmin
-from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.server.environment import FrontEnd
@@ -157,7 +157,7 @@ class SimGroup(Simulation):
         )
         self.machine = self.new_machine()
         self.prepare(self.machine)
-        self._sharding = Sharding(self.machine)
+        self._sharding = ShardLocator(self.machine)
         super().__init__(
             clusters.seed,
             clusters.only,
@@ -209,7 +209,7 @@ class SimGroup(Simulation):
         database.accounts.set_root_tokens(self.root_tokens)
         return RestFrontEnd(server, self._sockets, config, database)
 
-    def other_groups(self, server: SimServer) -> OtherGroups:
+    def other_groups(self, server: SimServer) -> GroupTransport:
         return HttpGroupTransport(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
 
     def backup(self) -> GroupBackup:
@@ -283,7 +283,9 @@ class Clusters:
         # revision.
         with (
             patch.object(large_requests, "perf_counter", lambda: 0.0),
-            patch.object(restoring, "choose_unused_revision", lambda known, now_s: known + _REVISIONS),
+            patch.object(
+                restore_confirmation, "choose_unused_revision", lambda known, now_s: known + _REVISIONS
+            ),
             closing(self.loop),
         ):
             yield

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from raftkv.database.sharding.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, SimGroup
 from raftkv.state_machine.store.ring import SHARDS
 
@@ -60,7 +60,7 @@ class Restores:
         """
         random = self._world.random
         group = random.choice(list(self._clusters.live.values()))
-        if group.is_member or (group.name == HOME and group.cluster_id and not self.unconfirmed):
+        if group.is_member or (group.name == HOME_GROUP_NAME and group.cluster_id and not self.unconfirmed):
             self._backups[group.name] = group.backup()
         self._world.after(random.expovariate(1 / _BACKUP_EVERY_MS), partial(self._unless_over, self._back_up))
 
@@ -68,13 +68,13 @@ class Restores:
         """Restores some groups, at their old addresses or at new addresses."""
         random = self._world.random
         clusters = self._clusters
-        table = clusters.live[HOME].table
+        table = clusters.live[HOME_GROUP_NAME].table
         known = {} if table is None else table.groups
         names = [name for name in self._backups if name in known and clusters.live[name].is_member]
         if (
             self.unconfirmed
             or not names
-            or not any(clusters.live[name].is_member for name in known if name != HOME)
+            or not any(clusters.live[name].is_member for name in known if name != HOME_GROUP_NAME)
         ):
             return
         for name in random.sample(names, random.randint(1, len(names))):
@@ -97,13 +97,13 @@ class Restores:
             random = self._world.random
             joined = [group for group in live.values() if group.machine.shards is not None]
             named = [group for group in joined if group in self.unconfirmed or random.random() < 0.7]
-            _confirm(live[HOME], {group.name: group for group in named}, replace=True)
+            _confirm(live[HOME_GROUP_NAME], {group.name: group for group in named}, replace=True)
             self._world.after(_CONFIRM_EVERY_MS, self._confirm_replacement)
 
     def _start_copy(self) -> None:
         """Restores all groups as a copy, as for a drill."""
         live = self._clusters.live
-        if live[HOME].is_member:
+        if live[HOME_GROUP_NAME].is_member:
             self._world.tell("", "a copy is restored")
             for name, group in live.items():
                 if group.is_member:
@@ -114,7 +114,7 @@ class Restores:
 
     def _use_copy(self) -> None:
         random = self._world.random
-        home = self.copy[HOME]
+        home = self.copy[HOME_GROUP_NAME]
         if home.is_member:
             self._world.probes["copy used"] += 1
             home.ask("rebalance the copy", lambda admin, deadline: admin.rebalance(deadline))
@@ -139,8 +139,8 @@ class Restores:
 
 
 def _confirm(home: SimGroup, groups: Mapping[str, SimGroup], *, replace: bool) -> None:
-    addresses = {name: group.urls for name, group in groups.items() if name != HOME}
+    addresses = {name: group.urls for name, group in groups.items() if name != HOME_GROUP_NAME}
     home.ask(
         f"confirm {list(addresses)}, replace={replace}",
-        lambda admin, deadline: admin.confirm(deadline, replace=replace, addresses=addresses),
+        lambda admin, deadline: admin.confirm_restore(deadline, replace=replace, addresses=addresses),
     )

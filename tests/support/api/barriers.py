@@ -15,7 +15,7 @@ class HeldBarriers:
     def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
         self._node = node
         self._waiting: list[asyncio.Future[None]] = []
-        monkeypatch.setattr(node.service, "barrier", self._barrier)
+        monkeypatch.setattr(node.service, "read_barrier", self._barrier)
 
     def _barrier(self, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         self._waiting.append(asyncio.get_running_loop().create_future())

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.sharding.mover import Mover
+from raftkv.database.sharding.mover import ShardMover
 from raftkv.server.sharding.group_transport import HttpGroupTransport
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.client import Connection, Reply, request_bytes
@@ -76,8 +76,8 @@ class Groups:
 
         async def settle() -> None:
             admin = self.home.service.database.shard_admin
-            mover = Mover(admin.groups, admin.table, admin.change_table)
-            while await mover.round():
+            mover = ShardMover(admin.get_group_clients, admin.get_table, admin.change_table)
+            while await mover.run_round():
                 # A real node wakes its watches when its shards change.
                 for node in (self.home, self.other):
                     node.service.hub.send_heartbeat()

@@ -21,7 +21,7 @@ class Behind(FakeService):
                 await super().propose(self.missed.pop(0))
         self.staleness = 0.0
 
-    async def barrier(self, deadline: float, *, by_lease: bool = False) -> None:
+    async def read_barrier(self, deadline: float, *, by_lease: bool = False) -> None:
         await self._catch_up()
 
     async def propose(self, command: bytes, deadline: float = 0.0) -> object:

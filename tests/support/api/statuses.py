@@ -7,7 +7,7 @@ from typing import Any, cast
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.consensus.types import NodeId
-from raftkv.database.status import Conditions
+from raftkv.database.status import HealthIndicators
 from raftkv.server.warnings import bootstrap_warnings, collect_warnings
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -55,7 +55,7 @@ LEADER_STATUS: dict[str, Any] = {
     "dropped_messages": {"n2": 0, "n3": 9},
     "peers": {"n2": {"match_index": 12}, "n3": {"match_index": 5}},
 }
-_HEALTHY: Conditions = {
+_HEALTHY: HealthIndicators = {
     "node": NodeId("n1"),
     "alarm": None,
     "etcd_alarms": {},
@@ -71,7 +71,7 @@ _HEALTHY: Conditions = {
 
 def warnings_with(fields: dict[str, Any]) -> dict[str, str]:
     """The warnings of a node that is healthy, except for what ``fields`` of its status say."""
-    status = cast(Conditions, _HEALTHY | fields)
+    status = cast(HealthIndicators, _HEALTHY | fields)
     return bootstrap_warnings(status["node"], fields.get("waiting_for", {})) | collect_warnings(status)
 
 

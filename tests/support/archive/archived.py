@@ -79,14 +79,16 @@ class Archived(Driven):
     async def values(
         self, revision: int, start: bytes = b"\x01", end: bytes | None = None
     ) -> dict[bytes, bytes]:
-        return {key: item.value for key, item in (await self.view(revision, start, end).page(None)).items}
+        return {
+            key: item.value for key, item in (await self.view(revision, start, end).read_page(None)).items
+        }
 
     async def watched(self, after: int, start: bytes = b"\x01", end: bytes | None = None) -> list[Change]:
         found, more = [], True
         with Watch(self.hub, start, end, after, self.archive) as watch:
             while more:
-                await watch.load()
-                changes, more = watch.pull()
+                await watch.prefetch_from_archive()
+                changes, more = watch.pull_changes()
                 found += changes
         return found
 

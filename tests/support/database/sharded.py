@@ -11,9 +11,9 @@ import pytest
 
 from raftkv.database import Database
 from raftkv.database.sharding.groups import GroupClient
-from raftkv.database.sharding.mover import Mover
-from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
-from raftkv.database.types import GroupApi
+from raftkv.database.sharding.mover import ShardMover
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME, ShardAdmin
+from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.state_machine.commands.commands import UserCommand
 from raftkv.state_machine.engine.machine import KvMachine
@@ -50,7 +50,7 @@ class Link:
             raise NoQuorum(f"another cluster is at {address}")
         try:
             async with asyncio.timeout_at(deadline):
-                result = await store.admins[address].own.call(method, *arguments, deadline=deadline)
+                result = await store.admins[address].rpc_handler.call(method, *arguments, deadline=deadline)
         except TimeoutError:
             raise NoQuorum("no response in time") from None
         await asyncio.sleep(0)
@@ -62,7 +62,7 @@ class Link:
 class ShardedStore:
     """``services`` and ``admins``: by address, which at first is the group's name."""
 
-    def __init__(self, names: Sequence[str] = (HOME, "g2", "g3")) -> None:
+    def __init__(self, names: Sequence[str] = (HOME_GROUP_NAME, "g2", "g3")) -> None:
         self.services: dict[str, FakeService] = {}
         self.admins: dict[str, ShardAdmin] = {}
         self.fails = lambda: False
@@ -99,7 +99,7 @@ class ShardedStore:
             address, FakeService(machine=machine, cluster_id=cluster_id, previous_cluster_ids=backup.clusters)
         )
 
-    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupRpcChannel:
         return Link(self, urls[0], identity)
 
     @property
@@ -109,28 +109,28 @@ class ShardedStore:
     async def begin(self) -> None:
         """All groups join, and the home cluster owns all shards."""
         for name in list(self.services)[1:]:
-            await self.admins[HOME].add(name, [name], self.deadline)
+            await self.admins[HOME_GROUP_NAME].add_group(name, [name], self.deadline)
 
-    def mover(self, home: str = HOME) -> Mover:
+    def mover(self, home: str = HOME_GROUP_NAME) -> ShardMover:
         """``home``: its address. Calls to it can be lost, too."""
         admin = self.admins[home]
-        return Mover(
-            lambda: admin.groups() | {HOME: GroupClient(Link(self, home, None))},
-            admin.table,
+        return ShardMover(
+            lambda: admin.get_group_clients() | {HOME_GROUP_NAME: GroupClient(Link(self, home, None))},
+            admin.get_table,
             admin.change_table,
         )
 
     @property
     def table(self) -> ShardOwnerTable:
-        table = self.admins[HOME].table()
+        table = self.admins[HOME_GROUP_NAME].get_table()
         assert table is not None
         return table
 
-    async def settle(self, home: str = HOME) -> None:
+    async def settle(self, home: str = HOME_GROUP_NAME) -> None:
         """Have the mover at this address move what shall move."""
         mover = self.mover(home)
         for _ in range(_MAX_ROUNDS):
-            if not await mover.round():
+            if not await mover.run_round():
                 return
         raise AssertionError(f"shards still move: {[each for each in self.table.owners if each.target]}")
 
@@ -170,14 +170,14 @@ class ShardedStore:
 
 async def move(store: ShardedStore, to: str) -> None:
     """Move the shard of ``KEY``."""
-    await store.admins[HOME].move(SHARD, to, store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(SHARD, to, store.deadline)
     await store.settle()
     assert store.owners(SHARD) == [to]
 
 
 def before_each(store: ShardedStore, name: str, method: str, do: Any) -> None:
     """``await do(*arguments)`` before each call of ``method`` of a group."""
-    own = store.admins[name].own
+    own = store.admins[name].rpc_handler
     call = own.call
 
     async def changed(called: str, *arguments: Any, deadline: float) -> Any:

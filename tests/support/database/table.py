@@ -9,7 +9,7 @@ from math import inf
 from typing import Any
 
 from raftkv.database import AcquireRequest, NodeDatabase
-from raftkv.database.rejections import REJECTIONS, rejection
+from raftkv.database.rejections import REJECTION_TYPES, rejection_to_error
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
@@ -64,11 +64,11 @@ class Table:
         self.catch_up()
         self.commands.append(command)
         result = self.apply(command)
-        if isinstance(result, REJECTIONS):
-            raise rejection(result)
+        if isinstance(result, REJECTION_TYPES):
+            raise rejection_to_error(result)
         return result
 
-    async def barrier(self, deadline: float) -> None:
+    async def read_barrier(self, deadline: float) -> None:
         self.barriers += 1
         if self.failure is not None:
             raise self.failure

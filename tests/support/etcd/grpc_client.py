@@ -11,7 +11,7 @@ import pytest
 
 import raftkv.etcd.api.server  # noqa: F401 - declares the methods
 from raftkv.etcd.api.calls import GRPC_METHODS
-from raftkv.etcd.formats.messages import class_of
+from raftkv.etcd.formats.messages import get_message_class
 from tests.support.waiting import DEADLINE_S
 
 METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items() if not each.is_probe}
@@ -21,7 +21,7 @@ _PHYSICAL = b"\x10\x01"  # a field that raftkv doesn't declare: etcd responds wh
 def message_types(name: str) -> tuple[str, Any, Any]:
     """The path of one of etcd's methods, such as "Put", and the classes of its request and response."""
     method = METHODS[name]
-    return method.grpc_path, class_of(method.request), class_of(method.response)
+    return method.grpc_path, get_message_class(method.request_type), get_message_class(method.response_type)
 
 
 class Grpc:

@@ -10,16 +10,16 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from raftkv.base.cluster_id import FORWARDED
-from raftkv.database.sharding.sharding import Forwarded
+from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.errors import Outcome
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 from tests.support.virtual_time import advance
 
 OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
 OF_USER = {FORWARDED: "10.0.0.7", "Authorization": "Bearer of-a-user"}
-PUT = Forwarded("PUT", "/v1/kv/a", OF_USER, b"1")
-GET = Forwarded("GET", "/v1/kv/a", OF_USER, b"", is_repeatable=True)
-REPEATABLE = PUT._replace(is_repeatable=True)
+PUT = ForwardedRequest("PUT", "/v1/kv/a", OF_USER, b"1")
+GET = ForwardedRequest("GET", "/v1/kv/a", OF_USER, b"", is_idempotent=True)
+REPEATABLE = PUT._replace(is_idempotent=True)
 _CODES = {401: "unauthenticated", 409: "key_released", 503: "no_quorum"}
 
 

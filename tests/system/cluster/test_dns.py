@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.sharding.sharding import Forwarded
+from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from tests.support.cluster.harness import Cluster, Node, running
 
@@ -82,7 +82,7 @@ async def slow_names(cluster: Cluster, name_server: NameServer) -> None:
     second.start()
 
     connections = GroupConnectionPool(None, 4)
-    request = Forwarded("GET", "/livez", {}, b"", is_repeatable=False)
+    request = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=False)
     # The second connection has less time than a lookup takes.
     for timeout_s in (60, 9):
         response = await connections.send_request(f"http://n1.test:{first.port}", request, timeout_s)

@@ -50,7 +50,7 @@ ROWS: list[tuple[str, dict[str, Any], str]] = [
 
 @pytest.fixture(autouse=True)
 def _accounts(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.database.auth.passwords._N", 2)
+    monkeypatch.setattr("raftkv.database.auth.passwords._SCRYPT_N", 2)
     for name, (kind, key) in USERS.items():
         rpc("RoleAdd", name=name)
         rpc("RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": key + b"z"})
@@ -168,7 +168,7 @@ def test_a_lease_is_checked_once(node: RestNode, rpc: Grpc, monkeypatch: pytest.
     rpc("AuthEnable")
     log_in(rpc, "writer")
     checked: list[tuple[object, ...]] = []
-    monkeypatch.setattr(node.service.database, "leased_keys", lambda *keys: checked.append(keys) or [])
+    monkeypatch.setattr(node.service.database, "iter_leased_keys", lambda *keys: checked.append(keys) or [])
     rpc("Txn", success=[{"request_put": {"key": b"k%d" % at, "lease": 1}} for at in range(9)])
     assert len(checked) == len(set(checked)) > 0
     assert not [start for _, start, end in checked if start <= b"k1" < (end or b"z")], (

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from raftkv import Client
-from raftkv.database.auth.accounts import CHANGED
+from raftkv.database.auth.accounts import CHANGE_MARKER_KEY
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.operations import Put, Txn
@@ -72,7 +72,7 @@ def test_changes_take_no_revision(node: RestNode, rpc: Grpc) -> None:
     for _ in range(2):
         rpc("UserGrantRole", user="ada", role="app")
     assert (node.store.revision, rpc("AuthStatus").authRevision) == (1, 4)
-    node.run(node.service.propose(encode(Txn([], [Put(CHANGED, b"")], []))))
+    node.run(node.service.propose(encode(Txn([], [Put(CHANGE_MARKER_KEY, b"")], []))))
     assert node.store.revision == 2, "an older log gives the same revisions as before"
 
 

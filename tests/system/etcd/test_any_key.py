@@ -40,7 +40,9 @@ def test_responses_checksums_and_snapshots_equal_those_of_etcd(tmp_path: Path) -
         assert new.send("/v1/users/ada", {}, "PUT")[0] == 201
         old.etcdctl("snapshot", "save", str(from_etcd))
         new.etcdctl("snapshot", "save", str(from_raftkv))
-    own, expected = (list(EtcdSnapshot(each.read_bytes()).versions()) for each in (from_raftkv, from_etcd))
+    own, expected = (
+        list(EtcdSnapshot(each.read_bytes()).iter_versions()) for each in (from_raftkv, from_etcd)
+    )
     assert own == expected
 
 

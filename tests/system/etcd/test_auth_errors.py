@@ -105,7 +105,7 @@ def outcomes(rpc: Grpc) -> list[str]:
 
 @pytest.fixture(autouse=True)
 def _cheap_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.database.auth.passwords._N", 2)
+    monkeypatch.setattr("raftkv.database.auth.passwords._SCRYPT_N", 2)
 
 
 def test_the_errors_are_those_of_etcd(tmp_path: Path, rpc: Grpc) -> None:

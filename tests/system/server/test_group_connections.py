@@ -12,7 +12,7 @@ import pytest
 from raftkv.cli.admin.certificates import TrialCa
 from raftkv.client.http.proxies import Proxy
 from raftkv.client.http.transport import NoReply, NotSent
-from raftkv.database.sharding.sharding import Forwarded
+from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from tests.support.server.other_group import GET, PUT, Node
 from tests.support.waiting import DEADLINE_S, until
@@ -32,7 +32,7 @@ async def connections() -> AsyncIterator[GroupConnectionPool]:
     await connections.close()
 
 
-async def body_of(connections: GroupConnectionPool, node: Node, request: Forwarded) -> bytes:
+async def body_of(connections: GroupConnectionPool, node: Node, request: ForwardedRequest) -> bytes:
     with closing(await connections.send_request(node.url, request, DEADLINE_S)) as response:
         return await response.read()
 

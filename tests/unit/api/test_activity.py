@@ -96,7 +96,7 @@ async def test_calls_on_a_socket_count(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url) as client:
         for number in range(20):
             await client.put(f"a/{number}", "v")
-        assert node.service.histograms.websocket_calls
+        assert node.service.metrics.websocket_calls
         assert (await client.nodes.activity())["prefixes"] == {"a/": 20}
 
 

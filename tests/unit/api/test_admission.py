@@ -90,7 +90,7 @@ def test_a_slow_check_of_credentials_leaves_time_to_catch_up(
         time_left_s.append(deadline - asyncio.get_running_loop().time())
 
     monkeypatch.setattr(HttpCredentials, "find_user", find_slowly)
-    monkeypatch.setattr(node.service, "barrier", barrier)
+    monkeypatch.setattr(node.service, "read_barrier", barrier)
     with Connection(node) as client:
         assert client.request("GET", "/v1/status", [("Authorization", "Basic YTpi")]).status == 401
     assert min(time_left_s) > 0

@@ -100,7 +100,7 @@ def test_a_bug_while_a_response_is_sent_is_logged(
     client.send(PUT)
     assert client.is_closed()
     assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Response failed"]
-    assert node.service.histograms.errors == {"internal": 1}
+    assert node.service.metrics.errors == {"internal": 1}
 
 
 # -- the client leaves -------------------------------------------------------------------------------------

@@ -106,7 +106,7 @@ def test_a_node_that_is_behind_does_not_blame_the_quorum(node: RestNode, client:
 
 
 def test_a_node_that_cannot_write_its_log_names_the_full_disk(node: RestNode, client: Connection) -> None:
-    node.service.lack_of_space = "The disk of n1 is full"
+    node.service.disk_full_reason = "The disk of n1 is full"
     node.service.barrier_error = NoQuorum("too late")
     reply = client.request("GET", "/readyz")
     assert (reply.status, reply.json["status"]) == (503, "disk full")

@@ -243,7 +243,7 @@ def test_large_responses_need_memory_when_they_are_ready(
     body = (
         b'{"then": [{"put": {"key": "a", "value": ""}}, {"get": {"key": "k"}}]}' if method == "POST" else None
     )
-    step = getattr(node.service, name := "propose" if body else "barrier")
+    step = getattr(node.service, name := "propose" if body else "read_barrier")
 
     async def wait(*arguments: object, **options: object) -> object:
         node.budget.add(LIMITS.max_buffer_bytes)

@@ -215,5 +215,5 @@ def test_accounts_are_deleted_although_that_exceeds_the_work_budget(node: RestNo
         assert await known.delete_user("u0", deadline=inf)
 
     node.run(check())
-    assert not [user for user in known.users() if "reader" in user.roles]
-    assert not [token for token in known.tokens() if token.user == "u0"]
+    assert not [user for user in known.iter_users() if "reader" in user.roles]
+    assert not [token for token in known.iter_tokens() if token.user == "u0"]

@@ -78,7 +78,7 @@ def test_an_unexpected_exception_is_logged_and_its_outcome_unknown(
         assert reply.json["outcome"] == "unknown"
         assert "secret" not in reply.body.decode()
     assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Request failed"] * 4
-    assert node.service.histograms.errors == {"internal": 4}
+    assert node.service.metrics.errors == {"internal": 4}
     node.service.propose_error = None
     assert client.request("PUT", "/v1/kv/a", body=b"v").status == 201, "the connection goes on"
 

@@ -7,7 +7,7 @@ from tests.support.api.node import RestNode
 
 
 def fill(node: RestNode, *, is_freeing: bool) -> None:
-    node.service.database.write_space.renew(0, 3, 0, is_freeing=is_freeing)
+    node.service.database.disk_budget.refill(0, 3, 0, is_freeing=is_freeing)
 
 
 def test_a_write_without_space_gets_507_after_another_look_and_a_delete_works(node: RestNode) -> None:
@@ -25,7 +25,7 @@ def test_a_write_without_space_gets_507_after_another_look_and_a_delete_works(no
 
 def test_the_error_names_a_minority_that_lacks_space(node: RestNode, client: Connection) -> None:
     fill(node, is_freeing=False)
-    node.service.database.write_space.shortage = "there is no free disk space on n2"
+    node.service.database.disk_budget.shortage_reason = "there is no free disk space on n2"
     reply = client.request("PUT", "/v1/kv/a?timeout=1s", body=b"v")
     assert reply.json["detail"].startswith("there is no free disk space on n2: delete keys")
 
@@ -37,7 +37,7 @@ def test_a_write_waits_for_space_that_is_being_freed(node: RestNode) -> None:
         node.wait(lambda: len(node.service.timeouts_ms) == 1)  # it has seen all that was done before
         assert not node.service.commands
         fill(node, is_freeing=True)
-        node.service.database.write_space.renew(1 << 20, 3, 0, is_freeing=False)
+        node.service.database.disk_budget.refill(1 << 20, 3, 0, is_freeing=False)
         assert client.reply().status == 201
 
 

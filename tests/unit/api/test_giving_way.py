@@ -15,8 +15,8 @@ import pytest
 from raftkv.api.http.cursors import Cursor
 from raftkv.api.rest import rollback
 from raftkv.archive import range_gaps
-from raftkv.database.history.moments import Moment
-from raftkv.database.history.reading import KeyQuestion, PageQuestion
+from raftkv.database.history.point_in_time import PointInTime
+from raftkv.database.history.reading import KeyQuery, PageQuery
 from tests.support.api.accounts import create_accounts
 from tests.support.api.client import Reply
 from tests.support.api.history import Store
@@ -102,7 +102,7 @@ def test_a_user_learns_no_name_of_a_foreign_key(
     monkeypatch.setattr(range_gaps, "_MAX_LEASED_GAPS", 1)
     user = create_accounts(store.nodes[0]).headers["elsewhere"]
     good = store.set("other/{k}", "good")
-    moments = (Moment(store.now_ms),)
+    moments = (PointInTime(store.now_ms),)
     for key in foreign:
         store.set(key if key == "other/" else f"{key}/secret", "session", ttl="1h")
     store.set("other/{k}", "bad")
@@ -115,10 +115,10 @@ def test_a_user_learns_no_name_of_a_foreign_key(
     ask = partial(store.ask, headers=user)
     replies: list[Reply] = []
     for question in (
-        *(PageQuestion(b"other/", b"other0", each, 1) for each in (moments, ())),
-        PageQuestion(b"other/", b"other0", moments, 9, reverse=True),
-        PageQuestion(b"other/", b"other0", moments, 9, changed_only=True),
-        KeyQuestion(b"other/{k}", None, 2),
+        *(PageQuery(b"other/", b"other0", each, 1) for each in (moments, ())),
+        PageQuery(b"other/", b"other0", moments, 9, reverse=True),
+        PageQuery(b"other/", b"other0", moments, 9, changed_only=True),
+        KeyQuery(b"other/{k}", None, 2),
     ):
         replies.append(ask("POST /v1/history/part", msgspec.msgpack.encode(question)))
     assert {each.status for each in replies} == {200}

@@ -20,14 +20,14 @@ def test_a_node_that_has_started_alone_answers_in_time(
     """Otherwise its client gives up before it learns the reason."""
     node = RestNode(loop, root_token=root_token)
     reader, accounts = create_accounts(node).headers["reader"], node.service.database.accounts
-    node.service.staleness, accounts._is_settled, accounts.is_open = None, False, False
+    node.service.staleness, accounts._is_caught_up, accounts.allows_anonymous = None, False, False
     allowed_s = []
 
     async def barrier(deadline: float, *, by_lease: bool = False) -> None:
         allowed_s.append(deadline - asyncio.get_running_loop().time())
         raise NoQuorum("no quorum")
 
-    monkeypatch.setattr(node.service, "barrier", barrier)
+    monkeypatch.setattr(node.service, "read_barrier", barrier)
     with Connection(node) as client:
         reply = client.request("GET", "/v1/kv/k?timeout=2s&consistency=stale", reader)
     node.close()

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftkv.base.certificate_names import NODE_URI, common_name
 from raftkv.database.auth import passwords
-from raftkv.database.auth.accounts import Accounts as Stored
+from raftkv.database.auth.accounts import AccountStore as Stored
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.errors import NoQuorum, TooManyLogins
 from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
@@ -56,7 +56,7 @@ def test_a_deleted_token_ends_at_once(secured: RestNode, client: Connection, acc
     reader = accounts.headers["reader"]
     for _ in range(3):
         assert get(client, reader) == 200
-    (token,) = (each for each in stored(secured).tokens() if each.user == "reader")
+    (token,) = (each for each in stored(secured).iter_tokens() if each.user == "reader")
     secured.run(stored(secured).delete_token(token.id, deadline=inf))
     for _ in range(2):
         assert get(client, reader) == 401
@@ -124,13 +124,13 @@ def test_passwords(
     client: Connection, secured: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checks: list[str] = []
-    matches = passwords.matches
+    matches = passwords.verify_password
 
     def counted(password: str, hashed: str) -> bool:
         checks.append(password)
         return matches(password, hashed)
 
-    monkeypatch.setattr(passwords, "matches", counted)
+    monkeypatch.setattr(passwords, "verify_password", counted)
     monkeypatch.setattr(passwords, "_DUMMY_HASH", HASHED)
     for _ in range(3):
         assert get(client, basic("reader", PASSWORD)) == 200
@@ -143,7 +143,7 @@ def test_passwords(
         ("x" * 999, ""),
     ):
         assert get(client, basic(user, password)) == 401
-    hashed = passwords.hashed("new one")
+    hashed = passwords.hash_password("new one")
     secured.run(stored(secured).put_user("reader", roles=None, password=hashed, deadline=inf))
     assert get(client, basic("reader", PASSWORD)) == 401
     assert get(client, basic("reader", "new one")) == 200
@@ -168,7 +168,7 @@ def test_the_root_token_as_a_password_needs_no_quorum(
     async def catch_up(deadline: float) -> None:
         raise NoQuorum("no leader")
 
-    monkeypatch.setattr(stored(secured), "are_known", lambda for_write: False)
+    monkeypatch.setattr(stored(secured), "can_check_credentials", lambda for_write: False)
     monkeypatch.setattr(stored(secured), "catch_up", catch_up)
     assert client.request("GET", "/v1/kv/k?consistency=stale", basic("root", ROOT_TOKEN)).status == 200
 
@@ -178,7 +178,7 @@ def test_failed_logins_are_throttled(
 ) -> None:
     """... for this user and address only. Who is logged in stays so."""
     assert get(client, basic("reader", PASSWORD)) == 200
-    monkeypatch.setattr(passwords, "matches", lambda password, hashed: password == PASSWORD)
+    monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: password == PASSWORD)
     statuses = [get(client, basic("reader", f"guess {number}")) for number in range(12)]
     assert statuses == [401] * 10 + [429] * 2
     reply = client.request("GET", "/v1/kv/k", basic("reader", "guess"))
@@ -198,7 +198,7 @@ def test_an_open_cluster_ignores_credentials(client: Connection, secured: RestNo
         for headers in ([], accounts.headers["writer"], accounts.invalid["garbage"]):
             for _ in range(3):
                 assert get(open_client, headers) == 200
-        node.run(stored(node).require_everywhere(inf))
+        node.run(stored(node).set_auth_required(inf))
         for _ in range(3):
             assert get(open_client, []) == 401
             assert get(open_client, accounts.invalid["garbage"]) == 401
@@ -213,13 +213,13 @@ def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop, monkeypatch: 
     node = RestNode(loop)
     node.service.staleness = None
     node.store.put(b"k", b"v", None)
-    barrier = node.service.barrier
+    barrier = node.service.read_barrier
 
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
-        monkeypatch.setattr(node.service, "barrier", barrier)
-        await stored(node).require_everywhere(inf)
+        monkeypatch.setattr(node.service, "read_barrier", barrier)
+        await stored(node).set_auth_required(inf)
 
-    monkeypatch.setattr(node.service, "barrier", catch_up)
+    monkeypatch.setattr(node.service, "read_barrier", catch_up)
     with Connection(node) as client:
         assert get(client, []) == 401
     node.close()
@@ -243,18 +243,20 @@ def test_a_node_that_was_away_learns_of_tokens_first(
 
     for _ in range(2):  # the second time, the login is remembered
         assert status(user) == 200
-    barrier, secured.service.staleness = secured.service.barrier, staleness
-    monkeypatch.setattr(stored(secured), "_is_settled", staleness is not None)  # it was restarted, or cut off
+    barrier, secured.service.staleness = secured.service.read_barrier, staleness
+    monkeypatch.setattr(
+        stored(secured), "_is_caught_up", staleness is not None
+    )  # it was restarted, or cut off
 
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
-        monkeypatch.setattr(secured.service, "barrier", barrier)
+        monkeypatch.setattr(secured.service, "read_barrier", barrier)
         secured.service.staleness = 0.0
         await stored(secured).delete_user("everywhere", deadline=inf)
         created.append(
             (await stored(secured).create_token("admin", ttl_s=None, description="", deadline=inf))[1]
         )
 
-    monkeypatch.setattr(secured.service, "barrier", catch_up)
+    monkeypatch.setattr(secured.service, "read_barrier", catch_up)
     assert status() == 401
     assert client.request("GET", "/v1/status", bearer(ROOT_TOKEN)).status == 200
     assert not created, "these don't depend on users"
@@ -340,7 +342,7 @@ def test_nothing_gets_in_by_chance(
 @pytest.fixture
 def guarded(secured: RestNode, monkeypatch: pytest.MonkeyPatch) -> RestNode:
     """A node that rejects each password at once, however many are tried."""
-    monkeypatch.setattr(passwords, "matches", lambda password, hashed: False)
+    monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
     monkeypatch.setattr(passwords, "_MAX_FAILURES", 1_000_000)
     return secured
 
@@ -364,13 +366,13 @@ def test_credentials_can_become_optional_again(loop: MemoryLoop) -> None:
 
 
 async def test_one_address_can_not_try_many_users(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passwords, "matches", lambda password, hashed: False)
-    checks = passwords.PasswordChecks()
+    monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
+    checks = passwords.PasswordVerifier()
     for number in range(100):
-        assert not await checks.check(("1.2.3.4", str(number)), "", "")
+        assert not await checks.verify(("1.2.3.4", str(number)), "", "")
     with pytest.raises(TooManyLogins):
-        await checks.check(("1.2.3.4", "another"), "", "")
-    assert not await checks.check(("1.2.3.5", "another"), "", "")
+        await checks.verify(("1.2.3.4", "another"), "", "")
+    assert not await checks.verify(("1.2.3.5", "another"), "", "")
 
 
 @pytest.mark.usefixtures("accounts")

@@ -35,12 +35,12 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
     put_role("one", 1)
     put_role("empty", 0)
     give(*full, "empty")
-    changes = accounts.changes
+    changes = accounts.change_count
     with pytest.raises(TooCostly, match="user ann would have 3001 permissions"):
         give(*full, "one")
     with pytest.raises(TooCostly, match="user ann would have 3001 permissions"):
         put_role("empty", 1)
-    assert accounts.changes == changes
+    assert accounts.change_count == changes
     put_role("one", 2)
     put_role("full0", 1)
     put_role("empty", 1)

@@ -121,7 +121,7 @@ def test_a_node_that_has_not_seen_a_deletion_yet_looks_again(
     async def barrier(deadline: float) -> None:
         full.store.delete(b"k")
 
-    monkeypatch.setattr(full.service, "barrier", barrier)
+    monkeypatch.setattr(full.service, "read_barrier", barrier)
     with Connection(full) as client:
         assert client.request("PUT", "/v1/kv/a", body=b"v" * 200).status == 201
 

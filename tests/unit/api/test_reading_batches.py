@@ -51,7 +51,7 @@ def test_it_reads_after_the_confirmation(node: RestNode, monkeypatch: pytest.Mon
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
         node.store.put(b"k", b"late", None)
 
-    monkeypatch.setattr(node.service, "barrier", catch_up)
+    monkeypatch.setattr(node.service, "read_barrier", catch_up)
     assert batch(node, [GET]).json["results"][0]["get"]["item"]["value"] == "late"
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftkv.database.auth.permissions import Action, permission_text
-from raftkv.database.history.moments import NOW, Moment
-from raftkv.database.history.reading import PageQuestion
+from raftkv.database.auth.permissions import Action, format_permission
+from raftkv.database.history.point_in_time import NOW, PointInTime
+from raftkv.database.history.reading import PageQuery
 from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE
 from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_KEY
 from tests.support.api.accounts import create_accounts
@@ -32,7 +32,7 @@ BOUNDS = [*RESERVED, FIRST_KEY, FIRST_KEY + b"\0", b"a", b"\xff"]
 
 def test_the_permission_for_any_range_has_a_text_without_reserved_keys() -> None:
     for start, end in product(BOUNDS, [*BOUNDS, None]):
-        text = permission_text([Action.READ], start, end)
+        text = format_permission([Action.READ], start, end)
         assert not any(each.decode() in text for each in (ACCOUNTS_PREFIX, LOCK, ELECTION, SERVICE))
 
 
@@ -43,8 +43,8 @@ def test_a_range_that_ends_at_a_reserved_key_is_denied(
     store = Store(loop, tmp_path, is_sharded=is_sharded)
     reader = create_accounts(store.nodes[0]).headers["reader"]
     del store.nodes[1:]
-    for end, moment in product(RESERVED, (NOW, Moment(revision=1))):
-        body = msgspec.msgpack.encode(PageQuestion(b"a", end, (moment,), 5, False, False))
+    for end, moment in product(RESERVED, (NOW, PointInTime(revision=1))):
+        body = msgspec.msgpack.encode(PageQuery(b"a", end, (moment,), 5, False, False))
         denied = store.ask("POST /v1/history/part", body, reader)
         assert (denied.status, denied.json["permission"]) == (403, "read:a..a")
         assert store.ask("POST /v1/history/part", body).status in (200, 400, 410)

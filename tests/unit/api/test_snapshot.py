@@ -128,7 +128,7 @@ def test_it_begins_after_the_barrier(node: RestNode, monkeypatch: pytest.MonkeyP
     async def barrier(deadline: float, *, by_lease: bool) -> None:
         node.store.put(b"late", b"", None)
 
-    monkeypatch.setattr(node.service, "barrier", barrier)
+    monkeypatch.setattr(node.service, "read_barrier", barrier)
     with asked(node) as answer:
         assert read_back(answer.read())[1].store.get(b"late") is not None
 
@@ -142,7 +142,7 @@ def test_requests_that_wait_for_a_quorum_do_not_count_as_backups(
         await all_wait.wait()
         raise NoQuorum("no quorum")
 
-    monkeypatch.setattr(node.service, "barrier", barrier)
+    monkeypatch.setattr(node.service, "read_barrier", barrier)
     with ExitStack() as stack:
         clients = [stack.enter_context(Connection(node)) for _ in range(LIMITS.max_backups + 1)]
         for client in clients:
@@ -245,7 +245,7 @@ def test_a_fault_on_the_way_is_no_end(
         assert answer.status == 200
         cut_off(answer)
     assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Backup failed"]
-    assert node.service.histograms.errors == {"internal": 1}
+    assert node.service.metrics.errors == {"internal": 1}
     assert not node.store._open_snapshots
 
 

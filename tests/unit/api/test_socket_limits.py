@@ -47,7 +47,7 @@ def test_an_invalid_message_closes_the_socket_with_a_reason(node: RestNode, name
         code, reason = socket.closing() or (0, "")
     assert (code, expected in reason) == (1003, True), reason
     assert node.is_idle
-    assert "internal" not in node.service.histograms.errors
+    assert "internal" not in node.service.metrics.errors
 
 
 def test_text_is_refused(node: RestNode) -> None:
@@ -107,7 +107,7 @@ def test_busy_sockets_take_turns(node: RestNode, loop: MemoryLoop, monkeypatch: 
     async def barrier(deadline: float, *, by_lease: bool = False) -> None:
         began_s.append(loop.time())
 
-    monkeypatch.setattr(node.service, "barrier", barrier)
+    monkeypatch.setattr(node.service, "read_barrier", barrier)
     with ExitStack() as stack:
         sockets = [stack.enter_context(Socket(node)) for _ in range(12)]
         sent = [socket.begin_many(64, "GET", "/v1/kv/k") for socket in sockets]

@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from raftkv.database.auth.usage import Usage, UserLimits
+from raftkv.database.auth.usage import UsageLimiter, UserLimits
 from raftkv.errors import UserLimit
 from tests.support.api.accounts import ROOT_TOKEN, Accounts, create_accounts
 from tests.support.api.client import Connection
@@ -35,13 +35,13 @@ def limit(node: RestNode, user: str, **limits: int) -> None:
 
 
 def test_requests_are_allowed_at_a_rate() -> None:
-    usage = Usage()
+    usage = UsageLimiter()
     usage.limits = UserLimits(requests_per_s=8)
     for now_s, allowed in ((5.0, 8), (5.125, 1), (5.1875, 0), (5.25, 1), (60.0, 8)):
         for _ in range(allowed):
-            usage.request("a", now_s)
+            usage.admit_request("a", now_s)
         with pytest.raises(UserLimit) as caught:
-            usage.request("a", now_s)
+            usage.admit_request("a", now_s)
         assert caught.value.retry_after_ms in (62, 125)
 
 
@@ -78,7 +78,7 @@ def test_connections_count_while_they_last(node: RestNode, accounts: Accounts) -
                 assert first.request("GET", "/v1/kv/k", reader).status == 200
                 assert second.request("GET", "/v1/kv/k", reader).status == 200
                 assert third.request("GET", "/v1/kv/k", reader).status == 429
-        usage = node.service.database.accounts.usage("reader")
+        usage = node.service.database.accounts.get_usage("reader")
         assert usage is not None
         node.wait(lambda: len(usage._connections) == 1)
         assert third.request("GET", "/v1/kv/k", reader).status == 200
@@ -97,8 +97,8 @@ def test_watches_count_while_they_last(node: RestNode, accounts: Accounts) -> No
         for path in ("/v1/watch?key=k", "/v1/kv/k?wait=1ms", "/v1/services/k?watch=true"):
             assert client.request("GET", path, watcher).json["code"] == "user_limit"
         stream.close()
-        usage = node.service.database.accounts.usage("watcher")
+        usage = node.service.database.accounts.get_usage("watcher")
         assert usage is not None
-        node.wait(lambda: not usage._watches)
+        node.wait(lambda: not usage._watch_count)
         for _ in range(2):
             assert client.request("GET", "/v1/kv/k?wait=1ms", watcher).status == 304

@@ -198,7 +198,7 @@ def test_a_service_that_refuses_at_once(
     def refuse(*_: Any, **__: Any) -> Any:
         raise error
 
-    monkeypatch.setattr(node.service, "barrier", refuse)
+    monkeypatch.setattr(node.service, "read_barrier", refuse)
     with Connection(node) as client:
         reply = client.request("GET", "/v1/kv/a")
         assert (reply.status, reply.json["code"]) == (status, code)

@@ -337,7 +337,7 @@ def test_a_mistake_cuts_it_off(
         stream.chunk()
     node.wait(lambda: not len(node.service.hub))
     assert "Stream failed" in [line["event"] for line in log_lines]
-    assert node.service.histograms.errors == {"internal": 1}
+    assert node.service.metrics.errors == {"internal": 1}
 
 
 @pytest.mark.parametrize(

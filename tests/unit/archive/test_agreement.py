@@ -10,9 +10,9 @@ import pytest
 
 from raftkv.archive import backfill
 from raftkv.consensus.types import NodeId
-from raftkv.database.history.merging import key_states, pinned
-from raftkv.database.history.moments import Moment
-from raftkv.database.history.reading import HistoryPage, HistoryReader, PageQuestion
+from raftkv.database.history.merging import merge_key_states, pin_points_in_time
+from raftkv.database.history.point_in_time import PointInTime
+from raftkv.database.history.reading import HistoryPage, HistoryReader, PageQuery
 from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import Compact, Purge
@@ -55,15 +55,15 @@ def install(snapshot_of: Archived, member: Archived) -> None:
     restore.finish()
 
 
-async def page_at(member: Archived, moment: Moment) -> HistoryPage:
+async def page_at(member: Archived, moment: PointInTime) -> HistoryPage:
     database = FakeService(machine=member.machine).database
     reader = HistoryReader(member.machine, database.sharding, member.archive)
-    return await reader.page(PageQuestion(b"a", None, (moment,), 10), NEVER)
+    return await reader.read_page(PageQuery(b"a", None, (moment,), 10), NEVER)
 
 
 def values_in(page: HistoryPage) -> dict[bytes, bytes | None]:
     """None: that version is gone."""
-    found, _ = key_states([page], b"a", None, reverse=False)
+    found, _ = merge_key_states([page], b"a", None, reverse=False)
     return {key: then.item and then.item.value for key, _, (then,) in found}
 
 
@@ -72,14 +72,14 @@ async def test_a_moment_that_a_thinned_member_pins_is_right_on_the_others(
 ) -> None:
     node.run(Put(b"quiet", b"1"), *(Put(b"busy", b"%d" % number) for number in range(2, 9)))
     node.run(Put(b"quiet", b"2"))
-    thinned, moment = member(), Moment(START_MS + 4000)
+    thinned, moment = member(), PointInTime(START_MS + 4000)
     await thinned.archive.flush()
     thinned.file.thin([(b"busy", 5)], NEVER)
     less, whole = await page_at(thinned, moment), await page_at(node, moment)
     assert (values_in(less), less.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
     assert (values_in(whole), whole.revisions) == ({b"busy": b"4", b"quiet": b"1"}, [4])
-    assert pinned([less]) == pinned([whole])
-    assert values_in(await page_at(node, *pinned([less]))) == values_in(whole)
+    assert pin_points_in_time([less]) == pin_points_in_time([whole])
+    assert values_in(await page_at(node, *pin_points_in_time([less]))) == values_in(whole)
 
 
 async def test_a_member_that_starts_during_a_setback_dates_changes_as_the_others(
@@ -202,9 +202,9 @@ async def test_a_watch_drops_what_it_has_loaded_before_a_purge(node: Archived) -
     node.run(Put(b"key", SECRET), Put(b"key", b"new"))
     node.trim()
     with Watch(node.hub, b"a", None, 0, node.archive) as watch:
-        await watch.load()
+        await watch.prefetch_from_archive()
         node.run(Purge(b"key"))
-        assert watch.pull().changes == []
-        await watch.load()
+        assert watch.pull_changes().changes == []
+        await watch.prefetch_from_archive()
         with pytest.raises(CompactedError):
-            watch.pull()
+            watch.pull_changes()

@@ -34,9 +34,13 @@ def node(tmp_path: Path) -> Iterator[Archived]:
 
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    for owner, name, value in ((file, "_STEP_ROWS", 7), (file, "_PAGE_BYTES", 300), (listing, "_FOLDERS", 3)):
+    for owner, name, value in (
+        (file, "_STEP_ROWS", 7),
+        (file, "_PAGE_BYTES", 300),
+        (listing, "_FOLDERS_PER_STEP", 3),
+    ):
         monkeypatch.setattr(owner, name, value)
-    monkeypatch.setattr(listing, "_ITEMS", 5)
+    monkeypatch.setattr(listing, "_ITEMS_PER_STEP", 5)
 
 
 def random_command(rng: random.Random) -> Command:
@@ -51,7 +55,7 @@ def random_command(rng: random.Random) -> Command:
 async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
     found, bound = [await view.count()], None
     while True:
-        page = await view.page(limit, bound=bound, **options)
+        page = await view.read_page(limit, bound=bound, **options)
         found.append((page.items, page.folders))
         if (bound := page.next_bound) is None:
             return [each for each in found if each != ([], [])]
@@ -397,7 +401,7 @@ async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> N
     revision = node.run(Put(b"k", b"1"))
     node.run(Put(b"k", b"2"))
     node.trim()
-    assert (await node.view(revision).page(5, bound=b"", reverse=True)).items == []
+    assert (await node.view(revision).read_page(5, bound=b"", reverse=True)).items == []
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -408,9 +412,9 @@ async def test_rows_in_bulk_are_those_of_their_revision(node: Archived, reverse:
     for _ in ("from memory", "from the archive"):
         for limit in (1, 7, 50, 200):
             view = node.view(revision)
-            found, bound = await view.rows(limit, None, reverse=reverse)
+            found, bound = await view.read_rows(limit, None, reverse=reverse)
             while bound is not None:
-                rows, bound = await view.rows(limit, bound, reverse=reverse)
+                rows, bound = await view.read_rows(limit, bound, reverse=reverse)
                 found += rows
             assert found == expected
         node.trim()
@@ -477,5 +481,5 @@ async def test_a_watch_does_not_load_all_values_of_a_large_deletion(
         await node.watched(0)
     assert error.value.oldest == before + 1
     with Watch(node.hub, b"k", None, before, node.archive) as watch:
-        await watch.load(with_previous=False)
-        assert [old for _, _, old, _ in watch.pull().changes] == [None] * 30
+        await watch.prefetch_from_archive(with_previous=False)
+        assert [old for _, _, old, _ in watch.pull_changes().changes] == [None] * 30

@@ -100,7 +100,7 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
 
     store.fails = look
     for group in ("g2", "g3", "g2", "g1"):
-        await store.admins["g1"].move(SHARD, group, store.deadline)
+        await store.admins["g1"].move_shard(SHARD, group, store.deadline)
         await store.settle()
     accepted, refused = set(), 0
     for parts in product(*moments.values()):

@@ -10,14 +10,20 @@ from typing import Any, cast
 import pytest
 
 from raftkv.database import Database
-from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, apply_batch, apply_in_shards
+from raftkv.database.batches import (
+    MAX_PART_OPERATIONS,
+    BatchIdempotencyKey,
+    BatchPart,
+    apply_batch,
+    apply_sharded_batch,
+)
 from raftkv.state_machine.commands.commands import Batch
 from raftkv.state_machine.commands.operations import Get, Increment, Put
 from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from tests.support.api.node import FakeService
 from tests.support.virtual_time import advance
 
-PARTS = [BatchPart(Batch([Get(b"large"), Increment(b"n", 1)]), PART_OPERATIONS)] * 5
+PARTS = [BatchPart(Batch([Get(b"large"), Increment(b"n", 1)]), MAX_PART_OPERATIONS)] * 5
 
 
 class AtNode:
@@ -38,8 +44,8 @@ async def in_one_group(database: Database) -> bool:
 
 
 async def in_shards(database: Database) -> bool:
-    key = BatchKey("key", bytes(16), {})
-    results, _ = await apply_in_shards(database, {0: PARTS}, deadline=inf, adds_bytes=0, key=key)
+    key = BatchIdempotencyKey("key", bytes(16), {})
+    results, _ = await apply_sharded_batch(database, {0: PARTS}, deadline=inf, adds_bytes=0, key=key)
     return None not in results[0]
 
 
@@ -50,4 +56,4 @@ async def test_one_of_them_gets_all_results(has_results: Callable[[Database], Aw
     await database.execute(Put(b"large", bytes(2 * MAX_STORED_RESULT_BYTES)), deadline=inf)
     nodes = [cast(Database, AtNode(database, delay_s)) for delay_s in (0.02, 0.01)]
     assert await asyncio.gather(*map(has_results, nodes)) == [True, False]
-    assert getattr(database.item(b"n"), "value", None) == b"5"
+    assert getattr(database.get_local(b"n"), "value", None) == b"5"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.sharding.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, KeepAlive
@@ -26,7 +26,7 @@ CLIENT = f"client:{'0' * 32}"
 
 
 async def begun() -> ShardedStore:
-    store = ShardedStore((HOME, "g2"))
+    store = ShardedStore((HOME_GROUP_NAME, "g2"))
     await store.begin()
     return store
 
@@ -38,7 +38,7 @@ async def pass_time(store: ShardedStore, name: str, ms: int) -> None:
 
 
 def remaining_ms(store: ShardedStore, name: str, lease: int) -> int | None:
-    state = store.services[name].database.lease(lease)
+    state = store.services[name].database.get_lease(lease)
     return None if state is None else state.remaining_ms
 
 
@@ -55,7 +55,7 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = "freeze") -> None:
     """``await during()`` once, before the source's call ``before``. The source must be left empty."""
-    source, target = store.services[HOME], store.services["g2"]
+    source, target = store.services[HOME_GROUP_NAME], store.services["g2"]
     waiting = [during] if during else []
 
     async def once(*_: Any) -> None:
@@ -63,7 +63,7 @@ async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = 
             await waiting.pop()()
             source.commands.clear()
 
-    before_each(store, HOME, before, once)
+    before_each(store, HOME_GROUP_NAME, before, once)
     source.commands.clear()
     target.commands.clear()
     await move(store, "g2")
@@ -131,7 +131,7 @@ async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> Non
             keys.append(b"{job}%d" % len(keys))
             await store.execute(Put(keys[-1], bytes(1_000)))
 
-    before_each(store, HOME, "changes", write)
+    before_each(store, HOME_GROUP_NAME, "changes", write)
     await move(store, "g2")
     assert store.services["g2"].machine.store.count(b"{job}", b"{job}~") == len(keys) > 0
 
@@ -145,11 +145,11 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
             await store.execute(Put(KEY, b"old"))
             store.fails = lambda: bool(store.services["g2"].machine.store.get_row(KEY))
             with pytest.raises(NoQuorum):
-                await store.mover().round()
+                await store.mover().run_round()
             store.fails = lambda: False
             await store.execute(Put(KEY, b"new"))
 
-    before_each(store, HOME, "freeze", interfere)
+    before_each(store, HOME_GROUP_NAME, "freeze", interfere)
     await move(store, "g2")
     assert (await store.get(KEY)).value == b"new"
 
@@ -161,7 +161,7 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
 @pytest.mark.parametrize("before", ["rows", "freeze"])
 async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None:
     """The target's clients can write meanwhile."""
-    store, keys = ShardedStore((HOME, "g2")), [b"{job}%d" % number for number in range(100)]
+    store, keys = ShardedStore((HOME_GROUP_NAME, "g2")), [b"{job}%d" % number for number in range(100)]
     store.start("g2", target := FakeService(cluster_id="small", quota_bytes=100_000))
     await store.begin()
     waiting, sizes_bytes = keys.copy(), []
@@ -173,11 +173,11 @@ async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None
     async def measure(*_: Any) -> None:
         sizes_bytes.append(target.machine.store.size_bytes)
 
-    before_each(store, HOME, before, write)
+    before_each(store, HOME_GROUP_NAME, before, write)
     before_each(store, "g2", "steps", measure)
-    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
     await store.settle()
-    assert store.owners(SHARD) == [HOME]
+    assert store.owners(SHARD) == [HOME_GROUP_NAME]
     assert "g2 would be too near its quota" in store.table.owners[SHARD].rejection_reason
     assert 80_000 < max(sizes_bytes) < 91_000
     assert target.machine.store.count(b"{job}", b"{job}~") == 0
@@ -190,10 +190,10 @@ async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None
 async def test_a_move_to_full_disks_is_refused() -> None:
     store = await begun()
     await store.execute(Put(KEY, b""))
-    store.services["g2"].database.write_space.renew(0, 1, 0, is_freeing=False)
-    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    store.services["g2"].database.disk_budget.refill(0, 1, 0, is_freeing=False)
+    await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
     await store.settle()
-    assert store.owners(SHARD) == [HOME]
+    assert store.owners(SHARD) == [HOME_GROUP_NAME]
     assert "the disks of g2 are nearly full" in store.table.owners[SHARD].rejection_reason
 
 
@@ -203,66 +203,66 @@ async def test_a_move_to_full_disks_is_refused() -> None:
 @pytest.mark.parametrize("clocks_ms", [(0, 900_000), (900_000, 0)], ids=["later clock", "earlier clock"])
 async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]) -> None:
     store = await begun()
-    for name, ms in zip((HOME, "g2"), clocks_ms, strict=True):
+    for name, ms in zip((HOME_GROUP_NAME, "g2"), clocks_ms, strict=True):
         await pass_time(store, name, ms)
     leases = [(await store.execute(Grant(0, 10_000, key=KEY))).lease for _ in range(3)]
     _without_keys, with_key, renewed = leases
     await store.execute(Put(b"{job}a", b"", lease=with_key))
     await store.execute(Put(b"{job}b", b"", lease=renewed))
-    await pass_time(store, HOME, 3_000)
+    await pass_time(store, HOME_GROUP_NAME, 3_000)
 
     async def renew(*_: Any) -> None:
-        await pass_time(store, HOME, 1_000)
+        await pass_time(store, HOME_GROUP_NAME, 1_000)
         await store.execute(KeepAlive(renewed))
-        await pass_time(store, HOME, 500)
+        await pass_time(store, HOME_GROUP_NAME, 500)
 
     async def be_slow(*_: Any) -> None:
         if not store.owners(SHARD):  # so no client can renew a lease
             for name in store.services:
                 await pass_time(store, name, 60_000)
 
-    before_each(store, HOME, "freeze", renew)
+    before_each(store, HOME_GROUP_NAME, "freeze", renew)
     before_each(store, "g2", "steps", be_slow)
     await move(store, "g2")
     assert [remaining_ms(store, "g2", lease) for lease in leases] == [5_500, 5_500, 9_500]
     await pass_time(store, "g2", 500)
-    await move(store, HOME)
-    await pass_time(store, HOME, 4_999)
-    machine = store.services[HOME].machine
+    await move(store, HOME_GROUP_NAME)
+    await pass_time(store, HOME_GROUP_NAME, 4_999)
+    machine = store.services[HOME_GROUP_NAME].machine
     assert list(restored(machine).leases.rows()) == list(machine.leases.rows())
-    assert [remaining_ms(store, HOME, lease) for lease in leases] == [1, 1, 4_001]
-    await pass_time(store, HOME, 1)
-    assert [remaining_ms(store, HOME, lease) for lease in leases] == [None, None, 4_000]
+    assert [remaining_ms(store, HOME_GROUP_NAME, lease) for lease in leases] == [1, 1, 4_001]
+    await pass_time(store, HOME_GROUP_NAME, 1)
+    assert [remaining_ms(store, HOME_GROUP_NAME, lease) for lease in leases] == [None, None, 4_000]
     assert await store.get(b"{job}a") is None
 
 
 async def abort_when_frozen(store: ShardedStore, frozen_ms: int = 0) -> None:
     """Begin to move the shard to g2, and abort that when the source has stopped serving it."""
-    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
     store.fails = lambda: not store.owners(SHARD)
     with pytest.raises(NoQuorum):
         await store.settle()
     store.fails = lambda: False
-    await pass_time(store, HOME, frozen_ms)
-    await store.admins[HOME].abort(SHARD, store.deadline)
+    await pass_time(store, HOME_GROUP_NAME, frozen_ms)
+    await store.admins[HOME_GROUP_NAME].abort_move(SHARD, store.deadline)
     await store.settle()
-    assert store.owners(SHARD) == [HOME]
+    assert store.owners(SHARD) == [HOME_GROUP_NAME]
 
 
 async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
     store = await begun()
     lease = (await store.execute(Put(KEY, b"", ttl_ms=10_000))).lease
-    await pass_time(store, HOME, 7_000)
+    await pass_time(store, HOME_GROUP_NAME, 7_000)
     await abort_when_frozen(store, 60_000)
-    assert remaining_ms(store, HOME, lease) == 3_000
+    assert remaining_ms(store, HOME_GROUP_NAME, lease) == 3_000
 
 
 async def test_an_idempotency_key_keeps_its_age() -> None:
     store = await begun()
     first = await store.execute(Put(KEY, b""), idempotency_key="once")
-    await pass_time(store, HOME, RETENTION_MS - 2_000)
+    await pass_time(store, HOME_GROUP_NAME, RETENTION_MS - 2_000)
     await store.execute(Put(KEY, b""), idempotency_key="newer, and copied first")
-    await pass_time(store, HOME, 1_000)
+    await pass_time(store, HOME_GROUP_NAME, 1_000)
     await move(store, "g2")
     await pass_time(store, "g2", 999)
     assert await store.execute(Put(KEY, b""), idempotency_key="once") == first
@@ -270,7 +270,7 @@ async def test_an_idempotency_key_keeps_its_age() -> None:
     await pass_time(store, "g2", 1)
     second = await store.execute(Put(KEY, b""), idempotency_key="once")
     assert second.revision > first.revision
-    await move(store, HOME)  # which still has the first result
+    await move(store, HOME_GROUP_NAME)  # which still has the first result
     assert await store.execute(Put(KEY, b""), idempotency_key="once") == second
 
 
@@ -281,11 +281,11 @@ async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> Non
     """It is read in several steps, and the rows may be swept between them."""
     store = await begun()
     await store.execute(Put(b"{job}a", b""))
-    view = store.services[HOME].database.view(b"{job}", b"{job}~")
+    view = store.services[HOME_GROUP_NAME].database.open_range(b"{job}", b"{job}~")
     await move(store, "g2")
     with pytest.raises(ShardMoved):
-        await view.page(10)
-    await move(store, HOME)
+        await view.read_page(10)
+    await move(store, HOME_GROUP_NAME)
     with pytest.raises(ShardMoved):
         await view.count()
 
@@ -295,7 +295,7 @@ async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytes
         "raftkv.state_machine.store.watch._MAX_EXAMINED", 0
     )  # as if each turn had thousands of changes
     store = await begun()
-    home = store.services[HOME]
+    home = store.services[HOME_GROUP_NAME]
     polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))
     await settle()
     await home.propose(encode_step(home.cluster_id, steps.Freeze, SHARD, 2))

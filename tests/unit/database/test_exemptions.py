@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.database.exemptions import Exemption
-from raftkv.database.types import KEY_BYTES, LEASE_BYTES
+from raftkv.database.quota_exemptions import ExemptionKind
+from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES
 from raftkv.errors import QuotaExceeded
 from raftkv.state_machine.commands.commands import Batch, Etcd, Grant, UserCommand
 from raftkv.state_machine.commands.etcd import EtcdGrant
@@ -30,7 +30,7 @@ class FullService(FakeService):
         await self.database.execute(Grant(LEASE, 60_000), deadline=inf)
         for key in (b"a", b"b"):
             await self.database.execute(Put(key, b"v" * 500_000), deadline=inf)
-        self.database.quota.limit_bytes, self.database.quota.member = 1000, "n1"
+        self.database.quota.limit_bytes, self.database.quota.limiting_member = 1000, "n1"
         self.full_bytes = self.database.statistics().size_bytes
         return self
 
@@ -38,9 +38,9 @@ class FullService(FakeService):
         await asyncio.sleep(0.01)
         result = await super().propose(command, deadline)
         machine = self.machine
-        self.database.quota.overhead_bytes = KEY_BYTES * len(machine.store) + LEASE_BYTES * len(
-            machine.leases
-        )
+        self.database.quota.overhead_bytes = KEY_OVERHEAD_BYTES * len(
+            machine.store
+        ) + LEASE_OVERHEAD_BYTES * len(machine.leases)
         return result
 
     @property
@@ -124,7 +124,7 @@ async def test_credits_end_if_other_nodes_have_taken_them_too() -> None:
     service = await FullService().fill()
     assert await service.accepts(txn(Put(b"a", b"w" * 500_000)))
     service.machine.store.put(
-        b"moved by others", b"v" * (Exemption.CREDITED_TRANSACTIONS * PERCENT + 100), None
+        b"moved by others", b"v" * (ExemptionKind.CREDITED_TRANSACTIONS * PERCENT + 100), None
     )
     assert not await service.accepts(txn(Delete(b"a"), Put(b"c", b"v" * 500_000)))
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.sharding.groups import GroupClient, GroupState, OwnGroup
+from raftkv.database.sharding.groups import GroupClient, GroupRpcHandler, GroupState
 from raftkv.errors import BadRequest
 from raftkv.state_machine.engine.sharding.copying import ShardChunk, ShardMetadataPage
 from raftkv.state_machine.engine.shards import GroupStatus
@@ -35,7 +35,7 @@ RELEASED = {
 
 
 class Recorder:
-    """A ``GroupApi`` that notes each call, and answers with ``result``."""
+    """A ``GroupRpcChannel`` that notes each call, and answers with ``result``."""
 
     def __init__(self, result: object) -> None:
         self.result = result
@@ -49,7 +49,7 @@ class Recorder:
 @pytest.mark.parametrize("name", RELEASED)
 def test_a_method_takes_the_released_arguments(name: str) -> None:
     """They can't be passed by name, because only their position is sent."""
-    _, *arguments, deadline = inspect.signature(getattr(OwnGroup, name)).parameters.values()
+    _, *arguments, deadline = inspect.signature(getattr(GroupRpcHandler, name)).parameters.values()
     assert [each.name for each in arguments] == RELEASED[name].split()
     assert all(each.kind is each.POSITIONAL_ONLY for each in arguments)
     assert deadline.name == "deadline"
@@ -69,7 +69,9 @@ async def test_a_client_sends_the_name_and_the_arguments() -> None:
     assert status is GroupStatus.MEMBER
 
 
-@pytest.mark.parametrize("name", ["call", "_try_to_keep", "_copy", "__init__", "unknown"])
+@pytest.mark.parametrize(
+    "name", ["call", "_try_store_table_and_accounts", "_get_home_table_copy", "__init__", "unknown"]
+)
 async def test_other_methods_can_not_be_called(name: str) -> None:
     with pytest.raises(BadRequest, match="unknown method"):
-        await ShardedStore().admins["g2"].own.call(name, deadline=inf)
+        await ShardedStore().admins["g2"].rpc_handler.call(name, deadline=inf)

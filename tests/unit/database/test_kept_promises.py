@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.database.sharding.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke, encode
@@ -40,7 +40,7 @@ async def test_a_snapshot_after_any_command_can_be_restored(monkeypatch: pytest.
 
         monkeypatch.setattr(service.machine, "apply_in_slices", apply)
     await move(store, "g2")
-    await move(store, HOME)
+    await move(store, HOME_GROUP_NAME)
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
@@ -52,8 +52,8 @@ async def test_a_snapshot_has_the_history_of_a_key_that_was_away(is_deleted: boo
         await store.execute(Delete(KEY))
     await move(store, "g2")
     await store.execute(Put(KEY, b"2"))
-    await move(store, HOME)
-    machine = store.services[HOME].machine
+    await move(store, HOME_GROUP_NAME)
+    machine = store.services[HOME_GROUP_NAME].machine
     before = machine.store.revision
     await store.execute(Delete(KEY))
     for each in (machine, restored(machine)):
@@ -72,7 +72,7 @@ async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
     async def revoke(*_: Any) -> None:
         await store.execute(Revoke(lease))
 
-    before_each(store, HOME, "freeze", revoke)
+    before_each(store, HOME_GROUP_NAME, "freeze", revoke)
     await move(store, "g2")
     with pytest.raises(NoSuchLease):
         await store.execute(KeepAlive(lease))
@@ -80,18 +80,20 @@ async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
 
 async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     store = ShardedStore()
-    old = (await store.services[HOME].database.execute(Grant(0, 5_000), deadline=store.deadline)).lease
+    old = (
+        await store.services[HOME_GROUP_NAME].database.execute(Grant(0, 5_000), deadline=store.deadline)
+    ).lease
     await store.begin()
     await store.execute(Put(KEY, b"", ttl_ms=5_000))
-    store.restore(HOME, store.backup(HOME))
-    home = store.services[HOME]
+    store.restore(HOME_GROUP_NAME, store.backup(HOME_GROUP_NAME))
+    home = store.services[HOME_GROUP_NAME]
     home.time_ms = 100_000
     await home.propose(encode_tick())
-    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     home.time_ms += 4_999
     await home.propose(encode_tick())
     assert await store.get(KEY) is not None
-    assert home.database.lease(old) is not None
+    assert home.database.get_lease(old) is not None
     home.time_ms += 1
     await home.propose(encode_tick())
     assert await store.get(KEY) is None
@@ -99,14 +101,14 @@ async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
 
 async def test_keys_with_older_leases_stay_and_others_move() -> None:
     store = ShardedStore()
-    database = store.services[HOME].database
+    database = store.services[HOME_GROUP_NAME].database
     lease = (await database.execute(Grant(0, 10_000), deadline=store.deadline)).lease
     await database.execute(Put(KEY, b"", lease=lease), deadline=store.deadline)
     await store.begin()
-    await store.admins[HOME].move(SHARD, "g2", store.deadline)
-    await store.admins[HOME].move(SHARD - 1, "g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(SHARD - 1, "g2", store.deadline)
     await store.settle()
-    assert (store.owners(SHARD), store.owners(SHARD - 1)) == ([HOME], ["g2"])
+    assert (store.owners(SHARD), store.owners(SHARD - 1)) == ([HOME_GROUP_NAME], ["g2"])
     assert "leases from before" in store.table.owners[SHARD].rejection_reason
     await store.execute(Revoke(lease))
     await move(store, "g2")
@@ -117,7 +119,7 @@ async def test_keys_with_older_leases_stay_and_others_move() -> None:
 async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None:
     store = ShardedStore()
     for number in range(1_000):
-        await store.services[HOME].database.execute(
+        await store.services[HOME_GROUP_NAME].database.execute(
             Put(b"%d" % number, b""), deadline=store.deadline, idempotency_key=f"{number:032}"
         )
     await store.begin()
@@ -127,7 +129,7 @@ async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None
         sizes_bytes.append(len(msgpack.packb(steps)))
 
     before_each(store, "g2", "steps", note)
-    await store.admins[HOME].rebalance(store.deadline)
+    await store.admins[HOME_GROUP_NAME].rebalance(store.deadline)
     await store.settle()
     assert Counter(each.group for each in store.table.owners)["g2"] > 64
     assert max(sizes_bytes) < 200_000
@@ -142,7 +144,7 @@ async def test_a_client_is_remembered_from_its_last_write_in_any_group() -> None
     store = ShardedStore()
     await store.begin()
     other = store.services["g2"]
-    await store.admins[HOME].move(SHARD - 1, "g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(SHARD - 1, "g2", store.deadline)
     await store.settle()
     there = next(b"%d" % number for number in range(10_000) if shard_of_key(b"%d" % number) == SHARD - 1)
     name = f"client:{'0' * 32}"
@@ -158,7 +160,7 @@ async def test_accounts_are_only_read_when_they_have_changed() -> None:
     """There may be many, and groups are looked after every second. A group that fails doesn't matter."""
     store = ShardedStore()
     await store.begin()
-    accounts = store.services[HOME].database.accounts
+    accounts = store.services[HOME_GROUP_NAME].database.accounts
     await accounts.put_user("ann", roles=None, password="", deadline=store.deadline)
 
     async def fail(*_: Any) -> None:
@@ -167,9 +169,9 @@ async def test_accounts_are_only_read_when_they_have_changed() -> None:
     before_each(store, "g2", "keep", fail)
     await move(store, "g3")
     for name in ("g2", "g3"):
-        assert (store.services[name].database.accounts.user("ann") is None) is (name == "g2")
+        assert (store.services[name].database.accounts.get_user("ann") is None) is (name == "g2")
     store.cut_off = {"g2"}
-    before_each(store, HOME, "accounts", fail)
+    before_each(store, HOME_GROUP_NAME, "accounts", fail)
     await store.settle()
 
 
@@ -189,7 +191,7 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
         )
     )
     assert service.database.sharding.layout != layout, "a list that has begun is read again"
-    assert await service.database.view(FIRST_KEY, None, partial=True).count() == 2_000
+    assert await service.database.open_range(FIRST_KEY, None, partial=True).count() == 2_000
 
 
 async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothing() -> None:
@@ -197,7 +199,10 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
-    database, revision = store.services[HOME].database, store.services[HOME].database.revision
+    database, revision = (
+        store.services[HOME_GROUP_NAME].database,
+        store.services[HOME_GROUP_NAME].database.revision,
+    )
     for operation in (
         lambda: database.get(b"{job}", deadline=store.deadline),
         lambda: database.execute(Put(b"{job}", b""), deadline=store.deadline),
@@ -208,7 +213,7 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
             await operation()
         assert refused.value.outcome is Outcome.NOT_APPLIED
     with pytest.raises(CrossShard, match="list them with a client"):
-        database.view(FIRST_KEY, None)
+        database.open_range(FIRST_KEY, None)
     assert database.revision == revision
 
 
@@ -216,16 +221,16 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
 
 
 async def test_it_learns_of_groups_that_have_joined_since() -> None:
-    store = ShardedStore((HOME, "g2", "g3"))
-    await store.admins[HOME].add("g2", ["g2"], store.deadline)
+    store = ShardedStore((HOME_GROUP_NAME, "g2", "g3"))
+    await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
     await store.execute(Put(KEY, b"in the backup"))
-    backup = store.backup(HOME)
-    await store.admins[HOME].add("g3", ["g3"], store.deadline)
+    backup = store.backup(HOME_GROUP_NAME)
+    await store.admins[HOME_GROUP_NAME].add_group("g3", ["g3"], store.deadline)
     await move(store, "g3")
     await store.execute(Put(KEY, b"newer"))
-    store.restore(HOME, backup)
+    store.restore(HOME_GROUP_NAME, backup)
     await store.settle()
-    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     await store.settle()
     assert store.owners(SHARD) == ["g3"]
     assert (await store.get(KEY)).value == b"newer"
@@ -235,16 +240,16 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
-    backup = store.backup(HOME)
+    backup = store.backup(HOME_GROUP_NAME)
     forgotten = store.table.owners[SHARD].epoch + 3
-    await store.admins["g3"].own.call(
+    await store.admins["g3"].rpc_handler.call(
         "steps",
         store.table.home_incarnation,
         [encode(steps.Refuse(SHARD, forgotten))],
         deadline=store.deadline,
     )
-    store.restore(HOME, backup)
-    await store.admins[HOME].confirm(store.deadline, replace=True)
+    store.restore(HOME_GROUP_NAME, backup)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     await move(store, "g3")
 
 
@@ -252,9 +257,9 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     store = ShardedStore()
     await store.begin()
     await store.execute(Put(KEY, b""))
-    own = store.admins["g2"].own
-    row = store.services[HOME].machine.store.get_row(KEY)
-    revision = store.services[HOME].machine.store.revision
+    own = store.admins["g2"].rpc_handler
+    row = store.services[HOME_GROUP_NAME].machine.store.get_row(KEY)
+    revision = store.services[HOME_GROUP_NAME].machine.store.revision
     sent = [steps.Prepare(SHARD, 2), steps.Import(SHARD, 2, 1, revision, [(KEY, row)], [], [], [])]
     assert await own.call(
         "steps", store.table.home_incarnation, list(map(encode, sent)), deadline=store.deadline
@@ -277,15 +282,15 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
     numbered = f"client:{'0' * 32}:1:1"
     written = await store.execute(Put(KEY, b""), idempotency_key=numbered)
     for shard in (first, SHARD):
-        await store.admins[HOME].move(shard, "g2", store.deadline)
+        await store.admins[HOME_GROUP_NAME].move_shard(shard, "g2", store.deadline)
 
     async def refuse_first(*_: Any) -> None:
         refusal = encode(steps.Refuse(first, 2))
-        await store.admins["g2"].own.call(
+        await store.admins["g2"].rpc_handler.call(
             "steps", store.table.home_incarnation, [refusal], deadline=store.deadline
         )
 
-    before_each(store, HOME, "freeze", refuse_first)
+    before_each(store, HOME_GROUP_NAME, "freeze", refuse_first)
     await store.settle()
     assert store.owners(SHARD) == ["g2"]
     assert await store.execute(Put(KEY, b""), idempotency_key=numbered) == written

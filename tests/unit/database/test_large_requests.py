@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.database.large_requests import TimeSlice, let_others_run
+from raftkv.database.large_requests import TimeSlicer, yield_to_event_loop
 
 
 @pytest.mark.parametrize(("pass_s", "passes"), [(0.0, 6), (0.005, 1)])
@@ -23,7 +23,7 @@ async def test_others_get_several_passes_unless_the_node_is_busy(
 
     monkeypatch.setattr(loop, "time", lambda: counted * pass_s)
     handle = loop.call_soon(count)
-    await let_others_run()
+    await yield_to_event_loop()
     handle.cancel()
     assert counted == passes
 
@@ -37,7 +37,7 @@ async def test_a_long_computation_pauses_at_regular_steps() -> None:
             done.append(number)
             yield number
 
-    computation, seen = asyncio.create_task(TimeSlice().collect(steps())), set()
+    computation, seen = asyncio.create_task(TimeSlicer().collect(steps())), set()
     while not computation.done():
         await asyncio.sleep(0)
         seen.add(len(done))

@@ -25,7 +25,7 @@ async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> No
         seen: list[bytes] = []
         view, bound = RangeView(store, revision, b"", None), None
         while True:
-            page = await view.page(limit, bound=bound, reverse=reverse)
+            page = await view.read_page(limit, bound=bound, reverse=reverse)
             assert page.items  # no page is empty only because newer keys were skipped
             seen += [key for key, _ in page.items]
             if (bound := page.next_bound) is None:

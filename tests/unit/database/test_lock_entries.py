@@ -143,7 +143,7 @@ async def test_revoked_credentials_only_end_an_entry_that_no_other_request_has(
 
     table = Table()
     with pytest.raises(Unauthenticated):
-        await table.acquire(lease=table.grant(10**6), check=check, **fields)
+        await table.acquire(lease=table.grant(10**6), check_permission=check, **fields)
     await settle()
     assert len(table.queued()) == len(fields)
 
@@ -207,7 +207,7 @@ async def test_a_release_that_is_behind_does_not_take_a_later_entry(monkeypatch:
     async def barrier(timeout_ms: float) -> None:
         table.elsewhere = [encode_delete(had.key), encode_put(had.key, b"", lease=lease)]
 
-    monkeypatch.setattr(table, "barrier", barrier)
+    monkeypatch.setattr(table, "read_barrier", barrier)
     assert await table.release(had) == 0
     assert table.queued() == [lease]
 

@@ -184,7 +184,7 @@ async def test_a_proclamation_that_comes_too_late_changes_nothing(monkeypatch: p
     async def barrier(timeout_ms: float) -> None:
         table.elsewhere = [encode_delete(leader.key)]
 
-    monkeypatch.setattr(table, "barrier", barrier)
+    monkeypatch.setattr(table, "read_barrier", barrier)
     with pytest.raises(NotHolder):
         await table.locks.proclaim(JOB, leader.lease, b"uno", deadline=inf)
     assert table.queued() == []

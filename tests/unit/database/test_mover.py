@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from raftkv.database.sharding.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, encode
@@ -21,7 +21,7 @@ from tests.support.database.sharded import ShardedStore
 from tests.support.scale import scaled, spread
 from tests.support.state_machine.encoded import encode_step
 
-GROUPS = (HOME, "g2", "g3")
+GROUPS = (HOME_GROUP_NAME, "g2", "g3")
 
 
 async def pause(duration_s: float) -> None:
@@ -34,13 +34,15 @@ async def test_a_store_grows_and_shrinks() -> None:
     for number in range(500):
         key = b"key%d" % number
         written[key] = (
-            await store.services[HOME].database.execute(Put(key, b"%d" % number), deadline=store.deadline)
+            await store.services[HOME_GROUP_NAME].database.execute(
+                Put(key, b"%d" % number), deadline=store.deadline
+            )
         ).revision
     await store.begin()
-    planned = (await store.admins[HOME].rebalance(store.deadline, dry_run=True)).owners
-    assert Counter(owner.desired_group for owner in planned) == {HOME: 86, "g2": 85, "g3": 85}
+    planned = (await store.admins[HOME_GROUP_NAME].rebalance(store.deadline, dry_run=True)).owners
+    assert Counter(owner.desired_group for owner in planned) == {HOME_GROUP_NAME: 86, "g2": 85, "g3": 85}
     assert {owner.desired_group for owner in store.table.owners} == {""}
-    table = await store.admins[HOME].rebalance(store.deadline)
+    table = await store.admins[HOME_GROUP_NAME].rebalance(store.deadline)
     assert table.owners == planned
     assert table == store.table, "with its version"
     await store.settle()
@@ -51,9 +53,9 @@ async def test_a_store_grows_and_shrinks() -> None:
         assert (await store.execute(Put(key, b"new"))).revision > revision
     assert sum(len(service.machine.store) for service in store.services.values()) < 520  # no copies are left
 
-    await store.admins[HOME].remove("g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
-    assert list(store.table.groups) == [HOME, "g3"]
+    assert list(store.table.groups) == [HOME_GROUP_NAME, "g3"]
     assert all([(await store.get(key)).value == b"new" for key in written])
     store.check()
 
@@ -61,7 +63,7 @@ async def test_a_store_grows_and_shrinks() -> None:
 async def test_what_belongs_to_a_shard_moves_along() -> None:
     store = ShardedStore()
     await store.begin()
-    home, shard = store.services[HOME], shard_of_key(b"job")
+    home, shard = store.services[HOME_GROUP_NAME], shard_of_key(b"job")
     home.time_ms = 1_000
     lease = (await store.execute(Grant(0, 10_000, key=b"job"))).lease
     token = (await store.execute(Put(b"job", b"1", lease=lease))).revision
@@ -71,23 +73,23 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     queue = LockId(LOCK, b"job")
     await store.execute(Put(queue.entry_key(b"1"), b"holder", ttl_ms=20_000))
     home.time_ms = 9_000  # 2 s are left
-    await store.admins[HOME].move(shard, "g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(shard, "g2", store.deadline)
     await store.settle()
     assert store.owners(shard) == ["g2"]
 
     target = store.services["g2"]
-    assert target.database.item(b"job").mod_revision > token
-    assert [place.value for place in target.database.locks.entries(queue)] == [b"holder"]
+    assert target.database.get_local(b"job").mod_revision > token
+    assert [place.value for place in target.database.locks.get_entries(queue)] == [b"holder"]
     assert await store.execute(Put(b"job", b"2", lease=lease), idempotency_key="once") == added
     assert await store.execute(Put(b"job", b"3", lease=lease), idempotency_key=by_client) == counted
-    assert target.database.item(b"job").value == b"3"
+    assert target.database.get_local(b"job").value == b"3"
     target.time_ms += 1_999
     await store.execute(Put(b"other{job}", b""))
-    assert target.database.lease(lease) is not None
+    assert target.database.get_lease(lease) is not None
     target.time_ms += 1
     await store.execute(Put(b"other{job}", b""))
-    assert target.database.lease(lease) is None
-    assert target.database.item(b"job") is None
+    assert target.database.get_lease(lease) is None
+    assert target.database.get_local(b"job") is None
 
 
 @pytest.mark.parametrize("seed", spread(range(scaled(6)), 6))
@@ -126,7 +128,7 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
             mover = store.mover()
             for _ in range(rng.randrange(1, 60)):
                 with contextlib.suppress(RaftkvError):
-                    await mover.round()
+                    await mover.run_round()
                 await pause(rng.random() / 50)
 
     store.fails = lambda: rng.random() < 0.02
@@ -135,9 +137,9 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
         shard = shard_of_key(b"{%d}" % rng.randrange(8))
         try:
             if rng.random() < 0.2:
-                await store.admins[HOME].abort(shard, store.deadline)
+                await store.admins[HOME_GROUP_NAME].abort_move(shard, store.deadline)
             else:
-                await store.admins[HOME].move(shard, rng.choice(GROUPS), store.deadline)
+                await store.admins[HOME_GROUP_NAME].move_shard(shard, rng.choice(GROUPS), store.deadline)
         except RaftkvError:
             pass
         await pause(rng.random())
@@ -160,19 +162,19 @@ async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
     """Otherwise, the group would never be removed."""
     store, shard = ShardedStore(), shard_of_key(b"key")
     await store.begin()
-    admin = store.admins[HOME]
-    await admin.move(shard, "g2", store.deadline)
+    admin = store.admins[HOME_GROUP_NAME]
+    await admin.move_shard(shard, "g2", store.deadline)
     await store.settle()
-    await admin.remove("g2", store.deadline)
+    await admin.remove_group("g2", store.deadline)
     with pytest.raises(ChangeRefused, match="is being removed"):
-        await admin.abort(shard, store.deadline)
+        await admin.abort_move(shard, store.deadline)
     await store.settle()
     assert "g2" not in store.table.groups
 
 
 async def test_a_group_may_be_asked_to_join_again() -> None:
     """... because the response was lost."""
-    own = ShardedStore().admins["g2"].own
+    own = ShardedStore().admins["g2"].rpc_handler
     for group, answer in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
         step = encode(steps.Join(group, "store", "group", 0, 0))
         assert await own.call("steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60) == [
@@ -199,9 +201,9 @@ async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
         return False
 
     store.fails = note
-    await store.admins[HOME].move(shard_of_key(b"key"), "g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"key"), "g2", store.deadline)
     await store.settle()
-    assert serving[0] == [HOME]
+    assert serving[0] == [HOME_GROUP_NAME]
     assert serving[-1] == ["g2"]
     assert serving.count([]) == 2  # after the call that freezes it, and before the one that activates it
 
@@ -209,7 +211,9 @@ async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
 async def test_a_store_never_has_shards_without_a_table() -> None:
     """Its leader may die between any two commands."""
     store = ShardedStore()
-    home = store.services[HOME]
-    await home.propose(encode_step(home.cluster_id, steps.Begin, HOME, ["http://n1:8001"]))
-    assert store.table.groups[HOME] == GroupEntry(home.cluster_id, home.cluster_id, ("http://n1:8001",))
-    assert {owner.group for owner in store.table.owners} == {HOME}
+    home = store.services[HOME_GROUP_NAME]
+    await home.propose(encode_step(home.cluster_id, steps.Begin, HOME_GROUP_NAME, ["http://n1:8001"]))
+    assert store.table.groups[HOME_GROUP_NAME] == GroupEntry(
+        home.cluster_id, home.cluster_id, ("http://n1:8001",)
+    )
+    assert {owner.group for owner in store.table.owners} == {HOME_GROUP_NAME}

@@ -9,15 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.database.auth.permissions import (
-    ADMIN,
-    Access,
+    ADMIN_REQUIRED,
     Action,
-    KeySet,
-    Need,
+    KeyRangeSet,
     Permission,
+    PermissionSet,
+    RequiredPermission,
     effective_key_range,
-    needs_of,
-    permission_text,
+    format_permission,
+    iter_required_permissions,
 )
 from raftkv.state_machine.commands.commands import decode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
@@ -39,7 +39,7 @@ def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: 
     def within(key: bytes, limits: Range) -> bool:
         return key >= limits[0] and (limits[1] is None or key < limits[1])
 
-    keys = KeySet(ranges)
+    keys = KeyRangeSet(ranges)
     for key in KEYS:
         assert (key in keys) == any(within(key, each) for each in ranges)
     selected = [key for key in KEYS if within(key, asked)]
@@ -73,12 +73,12 @@ def test_reserved_keys_are_governed_by_names(
 
 
 def test_what_is_not_granted_is_denied() -> None:
-    access = Access(
+    access = PermissionSet(
         [Permission(frozenset({READ, WATCH}), b"app/", b"app0"), Permission(frozenset({WRITE}), b"k", b"k\0")]
     )
     assert access.permits_key(READ, b"app/x")
     assert access.permits_key(WRITE, b"k")
-    assert access.permits(READ, b"app/a", b"app/b")
+    assert access.permits_range(READ, b"app/a", b"app/b")
     assert access.permits_key(READ, b"\0lock/app/x\0r1")
     for action, key in (
         (WRITE, b"app/x"),
@@ -89,37 +89,49 @@ def test_what_is_not_granted_is_denied() -> None:
         (READ, b"\0auth/x"),
     ):
         assert not access.permits_key(action, key)
-    assert not access.permits(READ, b"app/", None)
+    assert not access.permits_range(READ, b"app/", None)
     assert not access.is_admin
-    assert access.has_any(WRITE)
-    assert not Access([Permission(frozenset({READ}))]).has_any(WRITE)
+    assert access.permits_any_key(WRITE)
+    assert not PermissionSet([Permission(frozenset({READ}))]).permits_any_key(WRITE)
 
 
 def test_an_administrator_may_do_everything() -> None:
-    access = Access([Permission(frozenset({Action.ADMIN}))])
-    assert access.permits(WRITE, b"", None)
+    access = PermissionSet([Permission(frozenset({Action.ADMIN}))])
+    assert access.permits_range(WRITE, b"", None)
     assert access.permits_key(READ, b"\0auth/user/a")
 
 
 def test_permissions_as_text() -> None:
-    assert permission_text([Action.ADMIN]) == "admin"
-    assert permission_text([WRITE, READ], b"app/", b"app0") == "read,write:app/*"
-    assert permission_text([READ], FIRST_KEY, None) == "read:*"
-    assert permission_text([READ], b"k", b"k\0") == "read:k"
-    assert permission_text([WATCH], b"a", b"c") == "watch:a..c"
+    assert format_permission([Action.ADMIN]) == "admin"
+    assert format_permission([WRITE, READ], b"app/", b"app0") == "read,write:app/*"
+    assert format_permission([READ], FIRST_KEY, None) == "read:*"
+    assert format_permission([READ], b"k", b"k\0") == "read:k"
+    assert format_permission([WATCH], b"a", b"c") == "watch:a..c"
 
 
 PUT, GET = encoded.encode_put(b"p", b"v"), encoded.encode_get(b"g")
 NEEDS = [
-    (PUT, [Need(WRITE, b"p", b"p\0")]),
-    (encoded.encode_put(b"p", b"v", ttl_ms=5), [Need(WRITE, b"p", b"p\0")]),
-    (encoded.encode_put(b"p", b"v", lease=7), [Need(WRITE, b"p", b"p\0"), Need(WRITE, lease=7)]),
-    (encoded.encode_delete(b"d"), [Need(WRITE, b"d", b"d\0")]),
-    (encoded.encode_delete_range(b"a", None), [Need(WRITE, b"a", None)]),
-    (encoded.encode_delete_range(b"a", b"b", 9), [Need(WRITE, b"a", b"b")]),
-    (encoded.encode_increment(b"i", 1), [Need(READ, b"i", b"i\0"), Need(WRITE, b"i", b"i\0")]),
-    (encoded.encode_puts([(b"x", b""), (b"y", b"")]), [Need(WRITE, b"x", b"x\0"), Need(WRITE, b"y", b"y\0")]),
-    (encoded.encode_batch_of([PUT, GET]), [Need(WRITE, b"p", b"p\0"), Need(READ, b"g", b"g\0")]),
+    (PUT, [RequiredPermission(WRITE, b"p", b"p\0")]),
+    (encoded.encode_put(b"p", b"v", ttl_ms=5), [RequiredPermission(WRITE, b"p", b"p\0")]),
+    (
+        encoded.encode_put(b"p", b"v", lease=7),
+        [RequiredPermission(WRITE, b"p", b"p\0"), RequiredPermission(WRITE, lease=7)],
+    ),
+    (encoded.encode_delete(b"d"), [RequiredPermission(WRITE, b"d", b"d\0")]),
+    (encoded.encode_delete_range(b"a", None), [RequiredPermission(WRITE, b"a", None)]),
+    (encoded.encode_delete_range(b"a", b"b", 9), [RequiredPermission(WRITE, b"a", b"b")]),
+    (
+        encoded.encode_increment(b"i", 1),
+        [RequiredPermission(READ, b"i", b"i\0"), RequiredPermission(WRITE, b"i", b"i\0")],
+    ),
+    (
+        encoded.encode_puts([(b"x", b""), (b"y", b"")]),
+        [RequiredPermission(WRITE, b"x", b"x\0"), RequiredPermission(WRITE, b"y", b"y\0")],
+    ),
+    (
+        encoded.encode_batch_of([PUT, GET]),
+        [RequiredPermission(WRITE, b"p", b"p\0"), RequiredPermission(READ, b"g", b"g\0")],
+    ),
     (
         encoded.encode_txn(
             [
@@ -131,20 +143,22 @@ NEEDS = [
             [encoded.encode_txn([], [], [PUT])],
         ),
         [
-            Need(READ, b"c", b"c\0"),
-            Need(READ, b"r", b"s"),
-            Need(READ, b"t"),
-            Need(READ, b"a", b"b"),
-            Need(WRITE, b"p", b"p\0"),
+            RequiredPermission(READ, b"c", b"c\0"),
+            RequiredPermission(READ, b"r", b"s"),
+            RequiredPermission(READ, b"t"),
+            RequiredPermission(READ, b"a", b"b"),
+            RequiredPermission(WRITE, b"p", b"p\0"),
         ],
     ),
-    (encoded.encode_compact(3), [ADMIN]),
-    (encoded.encode_level(3), [ADMIN]),
-    (encoded.encode_once("a", b"", PUT), [ADMIN]),
-    (encoded.encode_custom(b"x"), [ADMIN]),
+    (encoded.encode_compact(3), [ADMIN_REQUIRED]),
+    (encoded.encode_level(3), [ADMIN_REQUIRED]),
+    (encoded.encode_once("a", b"", PUT), [ADMIN_REQUIRED]),
+    (encoded.encode_custom(b"x"), [ADMIN_REQUIRED]),
 ]
 
 
 @pytest.mark.parametrize(("command", "needs"), NEEDS)
-def test_a_command_needs_permissions_for_all_it_may_do(command: bytes, needs: list[Need]) -> None:
-    assert list(needs_of(decode(command))) == needs
+def test_a_command_needs_permissions_for_all_it_may_do(
+    command: bytes, needs: list[RequiredPermission]
+) -> None:
+    assert list(iter_required_permissions(decode(command))) == needs

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftkv.database.sharding.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, encode
@@ -21,9 +21,9 @@ from tests.support.scale import spread
 from tests.support.state_machine.encoded import encode_step
 from tests.support.virtual_time import advance
 
-GROUPS = (HOME, "g2", "g3")
+GROUPS = (HOME_GROUP_NAME, "g2", "g3")
 COPIES = {"g2": ["copy of g2"], "g3": ["copy of g3"]}
-COPY = f"copy of {HOME}"
+COPY = f"copy of {HOME_GROUP_NAME}"
 
 
 async def started() -> ShardedStore:
@@ -36,8 +36,8 @@ async def started() -> ShardedStore:
     return store
 
 
-async def move(store: ShardedStore, key: bytes, to: str, home: str = HOME) -> None:
-    await store.admins[home].move(shard_of_key(key), to, store.deadline)
+async def move(store: ShardedStore, key: bytes, to: str, home: str = HOME_GROUP_NAME) -> None:
+    await store.admins[home].move_shard(shard_of_key(key), to, store.deadline)
     await store.settle(home)
 
 
@@ -79,22 +79,22 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
         store.restore(f"copy of {name}", backup)
     before = revisions(store)
     store.fails = lambda: pytest.fail("a restored group has called another one")
-    await store.admins["copy of g2"].report()
+    await store.admins["copy of g2"].report_to_home_cluster()
     with pytest.raises(ChangeRefused, match=r"nothing was changed.* add --group g3=URLS"):
-        await store.admins[COPY].confirm(store.deadline, addresses={"g2": COPIES["g2"]})
+        await store.admins[COPY].confirm_restore(store.deadline, addresses={"g2": COPIES["g2"]})
     store.fails = lambda: False
     await store.settle(COPY)
     with pytest.raises(ChangeRefused, match=r"nothing was changed.* g3 of the running store"):
-        await store.admins[COPY].confirm(store.deadline, addresses=COPIES | {"g3": ["g3"]})
+        await store.admins[COPY].confirm_restore(store.deadline, addresses=COPIES | {"g3": ["g3"]})
     assert {status(store, f"copy of {name}") for name in GROUPS} == {GroupStatus.WAITING}
 
-    confirmed = await store.admins[COPY].confirm(store.deadline, addresses=COPIES)
-    assert confirmed.incomplete == []
+    confirmed = await store.admins[COPY].confirm_restore(store.deadline, addresses=COPIES)
+    assert confirmed.incomplete_shards == []
     assert confirmed.table.store_id != store.table.store_id
     await move(store, b"g2", "g3", COPY)
     await store.services["copy of g3"].database.execute(Delete(b"g2"), deadline=store.deadline)
     for admin in store.admins.values():
-        await admin.report()
+        await admin.report_to_home_cluster()
     await store.settle()
     assert revisions(store) == before
     assert await value(store, "g2", b"g2") == b"in the backup"
@@ -110,12 +110,12 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
 async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> None:
     store = await started()
     saved = backups(store)
-    await store.admins[HOME].remove("g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
-    for name in (HOME, "g3"):
+    for name in (HOME_GROUP_NAME, "g3"):
         store.restore(name, saved[name])
     with pytest.raises(ChangeRefused, match=r"nothing was changed.* g2 .*restore all groups"):
-        await store.admins[HOME].confirm(store.deadline)
+        await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline)
 
 
 async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> None:
@@ -124,10 +124,10 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
     store.restore("g2", saved["g2"])
     claim = encode_step(store.table.home_incarnation, steps.Follow, store.table.store_id, "", 0)
     await store.services["g2"].propose(claim)
-    store.restore(COPY, saved[HOME])
+    store.restore(COPY, saved[HOME_GROUP_NAME])
     store.restore("copy of g3", saved["g3"])
     with pytest.raises(ChangeRefused, match="belongs to another store"):
-        await store.admins[COPY].confirm(store.deadline, addresses=COPIES | {"g2": ["g2"]})
+        await store.admins[COPY].confirm_restore(store.deadline, addresses=COPIES | {"g2": ["g2"]})
 
 
 async def test_groups_that_are_named_wrongly_change_nothing() -> None:
@@ -136,11 +136,11 @@ async def test_groups_that_are_named_wrongly_change_nothing() -> None:
         store.restore(f"copy of {name}", backup)
     swapped = {"g2": COPIES["g3"], "g3": COPIES["g2"]}
     with pytest.raises(ChangeRefused, match="is not group g2 of this store"):
-        await store.admins[COPY].confirm(store.deadline, replace=True, addresses=swapped)
+        await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses=swapped)
     with pytest.raises(ChangeRefused, match="group g3 doesn't answer at nowhere"):
-        await store.admins[COPY].confirm(store.deadline, replace=True, addresses={"g3": ["nowhere"]})
+        await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses={"g3": ["nowhere"]})
     with pytest.raises(ChangeRefused, match="send the command to the home cluster, with --group g2="):
-        await store.admins["copy of g2"].confirm(store.deadline, replace=True)
+        await store.admins["copy of g2"].confirm_restore(store.deadline, replace=True)
     await store.settle()
     assert_whole(store, *GROUPS)
 
@@ -162,39 +162,41 @@ async def test_a_group_comes_back_on_other_machines() -> None:
     await store.settle()
     assert store.owners(shard_of_key(b"g2")) == []
     with pytest.raises(ChangeRefused, match="run raftkv shards confirm --replace --group g2=new"):
-        await store.admins[HOME].add("g2", ["new"], store.deadline)
+        await store.admins[HOME_GROUP_NAME].add_group("g2", ["new"], store.deadline)
     with pytest.raises(ChangeRefused, match="add --replace"):
-        await store.admins[HOME].confirm(store.deadline, addresses={"g2": ["new"]})
+        await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, addresses={"g2": ["new"]})
 
-    confirmed = await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
-    assert confirmed.incomplete == [shard_of_key(b"comes")]
-    assert_whole(store, HOME, "new", "g3")
+    confirmed = await store.admins[HOME_GROUP_NAME].confirm_restore(
+        store.deadline, replace=True, addresses={"g2": ["new"]}
+    )
+    assert confirmed.incomplete_shards == [shard_of_key(b"comes")]
+    assert_whole(store, HOME_GROUP_NAME, "new", "g3")
     assert await value(store, "new", b"g2") == b"in the backup"
     assert await value(store, "g3", b"leaves") == b"newer"
     await store.settle()
     assert keys(store, "new") == [b"g2"], "what it no longer owns is deleted"
 
 
-@pytest.mark.parametrize("name", [HOME, "g2"])
+@pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 @pytest.mark.parametrize("is_reached", [True, False])
 async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) -> None:
     store = await started()
     store.restore("new", store.backup(name))
     store.cut_off = set() if is_reached else {name}
-    home, addresses = ("new", {}) if name == HOME else (HOME, {name: ["new"]})
-    await store.admins[home].confirm(store.deadline, replace=True, addresses=addresses)
+    home, addresses = ("new", {}) if name == HOME_GROUP_NAME else (HOME_GROUP_NAME, {name: ["new"]})
+    await store.admins[home].confirm_restore(store.deadline, replace=True, addresses=addresses)
     assert status(store, name) is (GroupStatus.REPLACED if is_reached else GroupStatus.MEMBER)
     with pytest.raises(NotInStore):
         store.services["g3"].database.sharding.check_sender(store.services[name].database.sharding.identity)
 
     store.cut_off = set()
-    await (store.settle() if name == HOME else store.admins[name].report())
+    await (store.settle() if name == HOME_GROUP_NAME else store.admins[name].report_to_home_cluster())
     assert status(store, name) is GroupStatus.REPLACED
     with pytest.raises(ShardMoved, match="a restored one has replaced it"):
         await value(store, name, name.encode())
     with pytest.raises(ChangeRefused, match="replaced for good"):
-        await store.admins[HOME].confirm(
-            store.deadline, replace=True, addresses={} if name == HOME else {name: [name]}
+        await store.admins[HOME_GROUP_NAME].confirm_restore(
+            store.deadline, replace=True, addresses={} if name == HOME_GROUP_NAME else {name: [name]}
         )
     assert_whole(store, *store.services)
 
@@ -202,16 +204,16 @@ async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) ->
 async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gone() -> None:
     store = await started()
     saved = backups(store)
-    store.stop(HOME)
-    store.restore(COPY, saved[HOME])
+    store.stop(HOME_GROUP_NAME)
+    store.restore(COPY, saved[HOME_GROUP_NAME])
     store.restore("copy of g2", saved["g2"])
     store.cut_off = {"g2"}
-    await store.admins[COPY].confirm(store.deadline, replace=True, addresses={"g2": COPIES["g2"]})
-    await store.admins["g2"].report()
+    await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses={"g2": COPIES["g2"]})
+    await store.admins["g2"].report_to_home_cluster()
     assert status(store, "g2") is GroupStatus.REPLACED
 
 
-@pytest.mark.parametrize("name", [HOME, "g2"])
+@pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_place(name: str) -> None:
     """None of the clusters that it knows is left."""
     store = await started()
@@ -219,11 +221,13 @@ async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_pl
     for each, backup in backups(store).items():
         store.restore(address[each], backup)
     store.cut_off = {name}
-    await store.admins[name].report()
+    await store.admins[name].report_to_home_cluster()
     assert status(store, name) is GroupStatus.MEMBER, "they aren't confirmed yet"
-    await store.admins[address[HOME]].confirm(store.deadline, replace=True, addresses={"g2": [address["g2"]]})
+    await store.admins[address[HOME_GROUP_NAME]].confirm_restore(
+        store.deadline, replace=True, addresses={"g2": [address["g2"]]}
+    )
     store.cut_off = set()
-    await store.admins[name].report()
+    await store.admins[name].report_to_home_cluster()
     assert status(store, name) is GroupStatus.REPLACED
     assert_whole(store, *store.services)
 
@@ -236,12 +240,12 @@ async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
     store = await started()
     saved = backups(store)
     store.start("g4", FakeService(cluster_id="cluster of g4"))
-    await store.admins[HOME].add("g4", ["g4"], store.deadline)
+    await store.admins[HOME_GROUP_NAME].add_group("g4", ["g4"], store.deadline)
     await move(store, b"g2", "g4")
     for name, backup in saved.items():
         store.restore(name, backup)
-    await store.admins[HOME].confirm(store.deadline, replace=replace)
-    await store.admins["g4"].report()
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=replace)
+    await store.admins["g4"].report_to_home_cluster()
     assert status(store, "g4") is after
 
 
@@ -252,8 +256,8 @@ async def test_a_confirmation_waits_for_old_incarnations_that_are_slow(
     store = await started()
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
-        monkeypatch.setattr(store.services[name], "barrier", lambda deadline: advance(2_000))
-    await store.admins[COPY].confirm(store.deadline, replace=True, addresses=COPIES)
+        monkeypatch.setattr(store.services[name], "read_barrier", lambda deadline: advance(2_000))
+    await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses=COPIES)
     assert {status(store, name) for name in GROUPS} == {GroupStatus.REPLACED}
 
 
@@ -261,12 +265,14 @@ async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() ->
     store = await started()
     store.restore("new", store.backup("g2"))
     store.cut_off = {"g2"}
-    await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
-    await store.admins[HOME].remove("g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(
+        store.deadline, replace=True, addresses={"g2": ["new"]}
+    )
+    await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
     store.cut_off = set()
     with pytest.raises(ChangeRefused, match="replaced for good"):
-        await store.admins[HOME].add("g2", ["g2"], store.deadline)
+        await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
 
 
 async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
@@ -281,7 +287,9 @@ async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
 
     store.fails = cut_off_when_decided
     with pytest.raises(RaftkvError, match=r"as soon as all of them answer.* g3"):
-        await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
+        await store.admins[HOME_GROUP_NAME].confirm_restore(
+            store.deadline, replace=True, addresses={"g2": ["new"]}
+        )
     await store.settle()
     assert status(store, "new") is GroupStatus.WAITING
     store.fails, store.cut_off = lambda: False, set()
@@ -289,21 +297,21 @@ async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
     assert status(store, "new") is GroupStatus.MEMBER
 
 
-@pytest.mark.parametrize("name", [HOME, "g2"])
+@pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_replaced(name: str) -> None:
     """The lost group had just begun to serve it, and the live one still has its frozen copy."""
     store = await started()
     backup = store.backup(name)
-    await store.admins[HOME].move(shard_of_key(b"g3"), name, store.deadline)
+    await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"g3"), name, store.deadline)
     mover = store.mover()
     while store.owners(shard_of_key(b"g3")) != [name]:
-        await mover.round()
+        await mover.run_round()
     for _ in range(100):
         token = (await store.execute(Put(b"g3", b"lost"))).revision
     lease = (await store.execute(Grant(0, 60_000, key=b"g3"))).lease
     store.restore(name, backup)
-    await store.admins[HOME].confirm(store.deadline, replace=True)
-    await store.admins[HOME].abort(shard_of_key(b"g3"), store.deadline)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
+    await store.admins[HOME_GROUP_NAME].abort_move(shard_of_key(b"g3"), store.deadline)
     await store.settle()
     assert await value(store, "g3", b"g3") == b"in the backup"
     assert (await store.execute(Put(b"g3", b"new"))).revision > token
@@ -315,8 +323,8 @@ async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
     lease = (await store.execute(Grant(0, 60_000, key=b"g2"))).lease
     token = (await store.execute(Put(b"g2", b"lost"))).revision
     store.start("g2", FakeService(cluster_id="empty"))
-    confirmed = await store.admins[HOME].confirm(store.deadline, replace=True)
-    assert confirmed.incomplete == [shard_of_key(b"g2")]
+    confirmed = await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
+    assert confirmed.incomplete_shards == [shard_of_key(b"g2")]
     assert (await store.execute(Put(b"g2", b"new"))).revision > token + 1_000_000
     assert (await store.execute(Grant(0, 60_000, key=b"g2"))).lease > lease + 1_000_000
 
@@ -327,63 +335,69 @@ async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
 async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
     store = await started()
     await store.execute(Put(b"leaves", b"in the backup"))
-    backup = store.backup(HOME)
+    backup = store.backup(HOME_GROUP_NAME)
     store.start("g4", FakeService(cluster_id="cluster of g4"))
-    await store.admins[HOME].add("g4", ["g4"], store.deadline)
+    await store.admins[HOME_GROUP_NAME].add_group("g4", ["g4"], store.deadline)
     await move(store, b"leaves", "g4")
     await store.execute(Put(b"leaves", b"newer"))
-    store.restore(HOME, backup)
+    store.restore(HOME_GROUP_NAME, backup)
     await store.settle()
     assert store.owners(shard_of_key(b"g1")) == []
-    confirmed = await store.admins[HOME].confirm(store.deadline, replace=True)
-    assert confirmed.incomplete == []
+    confirmed = await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
+    assert confirmed.incomplete_shards == []
     await store.settle()
     assert_whole(store, *store.services)
-    assert await value(store, HOME, b"g1") == b"in the backup"
+    assert await value(store, HOME_GROUP_NAME, b"g1") == b"in the backup"
     assert await value(store, "g4", b"leaves") == b"newer"
-    assert keys(store, HOME) == [b"g1"]
+    assert keys(store, HOME_GROUP_NAME) == [b"g1"]
 
 
 async def test_a_backup_that_is_older_than_the_shards_is_a_separate_store_until_it_takes_over() -> None:
     store = ShardedStore()
     for key in (b"stays", b"moves"):
-        await store.services[HOME].database.execute(Put(key, b"last night"), deadline=store.deadline)
-    backup = store.backup(HOME)
+        await store.services[HOME_GROUP_NAME].database.execute(
+            Put(key, b"last night"), deadline=store.deadline
+        )
+    backup = store.backup(HOME_GROUP_NAME)
     await store.begin()
     await move(store, b"moves", "g2")
     await store.execute(Put(b"moves", b"today"))
-    store.restore(HOME, backup)
+    store.restore(HOME_GROUP_NAME, backup)
     with pytest.raises(ChangeRefused, match=r"of another store.* confirm --replace --group g2=g2"):
-        await store.admins[HOME].add("g2", ["g2"], store.deadline)
-    assert store.admins[HOME].table() is None
-    await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
+        await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
+    assert store.admins[HOME_GROUP_NAME].get_table() is None
+    await store.admins[HOME_GROUP_NAME].confirm_restore(
+        store.deadline, replace=True, addresses={"g2": ["g2"]}
+    )
     await store.settle()
     assert_whole(store, *GROUPS)
     assert await value(store, "g2", b"moves") == b"today"
-    assert keys(store, HOME) == [b"stays"]
+    assert keys(store, HOME_GROUP_NAME) == [b"stays"]
 
 
 async def test_an_unrelated_cluster_can_not_take_over() -> None:
     store = await started()
     store.start("other", FakeService(cluster_id="other"))
     with pytest.raises(ChangeRefused, match="was not restored from the home cluster of these groups"):
-        await store.admins["other"].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
+        await store.admins["other"].confirm_restore(store.deadline, replace=True, addresses={"g2": ["g2"]})
 
 
 async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
     store = await started()
-    old_home = store.stop(HOME)
-    store.start(HOME, FakeService(cluster_id="other", replaced_cluster_ids=[old_home.cluster_id]))
+    old_home = store.stop(HOME_GROUP_NAME)
+    store.start(HOME_GROUP_NAME, FakeService(cluster_id="other", replaced_cluster_ids=[old_home.cluster_id]))
     with pytest.raises(ChangeRefused, match="was not restored from the home cluster of these groups"):
-        await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
+        await store.admins[HOME_GROUP_NAME].confirm_restore(
+            store.deadline, replace=True, addresses={"g2": ["g2"]}
+        )
 
 
 async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     """It may have been on its way when the new one read what the groups have."""
     store = await started()
-    old, g2 = store.table.home_incarnation, store.admins["g2"].own
-    store.restore(HOME, store.backup(HOME))
-    await store.admins[HOME].confirm(store.deadline, replace=True)
+    old, g2 = store.table.home_incarnation, store.admins["g2"].rpc_handler
+    store.restore(HOME_GROUP_NAME, store.backup(HOME_GROUP_NAME))
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     (why,) = await g2.call(
         "steps", old, [encode(steps.Freeze(shard_of_key(b"g2"), 9))], deadline=store.deadline
     )
@@ -394,15 +408,15 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
 async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> None:
     """The restored home cluster doesn't know of it. Its group could never be removed."""
     store = await started()
-    backup, mover = store.backup(HOME), store.mover()
-    await store.admins[HOME].move(shard_of_key(b"g2"), "g3", store.deadline)
+    backup, mover = store.backup(HOME_GROUP_NAME), store.mover()
+    await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"g2"), "g3", store.deadline)
     while store.owners(shard_of_key(b"g2")) != ["g3"]:
-        await mover.round()
-    store.restore(HOME, backup)
-    await store.admins[HOME].confirm(store.deadline, replace=True)
-    await move(store, b"g2", HOME)
+        await mover.run_round()
+    store.restore(HOME_GROUP_NAME, backup)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
+    await move(store, b"g2", HOME_GROUP_NAME)
     assert keys(store, "g2") == []
-    await store.admins[HOME].remove("g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
     assert status(store, "g2") is GroupStatus.REMOVED
 
@@ -410,14 +424,14 @@ async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> 
 @pytest.mark.parametrize("calls", spread(range(4, 40, 3), 4))
 async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> None:
     store = await started()
-    backup = store.backup(HOME)
-    await store.admins[HOME].move(shard_of_key(b"g2"), "g3", store.deadline)
+    backup = store.backup(HOME_GROUP_NAME)
+    await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"g2"), "g3", store.deadline)
     left = iter(range(calls))
     store.fails = lambda: next(left, None) is None
     await asyncio.gather(store.settle(), return_exceptions=True)
     store.fails = lambda: False
-    store.restore(HOME, backup)
-    await store.admins[HOME].confirm(store.deadline, replace=True)
+    store.restore(HOME_GROUP_NAME, backup)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     await store.settle()
     assert_whole(store, *GROUPS)
     assert (await store.get(b"g2")).value == b"in the backup"
@@ -436,7 +450,7 @@ async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -
         store.restore(f"copy of {name}", backup)
     store.fails = lambda: rng.random() < 0.03
     while any(status(store, f"copy of {name}") is GroupStatus.WAITING for name in GROUPS):
-        confirming = store.admins[COPY].confirm(store.deadline, replace=replace, addresses=COPIES)
+        confirming = store.admins[COPY].confirm_restore(store.deadline, replace=replace, addresses=COPIES)
         (result,) = await asyncio.gather(confirming, return_exceptions=True)
         assert isinstance(result, RaftkvError | tuple)
         assert "--replace" not in str(result)
@@ -446,53 +460,53 @@ async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -
 async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> None:
     """All groups are restored, each from another moment."""
     store, saved = await started(), {}
-    for name in ("g3", "g2", HOME):
+    for name in ("g3", "g2", HOME_GROUP_NAME):
         await move(store, b"key", name)
         await store.execute(Put(b"key", name.encode()))
         saved[name] = store.backup(name)
     for name, backup in saved.items():
         store.restore(name, backup)
-    await store.admins[HOME].confirm(store.deadline)
-    assert store.owners(shard_of_key(b"key")) == [HOME]
-    assert await value(store, HOME, b"key") == HOME.encode()
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline)
+    assert store.owners(shard_of_key(b"key")) == [HOME_GROUP_NAME]
+    assert await value(store, HOME_GROUP_NAME, b"key") == HOME_GROUP_NAME.encode()
 
 
 # -- accounts ----------------------------------------------------------------------------------------------
 
 
 def users(store: ShardedStore, address: str) -> list[str]:
-    return [user.name for user in store.services[address].database.accounts.users()]
+    return [user.name for user in store.services[address].database.accounts.iter_users()]
 
 
 async def put_user(store: ShardedStore, name: str) -> None:
-    accounts = store.services[HOME].database.accounts
+    accounts = store.services[HOME_GROUP_NAME].database.accounts
     await accounts.put_user(name, roles=[], password="", deadline=store.deadline)
 
 
 async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> None:
     store = await started()
-    await store.services[HOME].database.accounts.require_everywhere(store.deadline)
+    await store.services[HOME_GROUP_NAME].database.accounts.set_auth_required(store.deadline)
     await put_user(store, "early")
     await store.settle()
     saved = backups(store)
     await put_user(store, "late")
     await store.settle()
     assert users(store, "g3") == ["early", "late"]
-    for name in (HOME, "g2"):
+    for name in (HOME_GROUP_NAME, "g2"):
         store.restore(name, saved[name])
-    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     for name in GROUPS:
         assert users(store, name) == ["early"]
-        assert store.services[name].database.accounts.required
+        assert store.services[name].database.accounts.auth_required
 
 
 async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
     store = await started()
     await put_user(store, "shop")
-    assert await store.admins[HOME].copy_accounts(store.deadline) == []
+    assert await store.admins[HOME_GROUP_NAME].copy_accounts(store.deadline) == []
     store.cut_off = {"g3"}
-    await store.services[HOME].database.accounts.delete_user("shop", deadline=store.deadline)
-    assert await store.admins[HOME].copy_accounts(store.deadline) == ["g3"]
+    await store.services[HOME_GROUP_NAME].database.accounts.delete_user("shop", deadline=store.deadline)
+    assert await store.admins[HOME_GROUP_NAME].copy_accounts(store.deadline) == ["g3"]
     assert (users(store, "g2"), users(store, "g3")) == ([], ["shop"])
     store.cut_off = set()
     await store.settle()
@@ -504,12 +518,12 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
 ) -> None:
     """The later one differs from what the group had only in another user."""
     store, copies = await started(), []
-    home, g2 = store.admins[HOME].own, store.services["g2"]
+    home, g2 = store.admins[HOME_GROUP_NAME].rpc_handler, store.services["g2"]
     for change in (put_user(store, "brief"), put_user(store, "other")):
         await change
         version, rows = await home.call("accounts", deadline=store.deadline)
         copies.append((store.table._replace(accounts_version=version).encode(), rows))
-        await store.services[HOME].database.accounts.delete_user("brief", deadline=store.deadline)
+        await store.services[HOME_GROUP_NAME].database.accounts.delete_user("brief", deadline=store.deadline)
     propose = g2.propose
 
     async def propose_later(command: bytes, deadline: float) -> object:
@@ -518,7 +532,7 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
 
     monkeypatch.setattr(g2, "propose", propose_later)
     for order in (reversed(copies), copies):
-        own = store.admins["g2"].own
+        own = store.admins["g2"].rpc_handler
         await asyncio.gather(*(own.call("keep", *copy, deadline=store.deadline) for copy in order))
         assert users(store, "g2") == ["other"]
 
@@ -529,32 +543,32 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
 @pytest.mark.parametrize("is_reached", [True, False])
 async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reached: bool) -> None:
     store = await started()
-    await move(store, b"g2", HOME)
+    await move(store, b"g2", HOME_GROUP_NAME)
     store.cut_off = set() if is_reached else {"g2"}
-    await store.admins[HOME].remove("g2", store.deadline)
+    await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
-    assert list(store.table.groups) == [HOME, "g3"]
+    assert list(store.table.groups) == [HOME_GROUP_NAME, "g3"]
     assert status(store, "g2") is (GroupStatus.REMOVED if is_reached else GroupStatus.MEMBER)
-    await store.admins["g2"].report()
+    await store.admins["g2"].report_to_home_cluster()
     sharding = store.services["g2"].database.sharding
-    assert not sharding.has_accounts
+    assert not sharding.has_store_accounts
     with pytest.raises(NotInStore, match="was removed from the store"):
         sharding.require_member()
 
     store.cut_off = set()
     await put_user(store, "meanwhile")
-    await store.admins[HOME].add("g2", ["g2"], store.deadline)
+    await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
     sharding.require_member()
     assert users(store, "g2") == ["meanwhile"]
 
 
-@pytest.mark.parametrize("name", [HOME, "g2"])
+@pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 async def test_a_group_is_found_at_its_new_addresses(name: str) -> None:
     store = await started()
     store.start("new", store.stop(name))
-    await store.admins["new"].report()
-    await store.settle("new" if name == HOME else HOME)
-    await store.settle("new" if name == HOME else HOME)
-    table = store.admins["g3"].table()
+    await store.admins["new"].report_to_home_cluster()
+    await store.settle("new" if name == HOME_GROUP_NAME else HOME_GROUP_NAME)
+    await store.settle("new" if name == HOME_GROUP_NAME else HOME_GROUP_NAME)
+    table = store.admins["g3"].get_table()
     assert table is not None
     assert table.groups[name].urls == ("new",)

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from raftkv.etcd.formats import bolt
-from raftkv.etcd.formats.json_format import Json
-from raftkv.etcd.formats.messages import named
-from raftkv.etcd.formats.snapshot_file import KEYS, EtcdSnapshot, entries
+from raftkv.etcd.formats.json_format import JsonCodec
+from raftkv.etcd.formats.messages import find_message_class
+from raftkv.etcd.formats.snapshot_file import KEY_BUCKET, EtcdSnapshot, encode_key_bucket
 from raftkv.state_machine.store.row import pack_row
 
 
 def read(name: str, written: str) -> Any:
-    kind = named("etcdserverpb.RangeRequest").DESCRIPTOR
-    return getattr(Json().decode(kind, f'{{"{name}": {written}}}'.encode()), name)
+    kind = find_message_class("etcdserverpb.RangeRequest").DESCRIPTOR
+    return getattr(JsonCodec().decode(kind, f'{{"{name}": {written}}}'.encode()), name)
 
 
 @pytest.mark.parametrize("written", ["+/8=", "+/8", "-_8=", "-_8"])
@@ -45,8 +45,8 @@ def test_the_record_of_a_bumped_revision_is_no_key() -> None:
         return revision.to_bytes(8) + b"_" + bytes(8)
 
     version = (2, 0, b"k", pack_row(b"v", 2, 2, 1, None, 0, 0))
-    pairs = [*entries([version]), (at(500), b"")]
-    writer = bolt.Writer({KEYS: pairs.copy, b"meta": [(b"scheduledCompactRev", at(500))].copy})
-    assert list(writer.plan())
-    snapshot = EtcdSnapshot(b"".join(writer.pieces()))
-    assert (list(snapshot.versions()), snapshot.compacted) == ([version], 500)
+    pairs = [*encode_key_bucket([version]), (at(500), b"")]
+    writer = bolt.BoltWriter({KEY_BUCKET: pairs.copy, b"meta": [(b"scheduledCompactRev", at(500))].copy})
+    assert list(writer.lay_out_pages())
+    snapshot = EtcdSnapshot(b"".join(writer.iter_pages()))
+    assert (list(snapshot.iter_versions()), snapshot.compact_revision) == ([version], 500)

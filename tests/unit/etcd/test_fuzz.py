@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.etcd.api.authority import AuthorityRepair
-from raftkv.etcd.formats.json_format import Json, Splitter
-from raftkv.etcd.formats.messages import Protobuf, class_of
+from raftkv.etcd.api.authority import AuthorityHeaderRewriter
+from raftkv.etcd.formats.json_format import JsonCodec, JsonStreamSplitter
+from raftkv.etcd.formats.messages import ProtobufCodec, get_message_class
 from tests.support.api.client import request_bytes
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS
@@ -45,7 +45,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 
 def protobuf_of(name: str) -> bytes:
-    return bytes(class_of(METHODS[name].request)(**REQUESTS[name][1]).SerializeToString())
+    return bytes(get_message_class(METHODS[name].request_type)(**REQUESTS[name][1]).SerializeToString())
 
 
 def http2_of(name: str, authority: str) -> bytes:
@@ -75,25 +75,28 @@ connections = st.one_of(
 @given(names, st.data())
 @examples(150)
 def test_messages_are_read_or_rejected(name: str, data: st.DataObject) -> None:
-    for form, given_ in ((Protobuf(), mutated(st.just(protobuf_of(name)))), (Json(), documents)):
+    for form, given_ in ((ProtobufCodec(), mutated(st.just(protobuf_of(name)))), (JsonCodec(), documents)):
         with suppress(ValueError):
-            assert form.decode(METHODS[name].request, data.draw(given_)).DESCRIPTOR is METHODS[name].request
+            assert (
+                form.decode(METHODS[name].request_type, data.draw(given_)).DESCRIPTOR
+                is METHODS[name].request_type
+            )
 
 
 @given(st.lists(documents, max_size=3).map(b"".join), st.integers(1, 40))
 @examples(100)
 def test_a_stream_is_split_the_same_however_it_arrives(data: bytes, size: int) -> None:
-    whole, in_pieces = Splitter(), Splitter()
+    whole, in_pieces = JsonStreamSplitter(), JsonStreamSplitter()
     found = [each for at in range(0, len(data), size) for each in in_pieces.feed(data[at : at + size])]
     assert found == list(whole.feed(data))
-    assert b"".join(found) + in_pieces.rest == data
+    assert b"".join(found) + in_pieces.buffer == data
 
 
 @given(http2, st.integers(1, 40))
 @examples(150)
 def test_headers_are_repaired_the_same_however_they_arrive(data: bytes, size: int) -> None:
     def passed_on(size: int) -> bytes | None:
-        repair, sent = AuthorityRepair(), PREFACE + data
+        repair, sent = AuthorityHeaderRewriter(), PREFACE + data
         pieces = (sent[at : at + size] for at in range(0, len(sent), size))
         try:
             return b"".join([repair.feed(each) if repair.is_needed else each for each in pieces])

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.etcd.importing.protection import Protection, lost_protection
+from raftkv.etcd.importing.security_check import SecuritySettings, find_security_downgrades
 
-OPEN = Protection(requires_credentials=False, requires_certificates=False, encrypts=False)
+OPEN = SecuritySettings(requires_credentials=False, requires_certificates=False, uses_tls=False)
 
 
 @pytest.mark.parametrize(
     ("etcd", "copy", "advice"),
     [
         (OPEN, OPEN, []),
-        (Protection(False, False, True), OPEN, ["--tls-cert"]),
-        (Protection(True, True, True), Protection(True, False, True), ["--client-cert-auth"]),
-        (Protection(False, True, True), OPEN, ["--tls-cert", "--client-cert-auth"]),
-        (Protection(False), OPEN, ["--client-cert-auth"]),  # snapshots
-        (Protection(True), OPEN, []),
-        (Protection(False), Protection(False, True, True), []),
+        (SecuritySettings(False, False, True), OPEN, ["--tls-cert"]),
+        (SecuritySettings(True, True, True), SecuritySettings(True, False, True), ["--client-cert-auth"]),
+        (SecuritySettings(False, True, True), OPEN, ["--tls-cert", "--client-cert-auth"]),
+        (SecuritySettings(False), OPEN, ["--client-cert-auth"]),  # snapshots
+        (SecuritySettings(True), OPEN, []),
+        (SecuritySettings(False), SecuritySettings(False, True, True), []),
     ],
 )
-def test_what_is_lost(etcd: Protection, copy: Protection, advice: list[str]) -> None:
-    assert [each.split()[-1] for each in lost_protection(etcd, copy)] == advice
+def test_what_is_lost(etcd: SecuritySettings, copy: SecuritySettings, advice: list[str]) -> None:
+    assert [each.split()[-1] for each in find_security_downgrades(etcd, copy)] == advice

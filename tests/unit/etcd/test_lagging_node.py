@@ -17,5 +17,5 @@ def test_call_is_rejected_after_catching_up(
     async def catch_up(deadline: float) -> None:
         execute(node.service.machine, "its id", steps.Begin("g1", []))
 
-    monkeypatch.setattr(node.service, "barrier", catch_up)
+    monkeypatch.setattr(node.service, "read_barrier", catch_up)
     assert "shard" in gateway.call(path).get("message", "")

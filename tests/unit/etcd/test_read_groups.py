@@ -12,9 +12,9 @@ import pytest
 
 from raftkv.api.http.allowance import SMALL_BYTES
 from raftkv.errors import NoQuorum, ShuttingDown
-from raftkv.etcd.api import read_groups
-from raftkv.etcd.api.status import Code, Status
-from raftkv.etcd.formats.messages import Protobuf, class_of
+from raftkv.etcd.api import read_batcher
+from raftkv.etcd.api.status import GrpcError, StatusCode
+from raftkv.etcd.formats.messages import ProtobufCodec, get_message_class
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS
 from tests.support.etcd.http2 import begin_call, new_client
@@ -31,7 +31,7 @@ class Reader:
         self.barriers: list[asyncio.Future[None]] = []
         self._codes: dict[int, int] = {}
         self._bodies: dict[int, bytes] = defaultdict(bytes)
-        pytest.MonkeyPatch().setattr(node.service, "barrier", self._barrier)
+        pytest.MonkeyPatch().setattr(node.service, "read_barrier", self._barrier)
 
     def _barrier(self, deadline: float) -> asyncio.Future[None]:
         self.barriers.append(asyncio.get_running_loop().create_future())
@@ -41,7 +41,7 @@ class Reader:
         """Send the calls together, and let the node begin them. Returns their streams."""
         streams = []
         for request in requests:
-            data = class_of(RANGE.request)(**request).SerializeToString()
+            data = get_message_class(RANGE.request_type)(**request).SerializeToString()
             streams.append(begin_call(self.client, "Range"))
             self.client.send_data(streams[-1], b"\0" + len(data).to_bytes(4) + data, end_stream=True)
         self.flush()
@@ -65,20 +65,20 @@ class Reader:
 
     def response(self, stream: int) -> Any:
         assert self.code(stream) == 0
-        return class_of(RANGE.response).FromString(self._bodies[stream][5:])
+        return get_message_class(RANGE.response_type).FromString(self._bodies[stream][5:])
 
     def values(self, stream: int) -> list[bytes]:
         return [each.value for each in self.response(stream).kvs]
 
     def counted(self, code: str) -> int:
-        return self.node.service.histograms.etcd_calls[RANGE.grpc_path, "unary", code]
+        return self.node.service.metrics.etcd_calls[RANGE.grpc_path, "unary", code]
 
 
 @pytest.fixture
 def reader(node: RestNode) -> Iterator[Reader]:
     node.store.put(b"a", b"1", None)
     node.store.put(b"b", b"2", None)
-    node.service.database.accounts.settles()
+    node.service.database.accounts.check_caught_up()
     with node.loop.connect(node.port) as socket:
         yield Reader(node, socket)
     node.wait(lambda: node.is_idle)
@@ -92,7 +92,7 @@ def test_calls_share_a_barrier_and_keep_their_results(reader: Reader) -> None:
     assert (len(reader.barriers), reader.counted("OK"), reader.node.is_idle) == (1, 0, False)
     reader.barriers[0].set_result(None)
     assert list(map(reader.values, streams[:4])) == [[b"1"], [b"2"], [], [b"1", b"2"]]
-    assert reader.code(streams[4]) == Code.OUT_OF_RANGE
+    assert reader.code(streams[4]) == StatusCode.OUT_OF_RANGE
     assert (len(reader.barriers), reader.counted("OK"), reader.counted("OutOfRange")) == (1, 4, 1)
 
 
@@ -100,9 +100,9 @@ def test_a_bug_in_the_barrier_fails_and_counts_each_call(reader: Reader) -> None
     streams = reader.send(A, B)
     with capture_logs() as lines:
         reader.barriers[0].set_exception(RuntimeError("a bug"))
-        assert list(map(reader.code, streams)) == [Code.UNKNOWN] * 2
+        assert list(map(reader.code, streams)) == [StatusCode.UNKNOWN] * 2
     assert [line["event"] for line in lines] == ["Request failed"] * 2
-    assert reader.node.service.histograms.errors == {"internal": 2}
+    assert reader.node.service.metrics.errors == {"internal": 2}
 
 
 def test_a_later_call_needs_a_later_barrier(reader: Reader) -> None:
@@ -119,7 +119,7 @@ def test_a_later_call_needs_a_later_barrier(reader: Reader) -> None:
 
 def test_calls_that_need_no_quorum_do_not_wait(reader: Reader) -> None:
     waiting, local, invalid = reader.send(A, {**B, "serializable": True}, {})
-    assert (reader.values(local), reader.code(invalid)) == ([b"2"], Code.INVALID_ARGUMENT)
+    assert (reader.values(local), reader.code(invalid)) == ([b"2"], StatusCode.INVALID_ARGUMENT)
     reader.barriers[0].set_result(None)
     assert reader.values(waiting) == [b"1"]
 
@@ -127,7 +127,7 @@ def test_calls_that_need_no_quorum_do_not_wait(reader: Reader) -> None:
 def test_each_call_gets_the_error_of_the_barrier(reader: Reader) -> None:
     streams = reader.send(A, B)
     reader.barriers[0].set_exception(NoQuorum("no majority"))
-    assert list(map(reader.code, streams)) == [Code.UNAVAILABLE] * 2
+    assert list(map(reader.code, streams)) == [StatusCode.UNAVAILABLE] * 2
     assert (len(reader.barriers), reader.counted("Unavailable")) == (1, 2)
 
 
@@ -135,19 +135,19 @@ def test_a_node_that_stops_rejects_each_call(reader: Reader, monkeypatch: pytest
     def refuse(deadline: float) -> None:
         raise ShuttingDown("this node is stopping")
 
-    monkeypatch.setattr(reader.node.service, "barrier", refuse)
-    assert list(map(reader.code, reader.send(A, B))) == [Code.UNAVAILABLE] * 2
+    monkeypatch.setattr(reader.node.service, "read_barrier", refuse)
+    assert list(map(reader.code, reader.send(A, B))) == [StatusCode.UNAVAILABLE] * 2
 
 
 def test_credentials_that_are_required_meanwhile_are_checked(reader: Reader) -> None:
     [stream] = reader.send(A)
     accounts = reader.node.service.database.accounts
-    accounts.required, accounts.is_open = True, False
+    accounts.auth_required, accounts.allows_anonymous = True, False
     reader.barriers[0].set_result(None)
-    assert reader.code(stream) == Code.INVALID_ARGUMENT
+    assert reader.code(stream) == StatusCode.INVALID_ARGUMENT
 
     # From now on, a call without credentials is rejected without a barrier.
-    assert (reader.code(reader.send(A)[0]), len(reader.barriers)) == (Code.INVALID_ARGUMENT, 1)
+    assert (reader.code(reader.send(A)[0]), len(reader.barriers)) == (StatusCode.INVALID_ARGUMENT, 1)
 
 
 def test_a_cancelled_call_ends_at_once_and_alone(reader: Reader) -> None:
@@ -181,20 +181,20 @@ def test_a_call_that_is_aborted_while_it_runs_cancels_no_other(
     database = reader.node.service.database
     reader.node.store.put(b"large", value := bytes(2 * SMALL_BYTES), None)
     first, second = reader.send(A, {"key": b"large"})
-    item, call = database.item, reader.node.connections[0].calls[first]
+    item, call = database.get_local, reader.node.connections[0].calls[first]
 
     def abort_first(key: bytes, revision: int) -> Any:
         if key == b"a":
-            call.abort(Status(Code.UNAVAILABLE, "aborted"))
+            call.abort(GrpcError(StatusCode.UNAVAILABLE, "aborted"))
         return item(key, revision)
 
-    monkeypatch.setattr(database, "item", abort_first)
+    monkeypatch.setattr(database, "get_local", abort_first)
     reader.barriers[0].set_result(None)
     assert reader.values(second) == [value]
 
 
 def test_only_so_many_calls_wait_in_groups(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_groups, "MAX_GROUPED", 3)
+    monkeypatch.setattr(read_batcher, "MAX_BATCHED_READS", 3)
     streams = reader.send(A, A) + reader.send(A, A, A)
     assert len(reader.barriers) == 4
     for barrier in reader.barriers:
@@ -207,15 +207,15 @@ def test_without_a_leader_each_call_is_checked_first(reader: Reader) -> None:
     stream = begin_call(reader.client, "Range", hasleader="true")
     reader.client.send_data(stream, b"\0\0\0\0\3\x0a\1a", end_stream=True)
     reader.flush()
-    assert (reader.code(stream), reader.barriers) == (Code.UNAVAILABLE, [])
+    assert (reader.code(stream), reader.barriers) == (StatusCode.UNAVAILABLE, [])
 
 
 def test_all_responses_can_share_an_encoded_header() -> None:
-    encode, header = Protobuf().encode, {"revision": 1}
+    encode, header = ProtobufCodec().encode, {"revision": 1}
     for method in METHODS.values():
-        if "header" in method.response.fields_by_name:
-            assert method.response.fields_by_name["header"].number == 1
+        if "header" in method.response_type.fields_by_name:
+            assert method.response_type.fields_by_name["header"].number == 1
             for revision in (1, 2, 1):
                 header["revision"] = revision
-                expected = class_of(method.response)(header=header).SerializeToString()
-                assert encode(method.response, {"header": header}) == expected
+                expected = get_message_class(method.response_type)(header=header).SerializeToString()
+                assert encode(method.response_type, {"header": header}) == expected

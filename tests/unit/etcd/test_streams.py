@@ -128,7 +128,7 @@ def test_a_node_that_is_only_behind_counts_no_lack_of_a_quorum(
     node.service.leader = leader
     with outage(node):
         assert call("Watch", WATCH, hasleader="true").next() is None
-    assert node.service.histograms.errors == {code: 1}
+    assert node.service.metrics.errors == {code: 1}
 
 
 def test_a_lock_call_outlasts_an_outage(
@@ -340,7 +340,7 @@ def test_a_client_that_wants_errors_can_resume_elsewhere(loop: MemoryLoop, block
         stream = Stream(socket, "Watch", OLD_VERSIONS, hasleader="true")
         assert stream.next().created
         loop.skip(31)
-        assert [code for *_, code in blocked.service.histograms.etcd_calls] == ["Unavailable"]
+        assert [code for *_, code in blocked.service.metrics.etcd_calls] == ["Unavailable"]
         assert stream.next() is None
 
 
@@ -375,7 +375,7 @@ def test_a_watch_that_waits_for_history_keeps_the_compacted_revision(
     written = [put(node), put(node)]
     gateway.call("kv/compaction", revision=written[0])
     with monkeypatch.context() as patch:
-        patch.setattr(Watch, "awaits_history", True)
+        patch.setattr(Watch, "is_awaiting_backfill", True)
         stream = call("Watch", {"create_request": {"key": b"k", "start_revision": written[0]}})
         assert stream.next().created
         loop.skip(1)
@@ -431,7 +431,7 @@ def test_a_stop_ends_a_paused_watcher(
 
 @pytest.fixture
 def log_in(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    monkeypatch.setattr(passwords, "_N", 2)
+    monkeypatch.setattr(passwords, "_SCRYPT_N", 2)
     gateway.call("auth/user/add", name="root", password="right")
     gateway.call("auth/user/grant", user="root", role="root")
     gateway.call("auth/enable")

@@ -20,7 +20,12 @@ from raftkv.errors import Overloaded, QuotaExceeded
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
-from raftkv.server.monitors.memory import KEY_BYTES, LEASE_BYTES, MemoryMonitor, members_blocking_writes
+from raftkv.server.monitors.memory import (
+    KEY_OVERHEAD_BYTES,
+    LEASE_OVERHEAD_BYTES,
+    MemoryMonitor,
+    members_blocking_writes,
+)
 from raftkv.server.os_environment import build_api_limits
 from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.engine.machine import KvMachine
@@ -94,7 +99,11 @@ def test_tiny_keys_take_no_more_memory_than_is_counted(ttl_ms: int) -> None:
     finally:
         tracemalloc.stop()
     assert len(store) == 3_000
-    assert used_bytes < store.size_bytes + KEY_BYTES * len(store) + LEASE_BYTES * len(leases) < 2 * used_bytes
+    assert (
+        used_bytes
+        < store.size_bytes + KEY_OVERHEAD_BYTES * len(store) + LEASE_OVERHEAD_BYTES * len(leases)
+        < 2 * used_bytes
+    )
 
 
 def test_a_restored_store_shares_its_rows_with_the_history() -> None:
@@ -115,7 +124,9 @@ def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor
     return monitor
 
 
-@pytest.mark.parametrize(("quota_bytes", "wanted"), [(0, Quota(MIB, "n1", KEY_BYTES)), (77, Quota(77))])
+@pytest.mark.parametrize(
+    ("quota_bytes", "wanted"), [(0, Quota(MIB, "n1", KEY_OVERHEAD_BYTES)), (77, Quota(77))]
+)
 async def test_the_option_overrides_the_default(tmp_path: Path, quota_bytes: int, wanted: Quota) -> None:
     async with lone(tmp_path, quota_bytes=quota_bytes) as node:
         await node.put("k")
@@ -145,13 +156,13 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
         await node.fill(5, 14, 100_000)
         monitor.after_turn()
         assert monitor.status_fields() == {"log_at_limit": True, "log_full": True}
-        assert monitor.quota.waits_for == "n1 (the leader)"
+        assert monitor.quota.full_log_members == "n1 (the leader)"
         assert not node.replica.node.is_paused
         assert not node.replica.node.unhealthy_reason, "under heavy load, leadership would move all the time"
         node.worker.resume()
         await until(lambda: not node.snapshots.is_taking_snapshot)
         monitor.check()
-        assert (monitor.status_fields(), monitor.quota.waits_for) == ({}, "")
+        assert (monitor.status_fields(), monitor.quota.full_log_members) == ({}, "")
 
 
 @pytest.mark.parametrize(
@@ -160,7 +171,7 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
 async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: float, waits: bool) -> None:
     async with lone(tmp_path, cluster=parse_cluster("n1=127.0.0.1:2,n2=127.0.0.1:3")) as node:
         peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_at_limit": True}, age_ms)
-        assert bool(monitor_of(node, 0, peer).quota.waits_for) == waits
+        assert bool(monitor_of(node, 0, peer).quota.full_log_members) == waits
 
 
 # "asks" is a member that believes that the majority needs it.
@@ -206,14 +217,14 @@ def test_which_members_the_writes_wait_for(
 
 async def test_writes_wait_while_a_log_is_full() -> None:
     database = FakeService(quota_bytes=1000).database
-    database.quota.waits_for = "n1 (the leader)"
+    database.quota.full_log_members = "n1 (the leader)"
     with pytest.raises(Overloaded, match=r"faster than n1 \(the leader\) can take snapshots"):
         await database.execute(Put(b"k", b"v"), deadline=after(1000))
     await database.execute(Delete(b"k"), deadline=after(1000))
     waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(1000)))
     await advance(300)
     assert not waiting.done()
-    database.quota.waits_for = ""
+    database.quota.full_log_members = ""
     assert (await waiting).version == 1
     database.quota.overhead_bytes = 990
     with pytest.raises(QuotaExceeded):

@@ -101,7 +101,7 @@ async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> Non
     """Its revision is one of the shard's new group, and this node has only now learned of the move."""
     (config,) = configs(tmp_path, 1)
     async with Node(config) as node:
-        database, own = node._started_runtime.database, node._started_runtime.database.shard_admin.own
+        database, own = node._started_runtime.database, node._started_runtime.database.shard_admin.rpc_handler
         await own.call("steps", "home", [encode(steps.Begin("g1", []))], deadline=after(60_000))
         fresh = Consistency("stale", min_revision=1_000)
         reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))

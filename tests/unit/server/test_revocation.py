@@ -34,9 +34,9 @@ async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None
         monkeypatch.setattr(database.quota, "limit_bytes", 1)
     elif state == "disk":
         monkeypatch.setattr("raftkv.server.monitors.disk_space.majority_free_bytes", lambda *_: 0)
-        database.write_space.renew(0, 1, 0, is_freeing=False)
+        database.disk_budget.refill(0, 1, 0, is_freeing=False)
     else:
-        await database.etcd.prepare(deadline())
+        await database.etcd.ensure_initialized(deadline())
         await database.etcd.set_alarm(1, ALARMS[state], deadline(), is_raised=True)
 
 
@@ -100,4 +100,4 @@ async def test_concurrent_changes_during_an_import_do_not_undo_each_other(
             await accounts.update_user("ada", without, deadline=deadline())
 
         await asyncio.gather(revoke("a"), revoke("b"))
-        assert accounts.user("ada") == User("ada", ("c",))
+        assert accounts.get_user("ada") == User("ada", ("c",))

@@ -67,7 +67,7 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
     """Else the end of an old request could even delete a place that a newer one was granted."""
     config, file = with_token(tmp_path)
     async with running(config) as node, node.client(learn=False) as client:
-        places = partial(node._started_runtime.database.locks.entries, LockId(LOCK, b"job"))
+        places = partial(node._started_runtime.database.locks.get_entries, LockId(LOCK, b"job"))
         first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.batches import PART_OPERATIONS
+from raftkv.database.batches import MAX_PART_OPERATIONS
 from raftkv.errors import ShardMoved
 from raftkv.state_machine.commands.commands import Batch
 from raftkv.state_machine.commands.operations import Increment
@@ -69,14 +69,14 @@ def test_lagging_node_lists_all_groups(groups: Groups, path: str, field: str) ->
 
 def test_view_fails_after_first_sharding(groups: Groups) -> None:
     post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS})
-    view = groups.home.service.database.view(b"a", None)
+    view = groups.home.service.database.open_range(b"a", None)
     shard(groups)
     with pytest.raises(ShardMoved):
-        groups.home.run(view.rows(10, None, reverse=False))
+        groups.home.run(view.read_rows(10, None, reverse=False))
 
 
 @pytest.mark.parametrize("key", [None, "once"])
-@pytest.mark.parametrize("repeats", [1, PART_OPERATIONS])
+@pytest.mark.parametrize("repeats", [1, MAX_PART_OPERATIONS])
 def test_lagging_node_applies_whole_batch(groups: Groups, key: str | None, repeats: int) -> None:
     shard(groups)
     lag(groups.home)
@@ -109,7 +109,7 @@ def test_lagging_node_finds_lease_in_home_cluster(groups: Groups, method: str, s
         ("/v1/leases", {"ttl": "1h", "key": KEY}, "lease"),
         ("/v1/batch", {"ops": INCREMENTS}, "results"),
         ("/v1/batch", {"ops": [{"txn": {"then": INCREMENTS}}]}, "results"),
-        ("/v1/batch", {"ops": INCREMENTS * PART_OPERATIONS}, "revision"),
+        ("/v1/batch", {"ops": INCREMENTS * MAX_PART_OPERATIONS}, "revision"),
     ],
 )
 def test_retry_returns_first_result(groups: Groups, path: str, body: Any, field: str, move: bool) -> None:
@@ -130,12 +130,14 @@ def test_grant_is_retried_at_lagging_node(groups: Groups) -> None:
 
 
 def test_partly_applied_batch_is_not_applied_again(groups: Groups) -> None:
-    half = PART_OPERATIONS // 2
+    half = MAX_PART_OPERATIONS // 2
     part = Batch([Increment(key.encode(), 1) for key in KEYS] * half)
     groups.home.run(groups.home.service.database.execute(part, deadline=inf, idempotency_key="once"))
     shard(groups)
     for node in (groups.home, groups.other):
-        assert post(groups, node, "/v1/batch", {"ops": INCREMENTS * PART_OPERATIONS})["outcome"] == "unknown"
+        assert (
+            post(groups, node, "/v1/batch", {"ops": INCREMENTS * MAX_PART_OPERATIONS})["outcome"] == "unknown"
+        )
     assert counters(groups) == [half, half]
 
 

@@ -53,14 +53,14 @@ def accounts(groups: Groups) -> Accounts:
 def delete_tokens(node: RestNode, user: str) -> None:
     """On this node only, as if the other group didn't know it yet."""
     accounts = node.service.database.accounts
-    for token in accounts.tokens():
+    for token in accounts.iter_tokens():
         if token.user == user:
             node.run(accounts.delete_token(token.id, deadline=inf))
 
 
 def open_to_all(node: RestNode) -> None:
     accounts = node.service.database.accounts
-    accounts.required, accounts.is_open = False, True
+    accounts.auth_required, accounts.allows_anonymous = False, True
 
 
 def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificate: dict[str, Any]) -> None:
@@ -85,11 +85,11 @@ def test_credentials_are_not_required_while_groups_have_none_for_each_other(loop
         groups.ask(home, "PUT", "/v1/roles/admin", {"permissions": [{"actions": ["admin"]}]})
         groups.ask(home, "PUT", "/v1/users/ada", {"roles": ["admin"], "password": PASSWORD})
         refused = groups.ask(home, "PUT", "/v1/credentials", {"required": True})
-        assert (refused.status, home.service.database.accounts.required) == (400, False)
+        assert (refused.status, home.service.database.accounts.auth_required) == (400, False)
         assert "--root-token-file" in refused.json["detail"]
         assert groups.ask(home, "PUT", "/v1/credentials", {"required": False}).status == 200
 
-        home.run(home.service.database.accounts.require_everywhere(inf))  # as before the first group is added
+        home.run(home.service.database.accounts.set_auth_required(inf))  # as before the first group is added
         groups.headers = basic("ada", PASSWORD)
         refused = groups.ask(home, "POST", "/v1/groups", {"name": "g3", "urls": [home.url]})
         assert (refused.status, "--root-token-file" in refused.json["detail"]) == (400, True)
@@ -182,7 +182,7 @@ def test_only_the_certificate_of_a_node_needs_no_quorum_after_a_start(
     service = groups.home.service
     show_certificate(monkeypatch, groups.home, certificate)
     service.staleness, service.barrier_error = None, NoQuorum("no leader")
-    monkeypatch.setattr(service.database.accounts, "_is_settled", False)
+    monkeypatch.setattr(service.database.accounts, "_is_caught_up", False)
     groups.headers = []
     assert groups.ask(groups.home, "GET", "/openapi.json").status == status
 

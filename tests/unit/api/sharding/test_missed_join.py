@@ -38,7 +38,7 @@ def test_a_token_is_deleted_in_the_home_cluster(groups: Groups, staleness_ms: fl
     token = groups.ask(groups.home, "POST", "/v1/tokens", {"user": "alice"}).json["id"]
     fall_behind(groups, staleness_ms)
     assert groups.ask(groups.other, "DELETE", f"/v1/tokens/{token}").json["deleted"] == 1
-    assert groups.home.service.database.accounts.token(token) is None
+    assert groups.home.service.database.accounts.get_token(token) is None
 
 
 def test_a_batch_reaches_the_group_of_its_keys(groups: Groups) -> None:

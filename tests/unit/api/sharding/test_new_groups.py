@@ -46,7 +46,7 @@ def test_large_roles_are_copied(clusters: Groups) -> None:
     home.run(create())
     assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [other.url]}).status == 200
     clusters.move("g2")
-    assert len(list(other.service.database.accounts.roles())) == 10
+    assert len(list(other.service.database.accounts.iter_roles())) == 10
 
 
 def test_a_large_batch_takes_few_commands(clusters: Groups) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.database import listing
-from raftkv.database.sharding.sharding import Answer, Sharding
+from raftkv.database.sharding.locator import GroupResponse, ShardLocator
 from raftkv.errors import NoQuorum
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.operations import Put
@@ -72,7 +72,7 @@ def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
         home.wait(lambda: len(home.service.hub) == 2)
         home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
         home.wait(lambda: home.service.hub.send_heartbeat() or not len(home.service.hub))
-        home.wait(lambda: node is home or home.service.histograms.errors["moved"] > 1)  # it asks again
+        home.wait(lambda: node is home or home.service.metrics.errors["moved"] > 1)  # it asks again
     node.wait(lambda: node.is_idle)
     home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
     home.wait(lambda: places(home, "locks") == 1)
@@ -160,7 +160,7 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
     revision = groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old").json["revision"]
     groups.ask(groups.home, "PUT", "/v1/kv/unrelated", b"")
     query = f"?wait=50s&since={revision}" if has_since else "?wait=50s"
-    barrier, is_written = groups.other.service.barrier, False
+    barrier, is_written = groups.other.service.read_barrier, False
 
     async def write_first(deadline: float, *, by_lease: bool = False) -> None:
         """Before the poll is served by the new group."""
@@ -171,7 +171,7 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
         await barrier(deadline)
 
     if not has_since:
-        monkeypatch.setattr(groups.other.service, "barrier", write_first)
+        monkeypatch.setattr(groups.other.service, "read_barrier", write_first)
     poll = groups.send(getattr(groups, entry), "GET", f"/v1/kv/{KEY}{query}&consistency=lease")
     groups.home.wait(lambda: len(groups.home.service.hub) == 1)
     groups.move("g2")
@@ -289,7 +289,7 @@ def test_locks_and_leases_of_all_groups_are_listed_once(groups: Groups) -> None:
 def test_a_node_that_does_not_know_the_groups_lists_nothing_as_complete(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Sharding, "table", None)
+    monkeypatch.setattr(ShardLocator, "table", None)
     assert groups.ask(groups.other, "GET", "/v1/kv?timeout=50ms").json["code"] == "no_quorum"
 
 
@@ -317,8 +317,8 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
         while unsent:
             await service.propose(encode_step(home, *unsent.pop(0)))
 
-    monkeypatch.setattr(listing, "_ITEMS", 1)
-    monkeypatch.setattr(listing, "let_others_run", copy)
+    monkeypatch.setattr(listing, "_ITEMS_PER_STEP", 1)
+    monkeypatch.setattr(listing, "yield_to_event_loop", copy)
     assert [item["key"] for item in groups.ask(groups.home, "GET", "/v1/kv").json["items"]] == keys
     assert groups.other.store.get(b"{~}deleted") is not None
 
@@ -437,10 +437,10 @@ def test_a_bug_while_a_stream_is_passed_on_is_counted(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.move("g2")
-    monkeypatch.setattr(Answer, "pieces", None)
+    monkeypatch.setattr(GroupResponse, "chunks", None)
     with capture_logs() as lines:
         stream = Stream(groups.home, f"?key={KEY}")
-        groups.home.wait(lambda: "internal" in groups.home.service.histograms.errors)
+        groups.home.wait(lambda: "internal" in groups.home.service.metrics.errors)
     stream.close()
     assert [line["event"] for line in lines if line["log_level"] == "error"] == ["Stream failed"]
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.database import large_requests
-from raftkv.database.fingerprint import fingerprint_of
+from raftkv.database.fingerprint import compute_fingerprint
 from raftkv.database.locks import AcquireRequest
 from raftkv.state_machine.commands.commands import Batch
 from raftkv.state_machine.commands.operations import Increment
@@ -84,7 +84,7 @@ def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key:
         Batch([Increment(done.encode(), 1)]),
         deadline=float("inf"),
         idempotency_key=key,
-        fingerprint=fingerprint_of(whole),
+        fingerprint=compute_fingerprint(whole),
     )
     groups.home.run(part)
     for owner in ("g2", "g1"):

@@ -35,7 +35,7 @@ class Store(World):
         return home, self.copier(self.other)
 
     async def move(self, to: str) -> None:
-        await self.groups.admins["g1"].move(SHARD, to, self.groups.deadline)
+        await self.groups.admins["g1"].move_shard(SHARD, to, self.groups.deadline)
         await self.groups.settle()
 
 
@@ -95,7 +95,7 @@ async def test_groups_come_and_go(store: Store) -> None:
     together_ms = store.now_ms
     store.now_ms += 10_000
     copy(home, other)
-    await store.groups.admins["g1"].remove("g2", store.groups.deadline)
+    await store.groups.admins["g1"].remove_group("g2", store.groups.deadline)
     await store.groups.settle()
     copy(home)
     assert (list(store.restored(together_ms)), list(store.restored(None))) == (["g1", "g2"], ["g1"])

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.base.cluster_id import FORWARDED
 from raftkv.client.http.transport import NoReply, NotSent, Response
-from raftkv.database.sharding.sharding import Answer, Forwarded
+from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
 from raftkv.server.os_environment import max_connections, max_group_connections
 from raftkv.server.sharding.group_connections import GroupConnectionPool
@@ -36,10 +36,10 @@ class Group:
     def urls(self) -> list[str]:
         return [self.first.url, self.second.url]
 
-    async def send(self, request: Forwarded, timeout_s: float = 60) -> Answer:
+    async def send(self, request: ForwardedRequest, timeout_s: float = 60) -> GroupResponse:
         return await self.others.send(self.urls, THEIRS, request, now() + timeout_s)
 
-    async def status_of(self, request: Forwarded, timeout_s: float = 60) -> int:
+    async def status_of(self, request: ForwardedRequest, timeout_s: float = 60) -> int:
         answer = await self.send(request, timeout_s)
         await answer.read(now() + 60)
         return answer.status
@@ -52,7 +52,7 @@ def now() -> float:
 @pytest.fixture
 async def group(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
     others = HttpGroupTransport(None, lambda: [ROOT_TOKEN, "the-next-one"], 4)
-    monkeypatch.setattr(others, "own_identity", lambda: OWN)
+    monkeypatch.setattr(others, "get_local_identity", lambda: OWN)
     async with Node().listening() as first, Node().listening() as second:
         yield Group(first, second, others)
         await others.close()
@@ -141,7 +141,7 @@ async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(
 ) -> None:
     """The node is asked again, but its refusal says nothing about the first copy."""
     keeping = replace(group, others=HttpGroupTransport(None, lambda: [ROOT_TOKEN], 16))
-    monkeypatch.setattr(keeping.others, "own_identity", lambda: OWN)
+    monkeypatch.setattr(keeping.others, "get_local_identity", lambda: OWN)
     assert await keeping.status_of(REPEATABLE) == 200
     group.first.status = group.second.status = 503
     group.first.requests_to_drop = 1
@@ -184,7 +184,7 @@ async def test_a_request_that_waits_leaves_a_node_that_hangs(group: Group) -> No
     [(PUT, Outcome.NOT_APPLIED, 200), (REPEATABLE, Outcome.UNKNOWN, 200), (PUT, Outcome.UNKNOWN, None)],
 )
 async def test_a_node_without_a_quorum_is_left(
-    group: Group, sent: Forwarded, outcome: Outcome, status: int | None
+    group: Group, sent: ForwardedRequest, outcome: Outcome, status: int | None
 ) -> None:
     group.first.status, group.first.outcome = 503, outcome
     if status is None:
@@ -209,7 +209,7 @@ async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def open_one(
-        connections: GroupConnectionPool, url: str, request: Forwarded, timeout_s: float
+        connections: GroupConnectionPool, url: str, request: ForwardedRequest, timeout_s: float
     ) -> Response:
         if url == group.second.url and request.method == "PUT":
             raise Overloaded("no connection is free")
@@ -333,7 +333,7 @@ async def test_connections_are_limited(group: Group) -> None:
     assert await group.others.connect(group.urls, THEIRS).call("state", deadline=now() + 60) == 7
     leaving, waiting = (asyncio.create_task(group.send(GET)) for _ in range(2))
     await asyncio.sleep(0)
-    assert [piece async for piece in unread.pieces] == [b"\x07"]
+    assert [piece async for piece in unread.chunks] == [b"\x07"]
     unread.close()
     leaving.cancel()  # just after it was offered the connection
     assert (await waiting).status == 200

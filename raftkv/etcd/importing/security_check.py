@@ -9,34 +9,34 @@ from typing import NamedTuple
 from raftkv.client.sync.client import Client
 
 # A node that doesn't respond within this time is left out.
-_STATUS_S = 5.0
+_STATUS_TIMEOUT_S = 5.0
 
 
-class Protection(NamedTuple):
+class SecuritySettings(NamedTuple):
     """How a cluster is protected. None means unknown, as for a snapshot file."""
 
     requires_credentials: bool
     requires_certificates: bool | None = None
-    encrypts: bool | None = None
+    uses_tls: bool | None = None
 
 
-def protection_of(client: Client) -> Protection:
+def probe_security_settings(client: Client) -> SecuritySettings:
     """Returns the protection of the cluster's least protected node. Raises ``RaftkvError``."""
     requires_credentials = client.imports.requires_credentials()
     with ThreadPoolExecutor() as threads:
-        probes = threads.map(partial(client.nodes.status, timeout=_STATUS_S), client.nodes.urls())
+        probes = threads.map(partial(client.nodes.status, timeout=_STATUS_TIMEOUT_S), client.nodes.urls())
         reports = [probe.report for probe in probes if probe.report is not None]
-    return Protection(
+    return SecuritySettings(
         requires_credentials=requires_credentials,
         requires_certificates=bool(reports) and all(each.get("client_cert_auth") for each in reports),
-        encrypts=all(each.startswith("https:") for each in client.endpoints),
+        uses_tls=all(each.startswith("https:") for each in client.endpoints),
     )
 
 
-def lost_protection(etcd: Protection, copy: Protection) -> list[str]:
+def find_security_downgrades(etcd: SecuritySettings, copy: SecuritySettings) -> list[str]:
     """Returns a warning with advice for each protection that the copy lacks, even after the import."""
     lost = []
-    if etcd.encrypts and not copy.encrypts:
+    if etcd.uses_tls and not copy.uses_tls:
         lost.append("etcd encrypts its connections, but raftkv doesn't. Start its nodes with --tls-cert")
     if etcd.requires_certificates and not copy.requires_certificates:
         lost.append(

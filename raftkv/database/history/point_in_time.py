@@ -17,14 +17,14 @@ from raftkv.state_machine.store.row import MAX_REVISION
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
 _Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]
 _HistoryTime = Annotated[int, Meta(ge=0, lt=1 << 62)]
-_REVISION = re.compile(r"[0-9]{1,18}")
+_REVISION_RE = re.compile(r"[0-9]{1,18}")
 
 # A client's clock may be this far ahead.
-_AHEAD_MS = 60_000
+_MAX_CLOCK_SKEW_MS = 60_000
 _MS = timedelta(milliseconds=1)
 
 
-class Pin(Struct, frozen=True, array_like=True):
+class HistoryPosition(Struct, frozen=True, array_like=True):
     """What a moment means in one group: a revision, or else a ``HistoryTimeRange`` of its history time."""
 
     revision: Revision | None
@@ -32,33 +32,35 @@ class Pin(Struct, frozen=True, array_like=True):
     latest_ms: _HistoryTime = 0
 
 
-class Moment(Struct, frozen=True, array_like=True):
+class PointInTime(Struct, frozen=True, array_like=True):
     """A time, an age or a revision; without any of them, now.
 
-    A *pinned* moment is a time with a ``Pin`` for each group. It means the same state whenever and wherever
+    A *pinned* moment is a time with a ``HistoryPosition`` for each group. It means the same state whenever and wherever
     it is read, whatever the clocks say.
     """
 
     wall_ms: _Milliseconds | None = None
     # The pins are keyed by cluster id.
-    pins: dict[str, Pin] = {}
+    pins: dict[str, HistoryPosition] = {}
     # If ``wall_ms`` is set too, that time was counted back from now.
     age_ms: _Milliseconds | None = None
     # A revision is a moment only for the keys of one shard.
     revision: Revision | None = None
 
     @staticmethod
-    def parse(text: str) -> Moment:
+    def parse(text: str) -> PointInTime:
         """Parses a moment. A time without a zone is in UTC. Raises ``BadRequest``."""
-        if _REVISION.fullmatch(text):
-            return Moment(revision=int(text))
+        if _REVISION_RE.fullmatch(text):
+            return PointInTime(revision=int(text))
         try:
             if text.startswith(PINNED):
                 data = base64.urlsafe_b64decode(text.removeprefix(PINNED) + "==")
-                return Moment(*msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, Pin]]))
+                return PointInTime(
+                    *msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, HistoryPosition]])
+                )
             if (age := parse_age(text)) is not None:
-                return Moment(age_ms=min(age // _MS, 1 << 46)) if age else NOW
-            return Moment(max(0, (parse_moment(text, UTC) - datetime(1970, 1, 1, tzinfo=UTC)) // _MS))
+                return PointInTime(age_ms=min(age // _MS, 1 << 46)) if age else NOW
+            return PointInTime(max(0, (parse_moment(text, UTC) - datetime(1970, 1, 1, tzinfo=UTC)) // _MS))
         except (ValueError, msgspec.DecodeError):
             raise BadRequest(
                 f"{text[:100]!r} is not a moment: give a time such as 2026-12-27T09:00:00Z, an age such as "
@@ -72,22 +74,22 @@ class Moment(Struct, frozen=True, array_like=True):
         data = msgspec.msgpack.encode((self.wall_ms, self.pins))
         return PINNED + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
-    def with_time(self, now_ms: int) -> Moment:
+    def to_absolute_time(self, now_ms: int) -> PointInTime:
         """Returns the moment with its age converted to a time.
 
         Raises ``BadRequest`` for a time in the future, which usually comes from a wrong time zone.
         """
         if self.age_ms is not None and self.wall_ms is None:
-            return Moment(max(0, now_ms - self.age_ms), age_ms=self.age_ms)
-        if self.wall_ms is not None and not self.pins and self.wall_ms > now_ms + _AHEAD_MS:
+            return PointInTime(max(0, now_ms - self.age_ms), age_ms=self.age_ms)
+        if self.wall_ms is not None and not self.pins and self.wall_ms > now_ms + _MAX_CLOCK_SKEW_MS:
             raise BadRequest(f"{as_text(self.wall_ms)} is in the future: it is {as_text(now_ms)} now")
         return self
 
 
-NOW = Moment()
+NOW = PointInTime()
 
 
-def of_another_history() -> RevisionCompacted:
+def make_foreign_history_error() -> RevisionCompacted:
     """The error for a pinned moment whose groups aren't those of this store."""
     return RevisionCompacted(
         "that moment is of another store, or from before a cluster was restored or removed: give a time, "

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
+from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer
 from raftkv.errors import RaftkvError
 from raftkv.state_machine.engine.etcd.ranges import RowPage
 from raftkv.state_machine.store.store import Store
 
-Hold = Callable[[int, int], None]
+ChargeMemory = Callable[[int, int], None]
 """Takes the number of items and bytes that a result has gained. Raises if there is no memory for them."""
 
 # The size of the references to a key and its row.
@@ -24,7 +24,7 @@ _RECOUNT_S = 1.0
 _RECOUNT_S_PER_PAGE = 0.002
 
 
-class HeldRows:
+class RowMemoryTracker:
     """Counts the memory of one response's rows.
 
     The first rows count in full, because they are encoded at once. Each later row only costs a reference, as
@@ -32,65 +32,75 @@ class HeldRows:
     left both.
     """
 
-    __slots__ = ("_abort", "_copied_bytes", "_hold", "_own_bytes", "_pages", "_task", "reserve")
+    __slots__ = (
+        "_abort",
+        "_charge",
+        "_copied_bytes",
+        "_pages",
+        "_recount_task",
+        "_unshared_bytes",
+        "reserve",
+    )
 
     def __init__(
-        self, reserve: Callable[[int], None], hold: Hold, abort: Callable[[RaftkvError], None]
+        self, reserve: Callable[[int], None], hold: ChargeMemory, abort: Callable[[RaftkvError], None]
     ) -> None:
         """``reserve`` is called with the number of bytes that the result is about to need. It may raise."""
         self.reserve = reserve
-        self._hold = hold
+        self._charge = hold
         self._abort = abort
         self._copied_bytes = 0
         # This is the size of the rows in ``_pages`` that the store doesn't have.
-        self._own_bytes = 0
+        self._unshared_bytes = 0
         # Each page is kept with the revision at which it was read.
         self._pages: list[tuple[RowPage, int]] = []
-        self._task: asyncio.Task[None] | None = None
+        self._recount_task: asyncio.Task[None] | None = None
 
     @property
-    def may_copy(self) -> bool:
+    def can_copy_rows(self) -> bool:
         return self._copied_bytes <= LARGE_BYTES
 
-    def expect(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
+    def reserve_for_range(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Reserves memory for a range that has ``count`` keys, and begins with ``rows``."""
         size_bytes = sum([len(key) + len(row) for key, row in rows]) * count // len(rows)
         self.reserve(self._copied_bytes + min(size_bytes, _ENCODED_BYTES) + _REFERENCE_BYTES * count)
 
-    def add_copies(self, items: int, size_bytes: int) -> None:
+    def add_copied_rows(self, items: int, size_bytes: int) -> None:
         self._copied_bytes += size_bytes
         self.reserve(self._copied_bytes)
-        self._hold(items, size_bytes)
+        self._charge(items, size_bytes)
 
-    def add(self, page: RowPage, store: Store, revision: int) -> None:
+    def add_page(self, page: RowPage, store: Store, revision: int) -> None:
         """Counts a page that was read at ``revision``."""
-        if self.may_copy:
-            self.add_copies(len(page.keys), sum(map(len, page.keys + page.rows)))
+        if self.can_copy_rows:
+            self.add_copied_rows(len(page.keys), sum(map(len, page.keys + page.rows)))
             return
-        own_bytes = _own_bytes(page, revision, store)
-        self._own_bytes += own_bytes
-        self._hold(1, _REFERENCE_BYTES * len(page.keys) + own_bytes)
+        own_bytes = _count_unshared_bytes(page, revision, store)
+        self._unshared_bytes += own_bytes
+        self._charge(1, _REFERENCE_BYTES * len(page.keys) + own_bytes)
         self._pages.append((page, revision))
-        self._task = self._task or asyncio.create_task(self._recount(store))
+        self._recount_task = self._recount_task or asyncio.create_task(self._recount_periodically(store))
 
-    async def _recount(self, store: Store) -> None:
+    async def _recount_periodically(self, store: Store) -> None:
         try:
             while True:
                 await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._pages)))
-                own_bytes = sum(await TimeSlice().collect(_own_bytes(*each, store) for each in self._pages))
-                if own_bytes > self._own_bytes + LARGE_BYTES:
-                    self._hold(0, own_bytes - self._own_bytes)
-                    self._own_bytes = own_bytes
+                own_bytes = sum(
+                    await TimeSlicer().collect(_count_unshared_bytes(*each, store) for each in self._pages)
+                )
+                if own_bytes > self._unshared_bytes + LARGE_BYTES:
+                    self._charge(0, own_bytes - self._unshared_bytes)
+                    self._unshared_bytes = own_bytes
         except RaftkvError as error:
             self._abort(error.with_traceback(None))
 
     def close(self) -> None:
         self._pages.clear()
-        if self._task is not None:
-            self._task.cancel()
+        if self._recount_task is not None:
+            self._recount_task.cancel()
 
 
-def _own_bytes(page: RowPage, revision: int, store: Store) -> int:
+def _count_unshared_bytes(page: RowPage, revision: int, store: Store) -> int:
     if revision >= store.history.compacted:
         return 0
     rows = zip(page.keys, page.rows, strict=True)

@@ -16,12 +16,12 @@ _LEADING_TASK = re.compile(rb'\{"task": ?"[^"]{0,2000}(?<!\\)"')
 _ERROR_TYPE_END = re.compile(r"[:(]")
 
 
-class _TaskValue(msgspec.Struct):
+class _TaskPayload(msgspec.Struct):
     task: str = ""
 
 
 @dataclass(slots=True)
-class GroupCount:
+class DeadLetterGroupCount:
     """The number of dead letters with one task and error type, and the first one as an example."""
 
     task: str
@@ -36,17 +36,20 @@ class GroupCount:
         return len(msgspec.json.encode(self))
 
 
-class GroupFilter(NamedTuple):
+class DeadLetterFilter(NamedTuple):
     """Selects dead letters. A field must match exactly, unless it is None."""
 
     task: str | None
     error_type: str | None
 
     def matches(self, job: DeadJob) -> bool:
-        return self.error_type in (None, error_type_of(job)) and self.task in (None, task_of(job))
+        return self.error_type in (None, extract_error_type(job)) and self.task in (
+            None,
+            extract_task_name(job),
+        )
 
 
-class GroupCursor(NamedTuple):
+class DeadLetterCursor(NamedTuple):
     """Where a group's retry or deletion continues.
 
     Jobs that failed after ``max_revision`` are skipped, so a job that fails again isn't retried in a loop.
@@ -56,7 +59,7 @@ class GroupCursor(NamedTuple):
     start_id: bytes
 
 
-def task_of(job: DeadJob) -> str:
+def extract_task_name(job: DeadJob) -> str:
     """Return the field ``task`` of a job that is a JSON object, or "" if there is none."""
     value = job.item.value
 
@@ -64,12 +67,12 @@ def task_of(job: DeadJob) -> str:
     if leading := _LEADING_TASK.match(value):
         value = leading[0] + b"}"
     try:
-        return msgspec.json.decode(value, type=_TaskValue).task[:MAX_LABEL_CHARACTERS]
+        return msgspec.json.decode(value, type=_TaskPayload).task[:MAX_LABEL_CHARACTERS]
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         return ""
 
 
-def error_type_of(job: DeadJob) -> str:
+def extract_error_type(job: DeadJob) -> str:
     """Return the start of an error such as ``OSError('full')`` or ``shop.Declined: card 7``.
 
     Any other error is its own type, so that unrelated failures don't share a group.

@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import Callable
 from math import inf
 
-from raftkv.database.sharding.group_status import Groups, call_deadline
-from raftkv.database.sharding.sharding import Sharding
+from raftkv.database.sharding.group_status import GroupClients, rpc_deadline
+from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import NoQuorum, RaftkvError
 
 # The shortest time between two questions, and between two looks at the group's copy.
@@ -24,30 +24,30 @@ _INTERVAL_S = 0.05
 _MAX_WAIT_S = 10.0
 
 
-class AccountsCheck:
-    def __init__(self, sharding: Sharding, groups: Callable[[], Groups]) -> None:
+class AccountSyncBarrier:
+    def __init__(self, sharding: ShardLocator, groups: Callable[[], GroupClients]) -> None:
         """``groups`` returns the store's groups by name."""
         self._sharding = sharding
-        self._groups = groups
-        self._one_at_a_time = asyncio.Lock()
-        self._asked_s = -inf
+        self._get_groups = groups
+        self._query_lock = asyncio.Lock()
+        self._last_query_s = -inf
         # Questions are numbered. These are the last one that was asked, and the last one that has ended.
-        self._asked = 0
-        self._ended = 0
-        # This is the result of the question ``_ended``. It is None if the home cluster didn't answer.
-        self._version: int | None = None
+        self._last_started_query = 0
+        self._last_finished_query = 0
+        # This is the result of the question ``_last_finished_query``. It is None if the home cluster didn't answer.
+        self._home_version: int | None = None
 
     async def catch_up(self, deadline: float) -> None:
         """Returns once this node has all changes that the home cluster has acknowledged before the call.
 
         Raises ``NoQuorum``, or ``NotInStore`` if this group gets no changes of the accounts.
         """
-        if not self._sharding.has_accounts:
+        if not self._sharding.has_store_accounts:
             self._sharding.require_member()
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _MAX_WAIT_S)):
-                version = await self._latest_version()
-                while version is not None and not self._has(version):  # noqa: ASYNC110
+                version = await self._get_latest_version()
+                while version is not None and not self._has_version(version):  # noqa: ASYNC110
                     await asyncio.sleep(_INTERVAL_S)
         except TimeoutError:
             version = None
@@ -58,33 +58,33 @@ class AccountsCheck:
                 retry_after_ms=1000,
             )
 
-    async def _latest_version(self) -> int | None:
+    async def _get_latest_version(self) -> int | None:
         """Returns the result of a question that begins after this call."""
         loop = asyncio.get_running_loop()
 
         # NB: the answer to a question that is under way may be older than the credentials.
-        needed = self._asked + 1
-        async with self._one_at_a_time:
-            if self._ended < needed:
-                await asyncio.sleep(max(0.0, self._asked_s + _INTERVAL_S - loop.time()))
-                self._asked += 1
-                self._asked_s = loop.time()
-                self._version = await self._ask()
-                self._ended = self._asked
-            return self._version
+        needed = self._last_started_query + 1
+        async with self._query_lock:
+            if self._last_finished_query < needed:
+                await asyncio.sleep(max(0.0, self._last_query_s + _INTERVAL_S - loop.time()))
+                self._last_started_query += 1
+                self._last_query_s = loop.time()
+                self._home_version = await self._query_home_version()
+                self._last_finished_query = self._last_started_query
+            return self._home_version
 
-    async def _ask(self) -> int | None:
+    async def _query_home_version(self) -> int | None:
         table = self._sharding.table
         if table is None:
             return None
 
         # The answer is shared, so it must not depend on the timeout of one request.
         try:
-            return await self._groups()[table.home].accounts_version(deadline=call_deadline())
+            return await self._get_groups()[table.home].accounts_version(deadline=rpc_deadline())
         except RaftkvError:
             return None
 
-    def _has(self, version: int) -> bool:
+    def _has_version(self, version: int) -> bool:
         # A node of the home cluster has asked itself, and has caught up to answer.
         table = self._sharding.table
         return self._sharding.is_home or (table is not None and table.accounts_version >= version)
