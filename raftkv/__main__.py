@@ -3,12 +3,12 @@
 import atexit
 import gc
 
-from raftkv.base.garbage import collect_rarely
+from raftkv.base.gc_threshold import raise_gc_threshold
 
 
 def run() -> None:
     """Runs the command with little garbage collection."""
-    collect_rarely()
+    raise_gc_threshold()
     atexit.register(gc.freeze)
     from raftkv.cli import main  # noqa: PLC0415
 

@@ -32,8 +32,8 @@ from raftkv.backup.parts import (
     write_tar,
 )
 from raftkv.backup.progress import Progress
-from raftkv.base.cluster_id import SNAPSHOT_GROUP
-from raftkv.base.threads import in_background
+from raftkv.base.cluster_id import SNAPSHOT_GROUP_HEADER
+from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
 
@@ -170,7 +170,7 @@ def _save_snapshot(
     if checked.group is not None:
         raise BackupError(
             f"{download.endpoint} sent only group {checked.group} of a sharded store, without the header "
-            f"{SNAPSHOT_GROUP}. No backup was made. Check that no proxy removes this header"
+            f"{SNAPSHOT_GROUP_HEADER}. No backup was made. Check that no proxy removes this header"
         )
     return checked.describe()
 
@@ -264,7 +264,7 @@ def _download_all(
                     files[name].write(piece)
             files[name].flush()
 
-    for ended in list(as_completed([in_background(copy, name) for name in groups])):
+    for ended in list(as_completed([run_in_daemon_thread(copy, name) for name in groups])):
         ended.result()
 
 

@@ -23,7 +23,7 @@ from obstore.exceptions import GenericError, PermissionDeniedError
 from obstore.store import ObjectStore, S3Store
 
 from raftkv.backup.errors import BackupError, os_errors_translated
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 
 if TYPE_CHECKING:
     from obstore import PutMode
@@ -85,7 +85,7 @@ def upload(store: ObjectStore, name: str, content: bytes | IO[bytes], mode: PutM
         client_options=_client_options(_UPLOAD_S),
         retry_config=_RETRIES,
     )
-    sent = in_background(
+    sent = run_in_daemon_thread(
         patient.put, name, content, mode=mode, chunk_size=PART_BYTES, max_concurrency=_PARTS_AT_ONCE
     )
     while not wait([sent], STALL_S).done:

@@ -21,7 +21,7 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.files import first_revision, prepare_from_backup
 from raftkv.backup.parts import GROUP_ROWS, BackupPart
 from raftkv.backup.progress import Progress
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 from raftkv.config import Config
 from raftkv.launcher import NodeProcess
 from raftkv.server.embedding import Node, node_config
@@ -99,7 +99,7 @@ def _run(work: Coroutine[Any, Any, dict[str, Content]]) -> dict[str, Content]:
     except RuntimeError:
         pass
     else:
-        return in_background(asyncio.run, work).result()
+        return run_in_daemon_thread(asyncio.run, work).result()
     return asyncio.run(work)
 
 

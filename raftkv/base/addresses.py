@@ -15,7 +15,7 @@ from raftkv.errors import StartError
 
 EXIT_CONFIG = 78  # sysexits EX_CONFIG
 _URL = re.compile(r"https?://[^\s/,]+")
-_NAME = re.compile(r"\*|(\*\.)?[^\s:/*\[\]]+")
+_HOST_NAME = re.compile(r"\*|(\*\.)?[^\s:/*\[\]]+")
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://(\[[0-9a-f:.]+\]|[^\s:/*\[\]]+)(:[0-9]{1,5})?")
 _HOST_PORT = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+):([0-9]{1,5})")
 
@@ -86,14 +86,14 @@ def _is_ip(host: str) -> bool:
     return True
 
 
-def _parts(texts: Sequence[str]) -> list[str]:
+def _split_on_commas(texts: Sequence[str]) -> list[str]:
     return [part.strip() for text in texts for part in text.split(",") if part.strip()]
 
 
 def parse_cluster(text: str) -> dict[NodeId, Address]:
     """Parses ``n1=host:port,n2=host:port`` into a mapping that is sorted by id."""
     members: dict[NodeId, Address] = {}
-    for part in _parts([text]):
+    for part in _split_on_commas([text]):
         name, equals, address = part.partition("=")
         if not equals:
             raise BadConfig(f"--cluster wants ID=HOST:PORT, separated by commas; got {part!r}")
@@ -103,27 +103,27 @@ def parse_cluster(text: str) -> dict[NodeId, Address]:
     return dict(sorted(members.items()))
 
 
-def parse_join(texts: Sequence[str]) -> tuple[str, ...]:
+def parse_join_urls(texts: Sequence[str]) -> tuple[str, ...]:
     """Returns the URLs of nodes, without trailing slashes. A text may have several, separated by commas."""
-    urls = [part.rstrip("/") for part in _parts(texts)]
+    urls = [part.rstrip("/") for part in _split_on_commas(texts)]
     for url in urls:
         if not _URL.fullmatch(url):
             raise BadConfig(f"--join wants URLs like http://host:8001, got {url!r}")
     return tuple(dict.fromkeys(urls))
 
 
-def parse_allowed(texts: Sequence[str]) -> tuple[str, ...]:
+def parse_allowlist(texts: Sequence[str]) -> tuple[str, ...]:
     """Returns hosts or origins as browsers send them. A text may have several, separated by commas."""
-    parts = [part.lower().rstrip("/") for part in _parts(texts)]
+    parts = [part.lower().rstrip("/") for part in _split_on_commas(texts)]
     return tuple(
         dict.fromkeys(re.sub(r"^(http://.*):80$|^(https://.*):443$", r"\1\2", part) for part in parts)
     )
 
 
-def check_allowed(hosts: Sequence[str], origins: Sequence[str]) -> None:
-    """Raises ``BadConfig`` if a host or an origin is invalid. Both come from ``parse_allowed``."""
+def validate_allowlists(hosts: Sequence[str], origins: Sequence[str]) -> None:
+    """Raises ``BadConfig`` if a host or an origin is invalid. Both come from ``parse_allowlist``."""
     for host in hosts:
-        if _NAME.fullmatch(host) is None:
+        if _HOST_NAME.fullmatch(host) is None:
             raise BadConfig(f"--allow-host wants a name like kv.example.com, got {host!r}")
     for origin in origins:
         if _ORIGIN.fullmatch(origin) is None:

@@ -15,11 +15,11 @@ Certificate = Mapping[str, Any]
 """A verified certificate, as ``ssl.SSLSocket.getpeercert`` and ``get_extra_info("peercert")`` return it."""
 
 
-def is_node(certificate: Certificate | None) -> bool:
+def is_node_certificate(certificate: Certificate | None) -> bool:
     return certificate is not None and ("URI", NODE_URI) in certificate.get("subjectAltName", ())
 
 
-def common_name(certificate: Certificate | None) -> str:
+def get_common_name(certificate: Certificate | None) -> str:
     """Returns the last common name of the subject, or "" if there is none."""
     parts = [part for group in (certificate or {}).get("subject", ()) for part in group]
     return next((str(value) for name, value in reversed(parts) if name == "commonName"), "")

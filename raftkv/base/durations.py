@@ -10,15 +10,15 @@ from datetime import timedelta
 
 Duration = float | str | timedelta
 
-PATTERN = r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)?"
+DURATION_PATTERN = r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)?"
 """The pattern of a duration as text. A number without a unit means seconds."""
 
-_TEXT = re.compile(PATTERN)
+_DURATION_RE = re.compile(DURATION_PATTERN)
 _UNIT_S = {"ms": 0.001, "s": 1.0, None: 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 _MAX_S = 1e12
 
 
-def seconds(duration: object) -> float:
+def to_seconds(duration: object) -> float:
     """Returns ``duration`` in seconds, 0 or more. Raises ``ValueError`` for anything else."""
     found = float("nan")
     match duration:
@@ -29,7 +29,7 @@ def seconds(duration: object) -> float:
         case int() | float():
             # Don't convert yet: an int may be too large for a float.
             found = duration
-        case str() if text := _TEXT.fullmatch(duration.strip()):
+        case str() if text := _DURATION_RE.fullmatch(duration.strip()):
             found = float(text[1]) * _UNIT_S[text[2]]
     if found < 0:
         raise ValueError(f"{duration!r} is not a duration: it can't be negative")
@@ -40,7 +40,7 @@ def seconds(duration: object) -> float:
     return float(found)
 
 
-def limit(duration: object) -> float | None:
+def to_timeout_s(duration: object) -> float | None:
     """Returns how long to wait in seconds, or None for no limit.
 
     A negative number, such as the time left until a deadline that has passed, counts as 0. Raises
@@ -48,9 +48,9 @@ def limit(duration: object) -> float | None:
     """
     if isinstance(duration, int | float) and duration < 0:
         return 0.0
-    return None if duration is None else seconds(duration)
+    return None if duration is None else to_seconds(duration)
 
 
-def milliseconds(duration: object) -> int:
+def to_milliseconds(duration: object) -> int:
     """Returns ``duration`` in whole milliseconds. Raises ``ValueError``."""
-    return round(seconds(duration) * 1000)
+    return round(to_seconds(duration) * 1000)

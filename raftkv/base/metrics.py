@@ -12,10 +12,26 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from raftkv.base.recent_events import RecentEvents
+from raftkv.base.recent_events import RecentEventLog
 
-_SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-_COMMANDS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000)
+_LATENCY_BUCKETS_S = (
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+)
+_BATCH_SIZE_BUCKETS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000)
 
 
 class Histogram:
@@ -38,21 +54,23 @@ class Histogram:
         self.sum += value
 
 
-def seconds() -> Histogram:
+def new_latency_histogram() -> Histogram:
     """A histogram of durations, from a tenth of a millisecond to five seconds."""
-    return Histogram(_SECONDS)
+    return Histogram(_LATENCY_BUCKETS_S)
 
 
-def commands() -> Histogram:
+def new_batch_size_histogram() -> Histogram:
     """A histogram of numbers of commands."""
-    return Histogram(_COMMANDS)
+    return Histogram(_BATCH_SIZE_BUCKETS)
 
 
 @dataclass(slots=True)
-class NodeHistograms:
+class NodeMetrics:
     """All histograms and counters of one node since its start."""
 
-    requests: defaultdict[tuple[str, str], Histogram] = field(default_factory=lambda: defaultdict(seconds))
+    requests: defaultdict[tuple[str, str], Histogram] = field(
+        default_factory=lambda: defaultdict(new_latency_histogram)
+    )
     """Time to answer a request, by method and route, including the waiting time of long polls and lock
     requests. Plain reads that are answered together get the same time: from the arrival of the first to the
     last response.
@@ -67,20 +85,20 @@ class NodeHistograms:
     """Finished calls of etcd's API, by gRPC's path, type and code."""
     etcd_failed_writes: int = 0
     """Writes through etcd's API that weren't committed in time."""
-    batch: Histogram = field(default_factory=commands)
+    batch_size: Histogram = field(default_factory=new_batch_size_histogram)
     """Commands per batch of this node's clients."""
-    commit: Histogram = field(default_factory=seconds)
+    commit: Histogram = field(default_factory=new_latency_histogram)
     """Time from creating a batch until it is applied on this node, which is when its clients are answered."""
-    apply: Histogram = field(default_factory=seconds)
+    apply: Histogram = field(default_factory=new_latency_histogram)
     """Time to apply the committed entries of a turn."""
-    turn: Histogram = field(default_factory=seconds)
+    turn: Histogram = field(default_factory=new_latency_histogram)
     """Duration of a turn, during which the event loop does nothing else."""
-    fsync: Histogram = field(default_factory=seconds)
-    loop_late: Histogram = field(default_factory=seconds)
+    fsync: Histogram = field(default_factory=new_latency_histogram)
+    loop_lag: Histogram = field(default_factory=new_latency_histogram)
     """Delay of a timer of the event loop."""
-    stalls: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=100))
+    loop_stalls: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=100))
     """The start and the end, by ``perf_counter``, of the latest long delays of such a timer."""
-    gc_pause: Histogram = field(default_factory=seconds)
+    gc_pause: Histogram = field(default_factory=new_latency_histogram)
     """Duration of garbage collections, which stop everything else."""
     elections: int = 0
     """Elections that this node started."""
@@ -88,4 +106,4 @@ class NodeHistograms:
     """Leader changes that this node observed."""
     task_failures: dict[str, int] = field(default_factory=dict)
     """Failures of background tasks, by the name of the task."""
-    events: RecentEvents = field(default_factory=RecentEvents)
+    events: RecentEventLog = field(default_factory=RecentEventLog)

@@ -8,26 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-PACKED = "Raftkv-Packed"
+PACKED_HEADER = "Raftkv-Packed"
 
-PREFER = "Prefer"
-PREFERENCE = "raftkv-packed"
+PREFER_HEADER = "Prefer"
+PACKED_PREFERENCE = "raftkv-packed"
 """The header and value that ask for packed headers (RFC 7240). A node or a proxy may ignore them."""
 
-OFFERS_SOCKET = "Raftkv-Socket"
+SOCKET_OFFER_HEADER = "Raftkv-Socket"
 """This header is only sent packed. It says that the node accepts calls over a WebSocket."""
 
 _PREFIX = "raftkv-"
-_PACKED = PACKED.lower()
-_FOR_CACHES = frozenset({"cache-control", "etag", "vary"})
+_PACKED_HEADER_LOWER = PACKED_HEADER.lower()
+_CACHE_HEADERS = frozenset({"cache-control", "etag", "vary"})
 
 
-def is_preferred(lines: Iterable[str]) -> bool:
+def prefers_packed_headers(lines: Iterable[str]) -> bool:
     """Whether these lines of the header ``Prefer`` ask for packed headers."""
-    return PREFERENCE in map(str.strip, ",".join(lines).lower().split(","))
+    return PACKED_PREFERENCE in map(str.strip, ",".join(lines).lower().split(","))
 
 
-def pack(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[str, str]]:
+def pack_headers(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[str, str]]:
     """Returns the headers to send instead of ``headers``, in the response to a request with ``method``."""
     kept = []
     pairs = []
@@ -35,9 +35,9 @@ def pack(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[str, str
         lower = name.lower()
         if lower.startswith(_PREFIX):
             pairs.append(f"{lower.removeprefix(_PREFIX)}={value}")
-        elif lower not in _FOR_CACHES:
+        elif lower not in _CACHE_HEADERS:
             kept.append((name, value))
-    kept.append((PACKED, " ".join(pairs)))
+    kept.append((PACKED_HEADER, " ".join(pairs)))
 
     # A cache must not give this response to another client. Responses to other methods are only cached if
     # they ask for it.
@@ -46,10 +46,10 @@ def pack(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[str, str
     return kept
 
 
-def unpack(headers: Mapping[str, str]) -> dict[str, str]:
+def unpack_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Returns ``headers``, with any packed headers unpacked. All names are in lower case."""
     found = dict(headers)
-    for pair in found.pop(_PACKED, "").split():
+    for pair in found.pop(_PACKED_HEADER_LOWER, "").split():
         name, _, value = pair.partition("=")
         found[_PREFIX + name] = value
     return found

@@ -8,20 +8,20 @@ from collections import deque
 from collections.abc import Collection
 from typing import Any, Literal
 
-Kind = Literal["candidate", "elected", "follows", "transfer", "stepped_down", "link_down", "link_up"]
+NodeEventKind = Literal["candidate", "elected", "follows", "transfer", "stepped_down", "link_down", "link_up"]
 
 MAX_EVENTS = 300
 
 
-class RecentEvents:
+class RecentEventLog:
     """The node's last ``MAX_EVENTS`` events."""
 
     def __init__(self) -> None:
         self._events = deque[dict[str, Any]](maxlen=MAX_EVENTS)
         self._count = 0
-        self._connected: Collection[str] = ()
+        self._connected_peers: Collection[str] = ()
 
-    def add(self, kind: Kind, term: int = 0, peer: str | None = None) -> None:
+    def add(self, kind: NodeEventKind, term: int = 0, peer: str | None = None) -> None:
         self._count += 1
         self._events.append(
             {
@@ -34,16 +34,16 @@ class RecentEvents:
             }
         )
 
-    def note_links(self, connected: Collection[str]) -> None:
+    def record_link_changes(self, connected: Collection[str]) -> None:
         """Adds an event for each link that has changed.
 
         ``connected`` has the peers that are connected now.
         """
-        for peer in sorted({*connected} ^ {*self._connected}):
+        for peer in sorted({*connected} ^ {*self._connected_peers}):
             self.add("link_up" if peer in connected else "link_down", peer=peer)
-        self._connected = connected
+        self._connected_peers = connected
 
-    def recent(self, within_s: float) -> dict[str, Any]:
+    def get_recent(self, within_s: float) -> dict[str, Any]:
         """Returns the recent events, oldest first, and this node's clocks, because nodes' clocks differ.
 
         ``clock_ms`` and an event's ``at_ms`` are monotonic. ``wall_ms`` is Unix time, for display only.

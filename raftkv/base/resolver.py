@@ -25,7 +25,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
 from raftkv.base.addresses import Address
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 
 # Not structlog, because ``AsyncClient`` uses this module, too.
 logger = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ def start_lookup(host: str, port: int, *, family: int = 0, flags: int = 0) -> as
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(complete, call)
 
-    call = in_background(socket.getaddrinfo, host, port, family, socket.SOCK_STREAM, 0, flags)
+    call = run_in_daemon_thread(socket.getaddrinfo, host, port, family, socket.SOCK_STREAM, 0, flags)
     call.add_done_callback(notify_loop)
     return lookup
 
@@ -80,7 +80,7 @@ class _CacheEntry:
 
     async def resolve(self, timeout_s: float | None) -> list[Any]:
         now_s = asyncio.get_running_loop().time()
-        lookup = self._lookup or self._start()
+        lookup = self._lookup or self._start_lookup()
         if self._addresses and now_s < self._expires_at_s:
             await asyncio.wait([lookup], timeout=max(0.0, self._slow_at_s - now_s))
             return lookup.result() if lookup.done() else self._addresses
@@ -89,16 +89,16 @@ class _CacheEntry:
             raise socket.gaierror(socket.EAI_AGAIN, "no response from the name server yet")
         return lookup.result()
 
-    def _start(self) -> asyncio.Future[list[Any]]:
+    def _start_lookup(self) -> asyncio.Future[list[Any]]:
         loop = asyncio.get_running_loop()
         self._lookup = start_lookup(self._host, self._port, family=self._family, flags=_FLAGS)
         self._slow_at_s = loop.time() + SLOW_LOOKUP_S
-        warning = loop.call_at(self._slow_at_s, self._warn)
+        warning = loop.call_at(self._slow_at_s, self._warn_slow_lookup)
         self._lookup.add_done_callback(lambda _: warning.cancel())
         self._lookup.add_done_callback(self._store_result)
         return self._lookup
 
-    def _warn(self) -> None:
+    def _warn_slow_lookup(self) -> None:
         if not self._has_warned and self._lookup is not None and not self._lookup.done():
             self._has_warned = True
             logger.warning("DNS lookup of %s is slow: check the name servers", self._host)
@@ -115,7 +115,7 @@ class _CacheEntry:
 _caches = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[str, int, int], _CacheEntry]]()
 
 
-def _cache_entry(host: str, port: int, family: int) -> _CacheEntry:
+def _get_cache_entry(host: str, port: int, family: int) -> _CacheEntry:
     loop = asyncio.get_running_loop()
     cache = _caches.setdefault(loop, {})
     if (host, port, family) not in cache:
@@ -141,11 +141,11 @@ class SharedResolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        addresses = await _cache_entry(host, port, family).resolve(self._timeout_s)
+        addresses = await _get_cache_entry(host, port, family).resolve(self._timeout_s)
         return [
             ResolveResult(
                 hostname=host,
-                host=_ip_with_zone(*address),
+                host=_format_ip_with_zone(*address),
                 port=address[1],
                 family=address_family,
                 proto=protocol,
@@ -174,5 +174,5 @@ async def prefetch(url: str) -> bool:
     return True
 
 
-def _ip_with_zone(ip: str, _port: int, _flow: int = 0, zone: int = 0) -> str:
+def _format_ip_with_zone(ip: str, _port: int, _flow: int = 0, zone: int = 0) -> str:
     return f"{ip}%{zone}" if zone else ip

@@ -24,20 +24,20 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-_POLL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 
 
-class SecretFiles(ABC, Generic[T]):
+class ReloadableSecret(ABC, Generic[T]):
     """A secret that is loaded from files, and reloaded when they change. ``current`` is the latest."""
 
     def __init__(self, what: str, paths: Sequence[Path]) -> None:
         """Loads the files, or raises ``ValueError``. ``what`` names them in the log."""
-        self._what = what
+        self._description = what
         self._paths = paths
-        self._loaded = self._seen = self._read()
+        self._loaded_contents = self._polled_contents = self._read_files()
         # This is the last failure that was logged.
-        self._failure = ""
-        self._asked = asyncio.Event()
+        self._last_error = ""
+        self._reload_requested = asyncio.Event()
         self.current = self._load()
 
     @abstractmethod
@@ -45,51 +45,55 @@ class SecretFiles(ABC, Generic[T]):
         """Loads the files, possibly in a thread. Raises ``ValueError`` with a reason in one line."""
 
     @abstractmethod
-    def _use(self, loaded: T) -> None:
+    def _activate(self, loaded: T) -> None:
         """Makes ``loaded`` the ``current`` secret, and logs that."""
 
-    def _must_wait(self, loaded: T) -> bool:
+    def _should_defer_activation(self, loaded: T) -> bool:
         """Whether it is too early to use ``loaded``."""
         return False
 
-    def reload(self) -> None:
-        """Makes ``follow`` load the files now, whether they have changed or not (SIGHUP)."""
-        self._asked.set()
+    def request_reload(self) -> None:
+        """Makes ``watch_files`` load the files now, whether they have changed or not (SIGHUP)."""
+        self._reload_requested.set()
 
-    async def follow(self) -> None:
+    async def watch_files(self) -> None:
         """Reloads the files whenever they change, until cancelled."""
         while True:
-            await self.look()
+            await self.reload_if_changed()
             with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_S):
-                    await self._asked.wait()
+                async with asyncio.timeout(_POLL_INTERVAL_S):
+                    await self._reload_requested.wait()
 
-    async def look(self) -> None:
+    async def reload_if_changed(self) -> None:
         """Reloads the files if they have changed, and have stayed the same since the previous call."""
-        is_asked = self._asked.is_set()
-        self._asked.clear()
-        before, self._seen = self._seen, await asyncio.to_thread(self._read)
-        if self._seen != before or is_asked:
-            self._failure = ""
-        if not is_asked and (self._seen == self._loaded or self._seen != before):
+        is_asked = self._reload_requested.is_set()
+        self._reload_requested.clear()
+        before, self._polled_contents = self._polled_contents, await asyncio.to_thread(self._read_files)
+        if self._polled_contents != before or is_asked:
+            self._last_error = ""
+        if not is_asked and (
+            self._polled_contents == self._loaded_contents or self._polled_contents != before
+        ):
             return
         try:
             loaded = await asyncio.to_thread(self._load)
         except ValueError as error:
-            if str(error) != self._failure:
-                logger.error(f"Can't load the new {self._what}, keeping the old ones", reason=str(error))
-            self._failure = str(error)
+            if str(error) != self._last_error:
+                logger.error(
+                    f"Can't load the new {self._description}, keeping the old ones", reason=str(error)
+                )
+            self._last_error = str(error)
             return
-        is_at_rest = await asyncio.to_thread(self._read) == self._seen
-        if is_at_rest and (is_asked or not self._must_wait(loaded)):
-            self._loaded = self._seen
-            self._use(loaded)
+        is_at_rest = await asyncio.to_thread(self._read_files) == self._polled_contents
+        if is_at_rest and (is_asked or not self._should_defer_activation(loaded)):
+            self._loaded_contents = self._polled_contents
+            self._activate(loaded)
 
-    def _read(self) -> list[bytes | None]:
-        return [_content(path) for path in self._paths]
+    def _read_files(self) -> list[bytes | None]:
+        return [_try_read_file(path) for path in self._paths]
 
 
-def _content(path: Path) -> bytes | None:
+def _try_read_file(path: Path) -> bytes | None:
     try:
         return None if path.is_fifo() else path.read_bytes()
     except OSError:

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 
 
-def signature_of(function: Callable[..., object]) -> inspect.Signature:
+def get_signature(function: Callable[..., object]) -> inspect.Signature:
     """Return the signature of ``function``, without evaluating its annotations.
 
     Since Python 3.14, an annotation may name a type that is only imported under ``TYPE_CHECKING`` (PEP 649).

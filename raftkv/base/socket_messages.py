@@ -1,6 +1,6 @@
 """The messages of the WebSocket at ``/v1/socket``, which carries REST requests as calls (decision 130).
 
-All messages are binary, in msgpack. The node begins with a ``Hello``. Each message of the client is a list of
+All messages are binary, in msgpack. The node begins with a ``ServerHello``. Each message of the client is a list of
 calls. A number in that list cancels the call with that number, as closing its connection cancels a request.
 Each further message of the node is a list of answers, in any order. Every call gets exactly one answer.
 """
@@ -11,22 +11,22 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-PATH = "/v1/socket"
+SOCKET_PATH = "/v1/socket"
 
 MAX_MESSAGE_BYTES = 64 << 10
 """A client's message must be smaller than this."""
 
-USE_REST = 0
+STATUS_USE_REST = 0
 """The status of a call that the node hasn't executed, because it must be sent as a request."""
 
-CANCELLED = 499
+STATUS_CANCELLED = 499
 """The status of a call whose wait was cancelled."""
 
 # These are the values that HTTP carries unchanged. A call's headers may be forwarded to another group.
 _HeaderValue = Annotated[str, Meta(pattern=r"\A(?! )[ -~]*(?<! )\Z", max_length=16 << 10)]
 
 
-class Hello(Struct):
+class ServerHello(Struct):
     """The node's first message. At most ``max_calls`` calls of this socket may be without an answer.
 
     A message may list twice as many calls and numbers.
@@ -35,7 +35,7 @@ class Hello(Struct):
     max_calls: Annotated[int, Meta(ge=1)]
 
 
-class Call(Struct, array_like=True, gc=False):
+class CallRequest(Struct, array_like=True, gc=False):
     """A request. ``target`` is its percent-encoded path and query.
 
     Its credentials are those of the request that has opened the socket.
@@ -48,7 +48,7 @@ class Call(Struct, array_like=True, gc=False):
     body: bytes
 
 
-class Answer(Struct, array_like=True, gc=False):
+class CallResponse(Struct, array_like=True, gc=False):
     """The response to the call with this ``number``. ``headers`` have lower-case names.
 
     With ``connection: close``, the node is stopping, and the client should send no further calls.

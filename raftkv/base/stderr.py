@@ -22,20 +22,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from raftkv.base.text import counted
+from raftkv.base.text import format_count
 
-_MAX_WAITING_BYTES = 1 << 20
+_MAX_BUFFERED_BYTES = 1 << 20
 
 # An exit waits this long for all lines, and then as long again for the last few.
 _EXIT_WAIT_S = 1.0
-_LAST_LINES = 10
+_EXIT_TAIL_LINES = 10
 
 
-def _in_words(lines: int) -> str:
-    return f"Warning: {counted(lines, 'line')} dropped, because stderr wasn't read in time"
+def _format_dropped_warning(lines: int) -> str:
+    return f"Warning: {format_count(lines, 'line')} dropped, because stderr wasn't read in time"
 
 
-def never_block_on_stderr(describe_dropped: Callable[[int], str] = _in_words) -> None:
+def install_nonblocking_stderr(describe_dropped: Callable[[int], str] = _format_dropped_warning) -> None:
     """Replace ``sys.stderr`` for the rest of this process, unless the program has replaced it already.
 
     ``describe_dropped`` returns the line that stands for a number of dropped lines, without its newline.
@@ -43,12 +43,12 @@ def never_block_on_stderr(describe_dropped: Callable[[int], str] = _in_words) ->
     stream = sys.__stderr__
     if stream is None or sys.stderr is not stream or stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
         return
-    writer = LineWriter(stream.fileno(), describe_dropped)
+    writer = BackgroundLineWriter(stream.fileno(), describe_dropped)
     sys.stderr = io.TextIOWrapper(writer, "utf-8", "backslashreplace", line_buffering=True)
-    atexit.register(writer.finish)
+    atexit.register(writer.flush_at_exit)
 
 
-class LineWriter(io.RawIOBase):
+class BackgroundLineWriter(io.RawIOBase):
     """Writes to a descriptor in a thread. What one call of ``write`` passes is kept or dropped as a whole."""
 
     name = "<stderr>"
@@ -56,18 +56,18 @@ class LineWriter(io.RawIOBase):
     def __init__(self, fd: int, describe_dropped: Callable[[int], str]) -> None:
         self._fd = fd
         self._describe_dropped = describe_dropped
-        self._waiting: deque[bytes] = deque()
-        self._waiting_bytes = 0
+        self._buffer: deque[bytes] = deque()
+        self._buffered_bytes = 0
 
         # This many lines are missing before those that wait.
-        self._dropped = 0
+        self._dropped_lines = 0
         self._is_writing = False
         self._is_finished = False
 
         # Whether the exit has waited for the reader in vain.
-        self._has_given_up = False
-        self._changed = threading.Condition()
-        self._thread = threading.Thread(target=self._run, name="raftkv-stderr", daemon=True)
+        self._has_timed_out = False
+        self._condition = threading.Condition()
+        self._thread = threading.Thread(target=self._write_loop, name="raftkv-stderr", daemon=True)
 
     def writable(self) -> bool:
         return True
@@ -83,12 +83,12 @@ class LineWriter(io.RawIOBase):
         if self._is_finished:
             self._write_directly(lines)
             return len(lines)
-        with self._changed:
-            self._waiting.append(lines)
-            self._waiting_bytes += len(lines)
-            while self._waiting_bytes > _MAX_WAITING_BYTES and len(self._waiting) > 1:
+        with self._condition:
+            self._buffer.append(lines)
+            self._buffered_bytes += len(lines)
+            while self._buffered_bytes > _MAX_BUFFERED_BYTES and len(self._buffer) > 1:
                 self._drop_oldest()
-            self._changed.notify_all()
+            self._condition.notify_all()
 
             # The thread starts only now, when a node has set the size of its stacks. If the process is short
             # of threads, the next line tries again.
@@ -97,48 +97,48 @@ class LineWriter(io.RawIOBase):
                     self._thread.start()
         return len(lines)
 
-    def finish(self) -> None:
+    def flush_at_exit(self) -> None:
         """Wait until all lines are written, or the last few if the reader is slow, or give up."""
-        with self._changed:
-            if not self._changed.wait_for(self._is_idle, _EXIT_WAIT_S):
-                while len(self._waiting) > _LAST_LINES:
+        with self._condition:
+            if not self._condition.wait_for(self._is_idle, _EXIT_WAIT_S):
+                while len(self._buffer) > _EXIT_TAIL_LINES:
                     self._drop_oldest()
-                self._has_given_up = not self._changed.wait_for(self._is_idle, _EXIT_WAIT_S)
+                self._has_timed_out = not self._condition.wait_for(self._is_idle, _EXIT_WAIT_S)
             self._is_finished = True
 
     def _write_directly(self, data: bytes) -> None:
         """Write without the thread, and give up for good if the reader makes it wait too long."""
         with suppress(OSError):
-            while data and not self._has_given_up:
+            while data and not self._has_timed_out:
                 if select.select([], [self._fd], [], _EXIT_WAIT_S)[1]:
                     # A pipe that is writable takes this much without blocking.
                     data = data[os.write(self._fd, data[: select.PIPE_BUF]) :]
                 else:
-                    self._has_given_up = True
+                    self._has_timed_out = True
 
     def _is_idle(self) -> bool:
-        return not (self._waiting or self._is_writing)
+        return not (self._buffer or self._is_writing)
 
-    def _take_oldest(self) -> bytes:
-        lines = self._waiting.popleft()
-        self._waiting_bytes -= len(lines)
+    def _pop_oldest(self) -> bytes:
+        lines = self._buffer.popleft()
+        self._buffered_bytes -= len(lines)
         return lines
 
     def _drop_oldest(self) -> None:
-        self._dropped += self._take_oldest().count(b"\n")
+        self._dropped_lines += self._pop_oldest().count(b"\n")
 
-    def _run(self) -> None:
+    def _write_loop(self) -> None:
         # This many lines are missing that no line has reported yet.
         missing = 0
         while True:
-            with self._changed:
+            with self._condition:
                 self._is_writing = False
-                self._changed.notify_all()
-                self._changed.wait_for(lambda: self._waiting)
+                self._condition.notify_all()
+                self._condition.wait_for(lambda: self._buffer)
                 self._is_writing = True
-                lines = self._take_oldest()
-                missing += self._dropped
-                self._dropped = 0
+                lines = self._pop_oldest()
+                missing += self._dropped_lines
+                self._dropped_lines = 0
             try:
                 if missing:
                     self._write_all(f"{self._describe_dropped(missing)}\n".encode())

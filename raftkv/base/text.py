@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-def counted(number: int, noun: str, plural: str = "") -> str:
+def format_count(number: int, noun: str, plural: str = "") -> str:
     """Returns text such as "1 key" or "2,000 keys". Pass ``plural`` if it isn't the noun with an s."""
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
-def size_text(size_bytes: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Return a size such as "571 bytes", "1.5 KiB" or "300.0 MiB"."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         if size_bytes >= unit_bytes:
             return f"{size_bytes / unit_bytes:,.1f} {unit}"
-    return counted(round(size_bytes), "byte")
+    return format_count(round(size_bytes), "byte")
 
 
-def over_limit(size_bytes: int, limit_bytes: int) -> str:
+def format_over_limit(size_bytes: int, limit_bytes: int) -> str:
     """Return text such as "1 byte over the limit of 4.0 KiB". Two rounded sizes might look equal."""
-    return f"{size_text(size_bytes - limit_bytes)} over the limit of {size_text(limit_bytes)}"
+    return f"{format_size(size_bytes - limit_bytes)} over the limit of {format_size(limit_bytes)}"
 
 
 def format_duration(duration_ms: float) -> str:
@@ -31,7 +31,7 @@ def format_duration(duration_ms: float) -> str:
     return f"{duration_ms:.0f}ms" if 0 < duration_ms < 1000 else f"{round(duration_ms / 1000, 1):g}s"
 
 
-def exact_duration(duration_ms: float) -> str:
+def format_exact_duration(duration_ms: float) -> str:
     """Return a duration as one would type it, such as 50ms or 7d. Nothing is rounded."""
     for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
         if duration_ms >= unit_ms and duration_ms % unit_ms == 0:
@@ -39,15 +39,15 @@ def exact_duration(duration_ms: float) -> str:
     return f"{duration_ms:.15g}ms" if duration_ms else "0s"
 
 
-def duration_in_words(duration_ms: int) -> str:
+def format_duration_in_words(duration_ms: int) -> str:
     """Return an exact duration such as "1 day" or "90 minutes"."""
     for unit, unit_ms in (("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)):
         if duration_ms % unit_ms == 0:
-            return counted(duration_ms // unit_ms, unit)
-    return counted(duration_ms, "millisecond")
+            return format_count(duration_ms // unit_ms, unit)
+    return format_count(duration_ms, "millisecond")
 
 
-def rough_age(age_ms: float) -> str:
+def format_rough_age(age_ms: float) -> str:
     """Returns an age such as "45s", "90m", "30h" or "7d".
 
     The age is rounded down, so that it is never too early when it is used as a moment.
@@ -58,7 +58,7 @@ def rough_age(age_ms: float) -> str:
     return f"{age_ms // 1000:.0f}s"
 
 
-def ranges(numbers: Sequence[int]) -> str:
+def format_ranges(numbers: Sequence[int]) -> str:
     """Formats ascending numbers as ranges, such as "0-3, 7"."""
     found: list[list[int]] = []
     for number in numbers:

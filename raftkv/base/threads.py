@@ -11,7 +11,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def in_background(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+def run_in_daemon_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
     """Calls ``work`` in a thread that, unlike an executor's, doesn't delay the exit after Ctrl-C."""
     future = Future[T]()
 

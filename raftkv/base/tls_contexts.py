@@ -11,10 +11,10 @@ import ssl
 from pathlib import Path
 from typing import TypeVar
 
-Context = TypeVar("Context", bound=ssl.SSLContext)
+ContextT = TypeVar("ContextT", bound=ssl.SSLContext)
 
 
-def new_context(kind: type[Context], ca: str | Path | None, *, is_server: bool = False) -> Context:
+def create_tls_context(kind: type[ContextT], ca: str | Path | None, *, is_server: bool = False) -> ContextT:
     """Returns a context that requires the other end's certificate, and as a client checks its host name.
 
     ``ca`` is a file with the CAs to trust, in PEM format. "" means the system's CAs, and None means none yet.

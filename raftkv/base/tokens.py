@@ -8,8 +8,8 @@ from pathlib import Path
 from raftkv.base.text_files import decode_text
 
 # This minimum matters for root tokens, which operators choose. ``openssl rand -hex 32`` prints 64.
-MIN_CHARS = 20
-MAX_CHARS = 1024
+MIN_TOKEN_CHARS = 20
+MAX_TOKEN_CHARS = 1024
 # These are the tokens that RFC 6750 allows in a header.
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 
@@ -29,8 +29,8 @@ def read_tokens(path: str | Path) -> tuple[str, ...]:
 
 def check_token(text: str, what: str = "the token") -> None:
     """Raises ``ValueError`` unless ``text`` can be sent in a header. The message omits the token."""
-    if not MIN_CHARS <= len(text) <= MAX_CHARS or _TOKEN.fullmatch(text) is None:
+    if not MIN_TOKEN_CHARS <= len(text) <= MAX_TOKEN_CHARS or _TOKEN.fullmatch(text) is None:
         raise ValueError(
-            f"{what} must have {MIN_CHARS} to {MAX_CHARS} characters of A-Z a-z 0-9 . _ ~ + / - "
+            f"{what} must have {MIN_TOKEN_CHARS} to {MAX_TOKEN_CHARS} characters of A-Z a-z 0-9 . _ ~ + / - "
             "(openssl rand -hex 32 makes one)"
         )

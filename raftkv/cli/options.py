@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 import raftkv
 from raftkv.base.consistency_hints import CONSISTENCY_HINTS
-from raftkv.base.moments import TIME_FORMS, check_not_later_today
+from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day
 from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
 from raftkv.cli.units import parse_duration
@@ -196,15 +196,17 @@ def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -
     if value is None:
         return None
     try:
-        check_not_later_today(value)
+        reject_future_time_of_day(value)
         return moment_text(value)
     except ValueError as error:
-        raise click.BadParameter(str(error).replace(TIME_FORMS, f"a revision, {TIME_FORMS}")) from None
+        raise click.BadParameter(
+            str(error).replace(TIME_FORMATS_HELP, f"a revision, {TIME_FORMATS_HELP}")
+        ) from None
 
 
 def moment_option(*names: str, what: str, required: bool = False) -> Callable[[Command], Command]:
     """Return an option for a moment. A command gets its value as the text to send to a node."""
-    text = f"{what}. MOMENT is a revision, {TIME_FORMS}."
+    text = f"{what}. MOMENT is a revision, {TIME_FORMATS_HELP}."
     return click.option(*names, callback=_moment, metavar="MOMENT", required=required, help=text)
 
 

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 import click
 from click.core import ParameterSource
 
-from raftkv.base.text import duration_in_words
+from raftkv.base.text import format_duration_in_words
 from raftkv.base.text_files import decode_text
 from raftkv.cli.ambient_options import is_ambient
 from raftkv.cli.units import lacks_unit, parse_duration
@@ -181,7 +181,7 @@ class _Reader:
         if not self._root.resilient_parsing:
             click.echo(
                 f"Warning: {self._path}: {option.opts[0].lstrip('-')} = {value} has no unit, so it means "
-                f'{duration_in_words(round(retention_s * 1000))}. Add a unit, as in "{value}s" or "7d"',
+                f'{format_duration_in_words(round(retention_s * 1000))}. Add a unit, as in "{value}s" or "7d"',
                 err=True,
             )
         return timedelta(seconds=retention_s)

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from raftkv.base.garbage import collect_as_usual
+from raftkv.base.gc_threshold import restore_gc_threshold
 
 
 @dataclass(slots=True)
@@ -32,7 +32,7 @@ def has_seen_sigterm(handler: object) -> bool:
 
 def end_on_sigterm() -> None:
     """Let SIGTERM act like Ctrl-C, so that everything that is held is released."""
-    collect_as_usual()
+    restore_gc_threshold()
     signal.signal(signal.SIGTERM, SigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
 
 
@@ -52,7 +52,7 @@ def until_stopped(limit: int | None = None) -> Iterator[None]:
     With a ``limit``, SIGTERM kills the process instead, or a script would conclude that the limit was
     reached.
     """
-    collect_as_usual()
+    restore_gc_threshold()
     former = signal.getsignal(signal.SIGTERM)
     is_handled = threading.current_thread() is threading.main_thread()
     with suppress(KeyboardInterrupt):

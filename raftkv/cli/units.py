@@ -6,7 +6,7 @@ import re
 
 import click
 
-from raftkv.base.durations import Duration, seconds
+from raftkv.base.durations import Duration, to_seconds
 
 _SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
 
@@ -27,7 +27,7 @@ def size(value: str | int) -> int:
 def parse_duration(value: str | float) -> float:
     """Parse a duration, and return it in seconds. Raises ``click.BadParameter``."""
     try:
-        return seconds(value)
+        return to_seconds(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -42,7 +42,7 @@ def parse_retention(value: Duration) -> float:
     if lacks_unit(value):
         raise click.BadParameter(f"{value} needs a unit, such as {value}d for days or {value}s for seconds")
     try:
-        return seconds(value)
+        return to_seconds(value)
     except ValueError:
         raise click.BadParameter(
             f"{value!r} is not a retention: use a number with one unit, such as 90m (minutes), 12h or 30d"

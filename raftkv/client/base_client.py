@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Self
 
-from raftkv.base.cluster_id import KnownCluster
+from raftkv.base.cluster_id import ClusterIdTracker
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.caller import Caller
 from raftkv.client.recipes.life_cycle import LifeCycle
@@ -35,7 +35,7 @@ class BaseClient:
         self._life.stop()
 
     @property
-    def _known_cluster(self) -> KnownCluster:
+    def _known_cluster(self) -> ClusterIdTracker:
         return self._caller.cluster
 
     def _setbacks_of(self, what: str) -> Setbacks:

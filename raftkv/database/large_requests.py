@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from time import perf_counter
 from typing import Any, TypeVar
 
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.state_machine.commands.cost import MAX_READ_BYTES
 from raftkv.state_machine.commands.results import (
     ClaimResult,
@@ -135,7 +135,7 @@ def apply_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list
     # This is a fast path: most large batches only write.
     if {PutResult, DeleteResult}.issuperset(map(type, results)):
         return kept, 0
-    detail = f"more than {size_text(MAX_READ_BYTES)} would be read at once"
+    detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
     for index, size_bytes in enumerate(map(count_read_bytes, results)):
         if read_before + total_bytes + size_bytes <= MAX_READ_BYTES:
             total_bytes += size_bytes

@@ -161,7 +161,7 @@ class RangeView:
         if part.folders:
             beyond = part.folders[-1] if reverse else prefix_end(part.folders[-1])
             rest = beyond and (min if reverse else max)(rest, beyond)
-        return replace(part, rest=rest, is_paused=rest is not None)
+        return replace(part, next_bound=rest, is_paused=rest is not None)
 
     async def _open_archive_reader(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, Protocol
 
-from raftkv.base.metrics import NodeHistograms
+from raftkv.base.metrics import NodeMetrics
 from raftkv.consensus.types import Index, MembershipChange, NodeId, Term
 from raftkv.database.status import BriefStatus, NodeStatus
 from raftkv.errors import NoQuorum
@@ -212,7 +212,7 @@ class NodeInterface(UnprivilegedNode, Protocol):
     # -- the node and its cluster ----------------------------------------------------------------------------
 
     @property
-    def metrics(self) -> NodeHistograms:
+    def metrics(self) -> NodeMetrics:
         """This node's counters and histograms."""
         ...
 

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from enum import IntEnum
 from typing import NamedTuple, assert_never
 
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
 from raftkv.errors import QuotaExceeded
 from raftkv.state_machine.commands.commands import (
@@ -123,8 +123,8 @@ class QuotaExemptionPolicy:
         quota = self._quota
         what = write.exemption.name.lower().replace("_", " ")
         return QuotaExceeded(
-            f"the store holds {size_text(self._used_bytes)}. Its quota of {size_text(quota.limit_bytes)} and "
-            f"its reserve of {size_text(self._exemption_limit_bytes(write))} for {what} are used up: delete keys, "
+            f"the store holds {format_size(self._used_bytes)}. Its quota of {format_size(quota.limit_bytes)} and "
+            f"its reserve of {format_size(self._exemption_limit_bytes(write))} for {what} are used up: delete keys, "
             f"revoke leases, or {quota.increase_hint}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )

@@ -33,7 +33,7 @@ class Settings(NamedTuple):
 
     @property
     def origins(self) -> set[str]:
-        return dashboard.origins_of([f"http://{HOST}:{self.port}"])
+        return dashboard.extract_origins([f"http://{HOST}:{self.port}"])
 
     @property
     def node_ports(self) -> range:
@@ -98,12 +98,12 @@ class _Server:
             return web.json_response({"detail": str(error)}, status=400)
 
     async def _page(self, request: web.Request) -> web.Response:
-        nodes = dashboard.origins_of(f"http://{HOST}:{port}" for port in self._settings.node_ports)
-        headers, body = dashboard.page(request.path, nodes, "playground.js")
+        nodes = dashboard.extract_origins(f"http://{HOST}:{port}" for port in self._settings.node_ports)
+        headers, body = dashboard.render_page(request.path, nodes, "playground.js")
         return web.Response(headers=headers, body=body)
 
     async def _file(self, request: web.Request) -> web.Response:
-        found = dashboard.file(request.match_info["file"])
+        found = dashboard.get_static_file(request.match_info["file"])
         return web.Response(status=404) if found is None else web.Response(headers=found[0], body=found[1])
 
     async def _state(self, request: web.Request) -> web.Response:

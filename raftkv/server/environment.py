@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, Protocol, TypeVar
 
 from raftkv.archive.file import ArchiveFile
-from raftkv.base.metrics import NodeHistograms
+from raftkv.base.metrics import NodeMetrics
 from raftkv.config import Config
 from raftkv.consensus.types import Index, NodeId, Run
 from raftkv.database import NodeDatabase
@@ -195,7 +195,7 @@ class NodeContext:
     disk: LogWriter
     network: PeerTransport
     clock: Callable[[], float]  # in seconds
-    metrics: NodeHistograms
+    metrics: NodeMetrics
     certificates: Certificates | None
 
     # See ``NodeEnvironment.memory_bytes``.

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from time import perf_counter
 from typing import Any
 
-from raftkv.base.logs import get_logger, repeats_summed_up
+from raftkv.base.logs import deduplicate_logs, get_logger
 from raftkv.base.metrics import Histogram
 from raftkv.config import Config
 from raftkv.server.bootstrap import restoring, startup
@@ -98,7 +98,7 @@ async def _serve(config: Config, on_run: Callable[[NodeSecrets], None] = lambda 
     notifying = asyncio.create_task(notifier.run())
     try:
         signals = StopSignalHandler(lambda _: None)
-        with repeats_summed_up():
+        with deduplicate_logs():
             while await _run_node(config, lock, secrets, signals, on_run, notifier=notifier):
                 pass
         logger.info("Stopped")

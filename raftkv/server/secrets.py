@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from raftkv.base.logs import get_logger
-from raftkv.base.secret_files import SecretFiles
+from raftkv.base.secret_files import ReloadableSecret
 from raftkv.base.tokens import read_tokens
 from raftkv.config import EXIT_CONFIG, Config
 from raftkv.errors import StartError
@@ -36,7 +36,9 @@ class NodeSecrets:
             self.certificates = Certificates(files, config.peer_host)
         if config.root_token_file is not None:
             self._root_tokens = _RootTokenFile(config.root_token_file, self)
-        self.files: list[SecretFiles[Any]] = [each for each in (self.certificates, self._root_tokens) if each]
+        self.files: list[ReloadableSecret[Any]] = [
+            each for each in (self.certificates, self._root_tokens) if each
+        ]
 
     @classmethod
     async def load(cls, config: Config) -> Self:
@@ -64,16 +66,16 @@ class NodeSecrets:
     def reload(self) -> None:
         """Load the files again now, as on SIGHUP."""
         for each in self.files:
-            each.reload()
+            each.request_reload()
 
     async def watch_files(self) -> None:
         """Load the files again whenever they change, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for each in self.files:
-                tasks.create_task(each.follow())
+                tasks.create_task(each.watch_files())
 
 
-class _RootTokenFile(SecretFiles[tuple[str, ...]]):
+class _RootTokenFile(ReloadableSecret[tuple[str, ...]]):
     def __init__(self, path: Path, secrets: NodeSecrets) -> None:
         self._path = path
         self._secrets = secrets
@@ -82,7 +84,7 @@ class _RootTokenFile(SecretFiles[tuple[str, ...]]):
     def _load(self) -> tuple[str, ...]:
         return read_tokens(self._path)
 
-    def _use(self, loaded: tuple[str, ...]) -> None:
+    def _activate(self, loaded: tuple[str, ...]) -> None:
         self.current = loaded
         self._secrets.on_new_root_tokens(loaded)
         logger.info("Loaded the new root tokens", tokens=len(loaded))

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from structlog import DropEvent
 from structlog.typing import EventDict
 
-from raftkv.base.logs import redirected
+from raftkv.base.logs import redirect_logs
 from raftkv.server.background import TASK_FAILED
 from raftkv.server.monitors.history import ARCHIVE_NAME
 from raftkv.sim.faults.swarm import (
@@ -204,4 +204,4 @@ def record_logs(world: World) -> AbstractContextManager[None]:
                 world.fail(error)
         raise DropEvent
 
-    return redirected(note)
+    return redirect_logs(note)

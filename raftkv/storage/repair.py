@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import (
     MAX_NUMBER,
@@ -213,7 +213,7 @@ def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
     room_bytes = files.disk_usage(directory).free_bytes + sum(DiskSpaceReserve(files, directory).file_sizes())
     if room_bytes < needed_bytes:
         raise StartError(
-            f"{directory}: repairing the log needs {size_text(needed_bytes - room_bytes)} more disk space. "
+            f"{directory}: repairing the log needs {format_size(needed_bytes - room_bytes)} more disk space. "
             f"Nothing was changed. {NO_SPACE_ADVICE}",
             EXIT_UNUSABLE,
         )

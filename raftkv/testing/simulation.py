@@ -17,8 +17,8 @@ from typing import Any, overload
 
 from rich.console import Console
 
-from raftkv.base.durations import Duration, seconds
-from raftkv.base.signatures import signature_of
+from raftkv.base.durations import Duration, to_seconds
+from raftkv.base.signatures import get_signature
 from raftkv.sim.explain.diagram import as_text
 from raftkv.sim.programs.calls import observed
 from raftkv.sim.programs.host import NotSimulated
@@ -107,7 +107,7 @@ def simulate(
         TypeError: The test isn't an async function with a parameter.
         ValueError: ``seeds``, ``duration`` or ``replay`` is invalid.
     """
-    duration_ms = None if duration is None else seconds(duration) * 1000
+    duration_ms = None if duration is None else to_seconds(duration) * 1000
     if type(seeds) is not int or seeds < 1 or duration_ms == 0:
         raise ValueError(f"seeds must be at least 1, and duration above 0, got {seeds!r} and {duration!r}")
     chosen = None if replay is None else Replay.parse(str(replay))
@@ -136,7 +136,7 @@ def simulate(
 
 def _parameters(function: Function) -> tuple[str, inspect.Signature]:
     """Returns the name of the test's parameter for the ``Sim``, and the signature without it."""
-    parameters = dict(signature_of(function).parameters) if inspect.iscoroutinefunction(function) else {}
+    parameters = dict(get_signature(function).parameters) if inspect.iscoroutinefunction(function) else {}
     name = "sim" if "sim" in parameters else next((each for each in parameters if each != "self"), None)
     if name is None:
         raise TypeError("@simulate needs an async function with a parameter: async def test_name(sim)")

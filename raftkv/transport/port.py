@@ -15,7 +15,7 @@ from typing import cast
 import aiohttp
 from aiohttp import web
 
-from raftkv.base.certificate_names import NODE_URI, common_name, is_node
+from raftkv.base.certificate_names import NODE_URI, get_common_name, is_node_certificate
 from raftkv.base.logs import SILENT_LOGGER, get_logger
 from raftkv.errors import StartError
 from raftkv.transport.acceptor import TcpAcceptor
@@ -53,8 +53,8 @@ async def _reject_users(request: web.Request, handler: Handler) -> web.StreamRes
     transport = request.transport
     if transport is not None and transport.get_extra_info("sslcontext") is not None:
         found = transport.get_extra_info("peercert")
-        if not is_node(found):
-            name = common_name(found)
+        if not is_node_certificate(found):
+            name = get_common_name(found)
             logger.warning("Rejected a certificate that isn't a node's", remote=request.remote, name=name)
             text = f"This port is for raftkv nodes. The certificate of {name!r} isn't a node's: no {NODE_URI}"
             raise web.HTTPForbidden(text=f"{text}\n")

@@ -9,7 +9,7 @@ from typing import Any
 
 from structlog.testing import LogCapture
 
-from raftkv.base.logs import redirected
+from raftkv.base.logs import redirect_logs
 
 
 @contextmanager
@@ -19,7 +19,7 @@ def capture_logs() -> Iterator[list[MutableMapping[str, Any]]]:
     level = logger.level
     logger.setLevel(logging.DEBUG)
     try:
-        with redirected(capture):
+        with redirect_logs(capture):
             yield capture.entries
     finally:
         logger.setLevel(level)

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from raftkv.api.http import call_socket
-from raftkv.api.http.admission import Admission
-from raftkv.api.http.call_socket import CallExchange, CallSocket
-from raftkv.base.socket_messages import Call
+from raftkv.api.http.admission import AdmissionController
+from raftkv.api.http.call_socket import SocketCallExchange, WebSocketSession
+from raftkv.base.socket_messages import CallRequest
 from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.loop_websockets import LoopWebSockets
 from raftkv.client.http.websocket.socket_calls import IDEMPOTENCY_KEY, TICK_S, NeedsRest
@@ -33,15 +33,17 @@ def _key_left_out() -> Patch:
 
 def _answers_mixed_up() -> Patch:
     """Two reads whose answers share a message get each other's, so no answer looks wrong by itself."""
-    original = CallSocket._send
+    original = WebSocketSession._flush_responses
 
-    async def send(self: CallSocket) -> None:
-        reads = [each for each in self._unsent if "etag" in each.headers and b'"value"' in each.body[:99]]
+    async def send(self: WebSocketSession) -> None:
+        reads = [
+            each for each in self._unsent_responses if "etag" in each.headers and b'"value"' in each.body[:99]
+        ]
         if len(reads) > 1:
             reads[0].number, reads[1].number = reads[1].number, reads[0].number
         await original(self)
 
-    return CallSocket, "_send", send
+    return WebSocketSession, "_flush_responses", send
 
 
 def _never_left() -> Patch:
@@ -52,7 +54,7 @@ def _never_left() -> Patch:
 
 
 def _credentials_checked_once() -> Patch:
-    original = Admission.admit
+    original = AdmissionController.admit
 
     async def admit(self: Any, credentials: Any, connection: Any, *rest: Any, **options: Any) -> Any:
         if connection.is_websocket and hasattr(connection, "admitted"):
@@ -62,17 +64,19 @@ def _credentials_checked_once() -> Patch:
             connection.admitted = UserDatabase(self._database, replace(found.session, _validate=lambda: True))
         return found
 
-    return Admission, "admit", admit
+    return AdmissionController, "admit", admit
 
 
 def _permissions_skipped() -> Patch:
-    original = Admission.admit
+    original = AdmissionController.admit
 
-    async def admit(self: Admission, credentials: Any, connection: Any, *rest: Any, **options: Any) -> Any:
+    async def admit(
+        self: AdmissionController, credentials: Any, connection: Any, *rest: Any, **options: Any
+    ) -> Any:
         found = await original(self, credentials, connection, *rest, **options)
         return self._database if connection.is_websocket else found
 
-    return Admission, "admit", admit
+    return AdmissionController, "admit", admit
 
 
 def _no_overflow_to_rest() -> Patch:
@@ -80,7 +84,7 @@ def _no_overflow_to_rest() -> Patch:
     original = loop_websockets._Socket.add
 
     def add(self: Any, request: Request, target: str, headers: Mapping[str, str]) -> object:
-        waiting = loop_websockets._LoopCall(self, Call(0, "GET", target, {}, b""), polls=request.polls)
+        waiting = loop_websockets._LoopCall(self, CallRequest(0, "GET", target, {}, b""), polls=request.polls)
 
         def check() -> None:
             if waiting.result is None:
@@ -103,7 +107,9 @@ _PATCHES: dict[str, tuple[Patch, ...]] = {
     "a call that has left on a socket counts as unsent": (_never_left(),),
     "credentials are only checked when a socket opens": (_credentials_checked_once(),),
     "calls on a socket need no permissions": (_permissions_skipped(),),
-    "the cancellation of a call on a socket is ignored": ((CallExchange, "abandon", lambda self: None),),
+    "the cancellation of a call on a socket is ignored": (
+        (SocketCallExchange, "abandon", lambda self: None),
+    ),
     "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1), _no_overflow_to_rest()),
 }
 ALL = tuple(Mutant(name, patches, scenario=play) for name, patches in _PATCHES.items())

@@ -8,56 +8,60 @@ from typing import Any
 import msgspec
 
 from raftkv import dashboard
-from raftkv.api.http.origin_check import member_origins
-from raftkv.api.http.parameters import flag, string, text
+from raftkv.api.http.origin_check import get_member_origins
+from raftkv.api.http.parameters import flag_param, string_param, string_schema
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
-from raftkv.api.http.routes import Returns, Routes, json_only
+from raftkv.api.http.routes import ResponseSpec, RouteTable, json_response_spec
 from raftkv.database.auth.permissions import ADMIN_PERMISSIONS, KEY_ACTIONS
 from raftkv.database.auth.sessions import Session
 from raftkv.database.rejections import encode_text_or_base64
 from raftkv.errors import NotFound
 from raftkv.state_machine.store.row import to_client_key
 
-routes = Routes("nodes", served_by="own_cluster")
+routes = RouteTable("nodes", served_by="own_cluster")
 
-_RECENT_S = 5.0
-_FILE = string("file", "The file's name", text(pattern=r"^[a-z]+\.(js|css|svg)$"), location="path")
-_ALL_EVENTS = flag("all_events", f"Also return events that are older than {_RECENT_S:g} seconds")
-_GROUPS = flag("groups", "Also ask all groups, and return those that don't answer")
+_RECENT_EVENTS_S = 5.0
+_FILE = string_param(
+    "file", "The file's name", string_schema(pattern=r"^[a-z]+\.(js|css|svg)$"), location="path"
+)
+_ALL_EVENTS = flag_param("all_events", f"Also return events that are older than {_RECENT_EVENTS_S:g} seconds")
+_GROUPS = flag_param("groups", "Also ask all groups, and return those that don't answer")
 _GROUPS_TIMEOUT_S = 1.0
 _PEER_FIELDS = ("role", "term", "leader", "commit_index", "last_applied", "disk_full", "warnings", "version")
 
 
-@routes.add("GET /ui", returns=Returns("The page", {"text/html": {}}), ignores_query=True, is_open=True)
+@routes.add(
+    "GET /ui", returns=ResponseSpec("The page", {"text/html": {}}), ignores_query=True, is_public=True
+)
 async def get_dashboard(request: Request) -> Response:
     """Open the dashboard.
 
     The page has no data. If the cluster requires credentials, it asks for them.
     """
-    return _page(request, "/ui")
+    return _respond_with_page(request, "/ui")
 
 
 @routes.add(
     "GET /ui/{file}",
     _FILE,
-    returns=Returns("The file", {"*/*": {}}),
+    returns=ResponseSpec("The file", {"*/*": {}}),
     errors=(NotFound,),
     ignores_query=True,
-    is_open=True,
+    is_public=True,
 )
 async def get_dashboard_file(request: Request) -> Response:
     """Download a script or style sheet of the dashboard."""
     if not request[_FILE]:
-        return _page(request, "/ui/")
-    if (found := dashboard.file(request[_FILE])) is None:
+        return _respond_with_page(request, "/ui/")
+    if (found := dashboard.get_static_file(request[_FILE])) is None:
         raise NotFound("there is no such file; the dashboard is at /ui")
     headers, body = found
     return Response(headers=headers, body=body)
 
 
-def _page(request: Request, path: str) -> Response:
-    headers, body = dashboard.page(path, member_origins(request.database))
+def _respond_with_page(request: Request, path: str) -> Response:
+    headers, body = dashboard.render_page(path, get_member_origins(request.database))
     return Response(headers=headers, body=body)
 
 
@@ -65,7 +69,7 @@ def _page(request: Request, path: str) -> Response:
     "GET /v1/overview",
     _ALL_EVENTS,
     _GROUPS,
-    returns=json_only("The overview", {"type": "object"}),
+    returns=json_response_spec("The overview", {"type": "object"}),
     shows_state=True,
 )
 async def get_overview(request: Request) -> Response:
@@ -92,22 +96,22 @@ async def get_overview(request: Request) -> Response:
         "commit_s": histograms.commit.sum,
         "group": database.sharding.shards and database.sharding.shards.group,
         "shards_version": 0 if table is None else table.version,
-        **histograms.events.recent(float("inf") if request[_ALL_EVENTS] else _RECENT_S),
-        "user": _user_fields(database.session),
+        **histograms.events.get_recent(float("inf") if request[_ALL_EVENTS] else _RECENT_EVENTS_S),
+        "user": _describe_user(database.session),
     }
     if request[_GROUPS]:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
         overview["silent_groups"] = await database.sharding.find_unresponsive_groups(deadline)
     if not request[_ALL_EVENTS]:
         # The dashboard polls constantly, so only a page's first request goes to the audit log.
-        request.exchange.record.is_written = True
+        request.exchange.audit_record.is_written = True
     return Response(
         headers={"Content-Type": "application/json", "Cache-Control": "no-store"},
         body=msgspec.json.encode(overview),
     )
 
 
-def _user_fields(session: Session | None) -> dict[str, Any]:
+def _describe_user(session: Session | None) -> dict[str, Any]:
     access = ADMIN_PERMISSIONS if session is None else session.permissions
     permissions = {
         action.value: [

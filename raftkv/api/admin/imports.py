@@ -3,38 +3,38 @@
 from __future__ import annotations
 
 from raftkv.api.http.documents import (
-    Document,
-    Natural,
+    ApiDocument,
+    NonNegativeInt,
 )
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS
-from raftkv.api.http.request import Body, Request
+from raftkv.api.http.request import BodySpec, Request
 from raftkv.api.http.response import Response
-from raftkv.api.http.routes import Routes, structured
-from raftkv.base.text import over_limit
+from raftkv.api.http.routes import RouteTable, response_spec
+from raftkv.base.text import format_over_limit
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly, TooLarge
 from raftkv.state_machine.commands.commands import decode_import
 from raftkv.state_machine.commands.etcd import ImportChanges, ImportLeases
 from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
 
-routes = Routes("nodes", served_by="own_cluster", are_large=True)
+routes = RouteTable("nodes", served_by="own_cluster", is_memory_intensive=True)
 
 # A part must have room for the largest value that etcd accepts, and for its own fields.
 _OVERHEAD_BYTES = 1 << 10
 
 
-class Imported(Document):
+class ImportPartResponse(ApiDocument):
     """The result of one part of an import. If `more` is true, send the same part again."""
 
-    revision: Natural
+    revision: NonNegativeInt
     more: bool
 
 
 @routes.add(
     "POST /v1/import",
     TIMEOUT,
-    body=Body({MSGPACK: {}}),
-    returns=structured("The part was applied. If `more` is true, send it again", Imported),
+    body=BodySpec({MSGPACK: {}}),
+    returns=response_spec("The part was applied. If `more` is true, send it again", ImportPartResponse),
     errors=(*WRITE_ERRORS, DiskFull, QuotaExceeded, TooCostly, TooLarge),
 )
 async def import_part(request: Request) -> Response:
@@ -44,7 +44,7 @@ async def import_part(request: Request) -> Response:
     """
     etcd = request.database.etcd
     etcd.require_admin()
-    body = await request.body(
+    body = await request.read_body(
         request.limits.max_request_bytes + _OVERHEAD_BYTES, "the part (--max-request-bytes)"
     )
     try:
@@ -52,13 +52,13 @@ async def import_part(request: Request) -> Response:
     except ValueError as error:
         raise BadRequest(f"the body isn't a part of an import: {error}") from None
     if isinstance(command.part, ImportChanges):
-        _check_keys(command.part, request.limits.max_key_bytes)
+        _check_key_sizes(command.part, request.limits.max_key_bytes)
     adds_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
     done = await etcd.import_part(command, adds_bytes, request.deadline)
-    return request.respond(Imported(done.revision, done.more))
+    return request.respond(ImportPartResponse(done.revision, done.more))
 
 
-def _check_keys(part: ImportChanges, most_bytes: int) -> None:
+def _check_key_sizes(part: ImportChanges, most_bytes: int) -> None:
     """Raise ``TooLarge`` if a key is too long.
 
     Such a key could be neither written nor used as the cursor of a page (decision 71).
@@ -66,7 +66,7 @@ def _check_keys(part: ImportChanges, most_bytes: int) -> None:
     for _, key, _ in part.changes:
         if key >= FIRST_KEY and (size_bytes := len(to_client_key(key))) > most_bytes:
             raise TooLarge(
-                f"etcd has a key that is {over_limit(size_bytes, most_bytes)}. It begins with "
+                f"etcd has a key that is {format_over_limit(size_bytes, most_bytes)}. It begins with "
                 f"{format_stored_key(key[:60])!r}. Raise --max-key-bytes, or delete the key in etcd and compact its "
                 "history. Then run the import again"
             )

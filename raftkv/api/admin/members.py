@@ -7,41 +7,41 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.http.documents import (
-    Document,
-    Natural,
+    ApiDocument,
     NodeName,
+    NonNegativeInt,
 )
-from raftkv.api.http.parameters import CLUSTER_ERRORS, NODE_ID, TIMEOUT, Errors, flag, node_id
+from raftkv.api.http.parameters import CLUSTER_ERRORS, NODE_ID, TIMEOUT, ErrorTypes, flag_param, parse_node_id
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response, json_response
-from raftkv.api.http.routes import Routes, fields, json_only
+from raftkv.api.http.routes import RouteTable, body_spec, json_response_spec
 from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, MembershipChange, Move, Promote, Remove
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, StartError
 
-routes = Routes("members", served_by="own_cluster")
+routes = RouteTable("members", served_by="own_cluster")
 
-_FORCE = flag("force", "Proceed even if too few working voters remain, or history is lost")
-_Address = Annotated[str, Meta(examples=["10.0.0.4:9001"])]
+_FORCE = flag_param("force", "Proceed even if too few working voters remain, or history is lost")
+_PeerAddress = Annotated[str, Meta(examples=["10.0.0.4:9001"])]
 
 
-class NewMember(Document):
+class AddMemberRequest(ApiDocument):
     """A node to add to the cluster, with its peer address."""
 
     id: NodeName
-    address: _Address
+    address: _PeerAddress
     promote: bool = True
     replaces: NodeName | None = None
     force: bool = False
 
 
-class NewAddress(Document):
+class MoveMemberRequest(ApiDocument):
     """The new peer address of a member."""
 
-    address: _Address
+    address: _PeerAddress
 
 
-class Member(Document):
+class Member(ApiDocument):
     """A member of the cluster, and how far its log has caught up.
 
     `version` is the release of raftkv that it last reported.
@@ -53,8 +53,8 @@ class Member(Document):
     id: str
     address: str
     role: Literal["leader", "voter", "learner", "leaving"]
-    match_index: Natural | None
-    lag: Natural | None
+    match_index: NonNegativeInt | None
+    lag: NonNegativeInt | None
     healthy: bool
     version: str | UnsetType | None = UNSET
     promote: bool | UnsetType = UNSET
@@ -64,24 +64,24 @@ class Member(Document):
     blocked: str | UnsetType = UNSET
 
 
-class Members(Document):
+class MembersResponse(ApiDocument):
     """The members of the cluster, according to the log entry at `index`."""
 
     members: list[Member]
     leader: str | None
     joint: bool
-    index: Natural
+    index: NonNegativeInt
     committed: bool
 
 
-_CHANGED = json_only("The members after the change", Members)
-_ERRORS: Errors = (ChangeRefused, *CLUSTER_ERRORS)
+_RETURNS_MEMBERS = json_response_spec("The members after the change", MembersResponse)
+_ERRORS: ErrorTypes = (ChangeRefused, *CLUSTER_ERRORS)
 
 
 @routes.add(
     "GET /v1/cluster/members",
     TIMEOUT,
-    returns=json_only("The members", Members),
+    returns=json_response_spec("The members", MembersResponse),
     errors=(NoQuorum,),
     shows_state=True,
 )
@@ -93,53 +93,60 @@ async def list_members(request: Request) -> Response:
 @routes.add(
     "POST /v1/cluster/members",
     TIMEOUT,
-    body=fields(NewMember),
-    returns=_CHANGED,
+    body=body_spec(AddMemberRequest),
+    returns=_RETURNS_MEMBERS,
     errors=_ERRORS,
 )
 async def add_member(request: Request) -> Response:
     """Add a member. It votes once it has caught up."""
-    body = await request.document(NewMember)
-    replaces = None if body.replaces is None else node_id(body.replaces)
-    change = AddLearner(node_id(body.id), peer_address(body.address), body.promote, replaces)
-    return await _change(request, change, force=body.force)
+    body = await request.parse_body(AddMemberRequest)
+    replaces = None if body.replaces is None else parse_node_id(body.replaces)
+    change = AddLearner(parse_node_id(body.id), parse_peer_address(body.address), body.promote, replaces)
+    return await _change_membership(request, change, force=body.force)
 
 
 @routes.add(
     "PUT /v1/cluster/members/{id}",
     NODE_ID,
     TIMEOUT,
-    body=fields(NewAddress),
-    returns=_CHANGED,
+    body=body_spec(MoveMemberRequest),
+    returns=_RETURNS_MEMBERS,
     errors=_ERRORS,
 )
 async def move_member(request: Request) -> Response:
     """Change a member's peer address."""
-    address = peer_address((await request.document(NewAddress)).address)
-    return await _change(request, Move(request[NODE_ID], address), force=False)
-
-
-@routes.add("DELETE /v1/cluster/members/{id}", NODE_ID, TIMEOUT, _FORCE, returns=_CHANGED, errors=_ERRORS)
-async def remove_member(request: Request) -> Response:
-    """Remove a member."""
-    return await _change(request, Remove(request[NODE_ID]), force=request[_FORCE])
+    address = parse_peer_address((await request.parse_body(MoveMemberRequest)).address)
+    return await _change_membership(request, Move(request[NODE_ID], address), force=False)
 
 
 @routes.add(
-    "POST /v1/cluster/members/{id}/promote", NODE_ID, TIMEOUT, _FORCE, returns=_CHANGED, errors=_ERRORS
+    "DELETE /v1/cluster/members/{id}", NODE_ID, TIMEOUT, _FORCE, returns=_RETURNS_MEMBERS, errors=_ERRORS
+)
+async def remove_member(request: Request) -> Response:
+    """Remove a member."""
+    return await _change_membership(request, Remove(request[NODE_ID]), force=request[_FORCE])
+
+
+@routes.add(
+    "POST /v1/cluster/members/{id}/promote",
+    NODE_ID,
+    TIMEOUT,
+    _FORCE,
+    returns=_RETURNS_MEMBERS,
+    errors=_ERRORS,
 )
 async def promote_member(request: Request) -> Response:
     """Make a learner a voter."""
-    return await _change(request, Promote(request[NODE_ID]), force=request[_FORCE])
+    return await _change_membership(request, Promote(request[NODE_ID]), force=request[_FORCE])
 
 
-async def _change(request: Request, change: MembershipChange, *, force: bool) -> Response:
+async def _change_membership(request: Request, change: MembershipChange, *, force: bool) -> Response:
     node = request.database.node
     index = await node.change_members(change, force=force, deadline=request.deadline)
     return json_response({"index": index, **node.members()})
 
 
-def peer_address(value: str) -> str:
+def parse_peer_address(value: str) -> str:
     """Check and normalize a peer address, which is HOST:PORT. Raises ``BadRequest``."""
     try:
         address = Address.parse(value, "address")

@@ -11,25 +11,32 @@ from typing import Annotated
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from raftkv.api.http.documents import Document, Natural, described
+from raftkv.api.http.documents import ApiDocument, NonNegativeInt, extra_schema
 from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, Parameter, decoded, text
+from raftkv.api.http.parameters import (
+    READ_PARAMS,
+    TIMEOUT,
+    WRITE_ERRORS,
+    Parameter,
+    decode_utf8,
+    string_schema,
+)
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
-from raftkv.api.http.routes import Routes, fields, structured
+from raftkv.api.http.routes import RouteTable, body_spec, response_spec
 from raftkv.database.auth import account_rows
 from raftkv.database.auth.account_rows import NAME_PATTERN, NAME_RULE_TEXT
 from raftkv.database.auth.passwords import MAX_PASSWORD_CHARS, hash_password
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import BadRequest, NotFound, TimedOut
 
-routes = Routes("accounts", served_by="home_cluster")
+routes = RouteTable("accounts", served_by="home_cluster")
 
 _MIN_PASSWORD_CHARS = 8
 _MAX_LIMIT = 1_000_000_000
 
 
-def account_name(
+def account_name_param(
     name: str,
     component: str,
     of: str,
@@ -42,20 +49,20 @@ def account_name(
     """
 
     def parse(data: bytes, _: ApiLimits) -> str:
-        if re.fullmatch(pattern, decoded(data)) is None or decoded(data).encode() != data:
-            raise BadRequest(f"{of} {form}, got {decoded(data)[:100]!r}")
-        return decoded(data)
+        if re.fullmatch(pattern, decode_utf8(data)) is None or decode_utf8(data).encode() != data:
+            raise BadRequest(f"{of} {form}, got {decode_utf8(data)[:100]!r}")
+        return decode_utf8(data)
 
-    return Parameter(name, of, text(pattern=f"^{pattern}$"), parse, "", "path", component=component)
-
-
-_USER_NAME = account_name("name", "UserName", "The user's name")
-AccountName = Annotated[str, described(pattern=f"^{NAME_PATTERN}$")]
-_Password = Annotated[str, described(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_PASSWORD_CHARS)]
-_Limit = Annotated[int, Meta(ge=0, le=_MAX_LIMIT)] | UnsetType
+    return Parameter(name, of, string_schema(pattern=f"^{pattern}$"), parse, "", "path", component=component)
 
 
-class AccountChange(Document, kw_only=True):
+_USER_NAME = account_name_param("name", "UserName", "The user's name")
+AccountName = Annotated[str, extra_schema(pattern=f"^{NAME_PATTERN}$")]
+_Password = Annotated[str, extra_schema(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_PASSWORD_CHARS)]
+_LimitValue = Annotated[int, Meta(ge=0, le=_MAX_LIMIT)] | UnsetType
+
+
+class AccountChangeResponse(ApiDocument, kw_only=True):
     """The fields that the responses to all changes of users, roles and tokens have in common."""
 
     unconfirmed_groups: (
@@ -69,22 +76,22 @@ class AccountChange(Document, kw_only=True):
     ) = UNSET
 
 
-class AccountDeleted(AccountChange):
+class DeleteAccountResponse(AccountChangeResponse):
     """The result of deleting a user, role or token. `deleted` is 1, or 0 if it didn't exist."""
 
-    deleted: Natural
-    revision: Natural
+    deleted: NonNegativeInt
+    revision: NonNegativeInt
 
 
-class UserLimits(Document):
+class UserLimits(ApiDocument):
     """The limits of a user. Each node applies them separately. 0 means unlimited."""
 
-    requests_per_s: _Limit = UNSET
-    connections: _Limit = UNSET
-    watches: _Limit = UNSET
+    requests_per_s: _LimitValue = UNSET
+    connections: _LimitValue = UNSET
+    watches: _LimitValue = UNSET
 
 
-class NewUser(Document):
+class PutUserRequest(ApiDocument):
     """The roles, password and limits that a user is to have. What isn't given stays as it is."""
 
     roles: list[AccountName] | UnsetType = UNSET
@@ -92,7 +99,7 @@ class NewUser(Document):
     limits: UserLimits = msgspec.field(default_factory=UserLimits)
 
 
-class User(AccountChange):
+class UserResponse(AccountChangeResponse):
     """A user with its roles and limits. The password is never returned."""
 
     name: str
@@ -101,50 +108,54 @@ class User(AccountChange):
     limits: UserLimits
 
 
-class Users(Document):
+class ListUsersResponse(ApiDocument):
     """The list of all users."""
 
-    users: list[User]
+    users: list[UserResponse]
 
 
-class CredentialsRule(Document):
+class RequireCredentialsRequest(ApiDocument):
     """Whether the nodes are to require credentials."""
 
     required: bool
 
 
-class Credentials(AccountChange):
+class RequireCredentialsResponse(AccountChangeResponse):
     """Whether the answering node requires credentials."""
 
     required: bool
 
 
-@routes.add("GET /v1/users", *READ, returns=structured("The users", Users))
+@routes.add("GET /v1/users", *READ_PARAMS, returns=response_spec("The users", ListUsersResponse))
 async def list_users(request: Request) -> Response:
     """List the users."""
-    await request.refresh()
-    users = await TimeSlicer().collect(map(_user, request.database.accounts.iter_users()))
-    return request.respond(Users(users))
+    await request.ensure_fresh()
+    users = await TimeSlicer().collect(map(_build_user_response, request.database.accounts.iter_users()))
+    return request.respond(ListUsersResponse(users))
 
 
 @routes.add(
-    "GET /v1/users/{name}", _USER_NAME, *READ, returns=structured("The user", User), errors=(NotFound,)
+    "GET /v1/users/{name}",
+    _USER_NAME,
+    *READ_PARAMS,
+    returns=response_spec("The user", UserResponse),
+    errors=(NotFound,),
 )
 async def get_user(request: Request) -> Response:
     """Show a user."""
-    await request.refresh()
+    await request.ensure_fresh()
     user = request.database.accounts.get_user(request[_USER_NAME])
     if user is None:
         raise NotFound(f"there is no user {request[_USER_NAME]!r}")
-    return request.respond(_user(user))
+    return request.respond(_build_user_response(user))
 
 
 @routes.add(
     "PUT /v1/users/{name}",
     _USER_NAME,
     TIMEOUT,
-    body=fields(NewUser),
-    returns=(structured("Replaced", User), structured("Created", User, status=201)),
+    body=body_spec(PutUserRequest),
+    returns=(response_spec("Replaced", UserResponse), response_spec("Created", UserResponse, status=201)),
     errors=(*WRITE_ERRORS, NotFound),
 )
 async def put_user(request: Request) -> Response:
@@ -155,7 +166,7 @@ async def put_user(request: Request) -> Response:
     """
     accounts = request.database.accounts
     name = request[_USER_NAME]
-    body = await request.document(NewUser)
+    body = await request.parse_body(PutUserRequest)
     roles = None if body.roles is UNSET else body.roles
     password = body.password
     stored: str | None = None
@@ -174,31 +185,33 @@ async def put_user(request: Request) -> Response:
 
     # Another request may have deleted the user by now.
     user = accounts.get_user(name) or account_rows.User(name)
-    return await changed(request, _user(user), status=201 if is_new else 200)
+    return await respond_to_account_change(request, _build_user_response(user), status=201 if is_new else 200)
 
 
 @routes.add(
     "DELETE /v1/users/{name}",
     _USER_NAME,
     TIMEOUT,
-    returns=structured("`deleted` is 1, or 0 if the user didn't exist", AccountDeleted),
+    returns=response_spec("`deleted` is 1, or 0 if the user didn't exist", DeleteAccountResponse),
     errors=WRITE_ERRORS,
 )
 async def delete_user(request: Request) -> Response:
     """Delete a user and its tokens."""
     accounts = request.database.accounts
-    return await deleted(request, await accounts.delete_user(request[_USER_NAME], deadline=request.deadline))
+    return await respond_to_account_deletion(
+        request, await accounts.delete_user(request[_USER_NAME], deadline=request.deadline)
+    )
 
 
-def _user(user: account_rows.User) -> User:
-    return User(user.name, list(user.roles), bool(user.password_hash), UserLimits(*user.limits))
+def _build_user_response(user: account_rows.User) -> UserResponse:
+    return UserResponse(user.name, list(user.roles), bool(user.password_hash), UserLimits(*user.limits))
 
 
 @routes.add(
     "PUT /v1/credentials",
     TIMEOUT,
-    body=fields(CredentialsRule),
-    returns=structured("Whether this node requires them now", Credentials),
+    body=body_spec(RequireCredentialsRequest),
+    returns=response_spec("Whether this node requires them now", RequireCredentialsResponse),
     errors=WRITE_ERRORS,
 )
 async def require_credentials(request: Request) -> Response:
@@ -207,7 +220,7 @@ async def require_credentials(request: Request) -> Response:
     Nodes with a root token always require them.
     """
     accounts = request.database.accounts
-    required = (await request.document(CredentialsRule)).required
+    required = (await request.parse_body(RequireCredentialsRequest)).required
     await request.database.service.read_barrier(request.deadline)
     if required and not any(accounts.get_permissions(user.name).is_admin for user in accounts.iter_users()):
         raise BadRequest(
@@ -216,10 +229,12 @@ async def require_credentials(request: Request) -> Response:
     if required and request.database.sharding.shards is not None:
         request.database.shard_admin.require_node_credentials()
     await accounts.set_auth_required(request.deadline, required=required)
-    return await changed(request, Credentials(accounts.auth_required))
+    return await respond_to_account_change(request, RequireCredentialsResponse(accounts.auth_required))
 
 
-async def changed(request: Request, document: AccountChange, status: int = 200) -> Response:
+async def respond_to_account_change(
+    request: Request, document: AccountChangeResponse, status: int = 200
+) -> Response:
     """Respond to a change of the accounts, once the other groups that can be reached have applied it."""
     database = request.database
     if database.sharding.is_home and (names := await database.shard_admin.copy_accounts(request.deadline)):
@@ -227,6 +242,8 @@ async def changed(request: Request, document: AccountChange, status: int = 200) 
     return request.respond(document, status=status)
 
 
-async def deleted(request: Request, existed: bool) -> Response:
+async def respond_to_account_deletion(request: Request, existed: bool) -> Response:
     """Respond to the deletion of a user, role or token."""
-    return await changed(request, AccountDeleted(int(existed), request.database.revision))
+    return await respond_to_account_change(
+        request, DeleteAccountResponse(int(existed), request.database.revision)
+    )

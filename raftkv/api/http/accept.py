@@ -12,7 +12,7 @@ from typing import NamedTuple
 from multidict import MultiMapping
 
 # This matches a parameter's quoted value, which may contain separators.
-_QUOTED = re.compile(r'"[^"]*"')
+_QUOTED_STRING = re.compile(r'"[^"]*"')
 _WEIGHT = re.compile(r"q[ \t]*=[ \t]*([0-9]{1,9}\.?[0-9]{0,9}|\.[0-9]{1,9})")
 _PROBLEM_JSON = "application/problem+json"
 
@@ -26,7 +26,7 @@ class MediaRange(NamedTuple):
     name: str
     weight: float
 
-    def specificity(self, media_type: str) -> int:
+    def match_specificity(self, media_type: str) -> int:
         """Return how specifically this range matches ``media_type``, or 0 if it doesn't match."""
         if self.name == media_type:
             return 3
@@ -35,17 +35,17 @@ class MediaRange(NamedTuple):
         return int(self.name == "*/*")
 
 
-def accept_of(headers: MultiMapping[str]) -> str:
+def get_accept_header(headers: MultiMapping[str]) -> str:
     """Return all lines of the ``Accept`` header, joined. Without the header, all types are accepted."""
     lines = headers.getall("Accept", ())
     return lines[0] if len(lines) == 1 else ", ".join(lines) or "*/*"
 
 
 @lru_cache(maxsize=128)
-def media_ranges(accept: str) -> tuple[MediaRange, ...]:
+def parse_media_ranges(accept: str) -> tuple[MediaRange, ...]:
     """The media ranges in an ``Accept`` header, in their order."""
     found = []
-    for element in _QUOTED.sub("", accept).lower().split(","):
+    for element in _QUOTED_STRING.sub("", accept).lower().split(","):
         name, *parameters = (part.strip() for part in element.split(";"))
         weights = (match for each in parameters if (match := _WEIGHT.fullmatch(each)))
         weight = next((min(float(match[1]), 1.0) for match in weights), 1.0)
@@ -55,28 +55,28 @@ def media_ranges(accept: str) -> tuple[MediaRange, ...]:
 
 
 @lru_cache(maxsize=128)
-def favourites(accept: str) -> tuple[str, ...]:
+def preferred_types(accept: str) -> tuple[str, ...]:
     """Return the types and ranges with the highest weight.
 
     The media type of errors is ignored, because clients that are generated from an OpenAPI document name it
     in addition to the others.
     """
-    ranges = [each for each in media_ranges(accept) if each.weight and each.name != _PROBLEM_JSON]
+    ranges = [each for each in parse_media_ranges(accept) if each.weight and each.name != _PROBLEM_JSON]
     highest = max((each.weight for each in ranges), default=0.0)
     return tuple(each.name for each in ranges if each.weight == highest)
 
 
 @lru_cache(maxsize=128)
-def best_of(offers: tuple[str, ...], accept: str) -> str:
+def negotiate_media_type(offers: tuple[str, ...], accept: str) -> str:
     """Return the offered media type that the client prefers.
 
     Offers are ranked by weight, then by how specifically the header names them, then by their order in the
     header, and last by their order in ``offers``.
     """
-    ranges = media_ranges(accept)
+    ranges = parse_media_ranges(accept)
 
     def rank(offer: str) -> tuple[float, int, int]:
-        matches = [(each.specificity(offer), -place) for place, each in enumerate(ranges)]
+        matches = [(each.match_specificity(offer), -place) for place, each in enumerate(ranges)]
         closest, place = max(matches, default=(0, 0))
         if not closest:
             return 0.0, 0, 0

@@ -2,12 +2,12 @@
 
 Whatever carries a request, it takes these steps:
 
-1. ``Admission.admit`` finds its user, and applies that user's limits. The API only says how its
+1. ``AdmissionController.admit`` finds its user, and applies that user's limits. The API only says how its
    ``RequestCredentials`` name a user. The database that it gets back checks the permissions.
-2. ``Admission.take_share`` limits how many requests the user has in progress, until ``return_share``. Only
+2. ``AdmissionController.acquire_request_slot`` limits how many requests the user has in progress, until ``release_request_slot``. Only
    etcd's API skips this step.
-3. An ``Allowance`` keeps the request's memory, until ``release``.
-4. ``Traffic`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
+3. An ``MemoryReservation`` keeps the request's memory, until ``release``.
+4. ``RequestMetrics`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
 An admitted request may carry further ones, such as the messages of a stream. For each of them,
 ``count_request`` replaces the first step.
@@ -32,15 +32,15 @@ _STATE_TIMEOUT_S = 0.5
 class RequestCredentials(Protocol):
     """What a request presents to name its user, in the form that its API has for that."""
 
-    def depend_on_accounts(self) -> bool:
+    def needs_account_lookup(self) -> bool:
         """Whether the user can only be found with recent accounts."""
         ...
 
-    def may_be_new(self) -> bool:
+    def may_be_newly_created(self) -> bool:
         """Whether newer accounts could accept them. That is never so for the root token of another node."""
         ...
 
-    async def find_user(self, deadline: float) -> UserDatabase:
+    async def authenticate(self, deadline: float) -> UserDatabase:
         """Return the user's database, and note it for the audit log, because the request may yet be rejected.
 
         Raises a ``RaftkvError`` if the credentials are missing or invalid.
@@ -60,7 +60,7 @@ class UserConnection(Hashable, Protocol):
         ...
 
 
-class Admission:
+class AdmissionController:
     """Admits the requests of one port. ``database`` has no user's restrictions."""
 
     def __init__(self, database: Database, max_connections: int) -> None:
@@ -88,7 +88,7 @@ class Admission:
 
         While ``accounts.allows_anonymous``, this returns the node's own database, so a caller may skip it.
 
-        Raises the errors of ``RequestCredentials.find_user``, ``AccountStore.catch_up`` and
+        Raises the errors of ``RequestCredentials.authenticate``, ``AccountStore.catch_up`` and
         ``AccountSyncBarrier.catch_up``, ``NoQuorum``, ``PermissionDenied`` for a user without any role, and
         ``UserLimit``.
         """
@@ -96,14 +96,14 @@ class Admission:
         deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
         if accounts.auth_required:
             must_catch_up = (
-                not accounts.can_check_credentials(for_write=is_write) and credentials.depend_on_accounts()
+                not accounts.can_check_credentials(for_write=is_write) and credentials.needs_account_lookup()
             )
         else:
             # A node that has just started may yet learn that credentials are required.
             must_catch_up = not accounts.check_caught_up()
         if must_catch_up:
             try:
-                await self._catch_up(deadline)
+                await self._sync_accounts(deadline)
             except RaftkvError:
                 if accounts.may_require_auth or not shows_state:
                     raise
@@ -111,7 +111,7 @@ class Admission:
             return self._database
         checked_version = accounts.version
         try:
-            database = await credentials.find_user(deadline)
+            database = await credentials.authenticate(deadline)
         except (Unauthenticated, PermissionDenied):
             # Hashing a password may have used up the time. A healthy node still has to say that it is wrong.
             has_leader = accounts.can_check_credentials(for_write=True)
@@ -119,25 +119,25 @@ class Admission:
                 deadline = asyncio.get_running_loop().time() + timeout_s
 
             # The credentials may have been created since this node last heard from a leader.
-            is_doubtful = credentials.may_be_new() or not has_leader
-            if is_doubtful and not must_catch_up and credentials.depend_on_accounts():
-                await self._catch_up(deadline)
+            is_doubtful = credentials.may_be_newly_created() or not has_leader
+            if is_doubtful and not must_catch_up and credentials.needs_account_lookup():
+                await self._sync_accounts(deadline)
 
             # They may also have been created since this group last heard from the home cluster.
-            if self._database.sharding.shards is not None and credentials.may_be_new():
+            if self._database.sharding.shards is not None and credentials.may_be_newly_created():
                 await self._database.shard_admin.accounts_barrier.catch_up(deadline)
 
             # A second check of a wrong password would count as a second guess.
             if accounts.version == checked_version:
                 raise
-            database = await credentials.find_user(deadline)
+            database = await credentials.authenticate(deadline)
         session = database.session
         session.require_role()
         if session.usage is not None:
             count_request(session.usage, connection)
         return database
 
-    async def _catch_up(self, deadline: float) -> None:
+    async def _sync_accounts(self, deadline: float) -> None:
         try:
             await self._accounts.catch_up(deadline)
         except TimedOut as error:
@@ -148,14 +148,14 @@ class Admission:
             # Released clients and programs expect this code from a node that is still catching up.
             raise NoQuorum(detail, leader=error.leader, retry_after_ms=1000) from error
 
-    def take_share(self, user: str) -> None:
-        """Count a request of ``user`` as in progress, until ``return_share``. Raises ``UserLimit``."""
+    def acquire_request_slot(self, user: str) -> None:
+        """Count a request of ``user`` as in progress, until ``release_request_slot``. Raises ``UserLimit``."""
         if user != NO_USER:
             what = "requests in progress (--max-connections)"
             check_fair_share(self._in_progress, user, self._max_connections, what)
         self._in_progress.add(user, 1)
 
-    def return_share(self, user: str) -> None:
+    def release_request_slot(self, user: str) -> None:
         self._in_progress.add(user, -1)
 
 

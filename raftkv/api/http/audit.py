@@ -35,8 +35,8 @@ from raftkv.state_machine.commands.commands import UserCommand
 logger = get_logger(__name__)
 
 # Records are gathered for this long, and then written together.
-_DELAY_S = 0.1
-_MAX_WAITING_BYTES = 32 << 20
+_FLUSH_DELAY_S = 0.1
+_MAX_BUFFERED_BYTES = 32 << 20
 
 # One attempt to write waits at most this long for the reader of a pipe.
 _PIPE_WAIT_S = 1.0
@@ -50,7 +50,7 @@ _MAX_ANONYMOUS_PATH_CHARS = 200
 
 @dataclass(slots=True)
 class AuditRecord:
-    """What the audit log and ``Activity`` know about a request.
+    """What the audit log and ``RequestStats`` know about a request.
 
     ``client`` is the client's address. ``query`` is only set once all its parameters are known to be valid,
     because unknown parameters could contain anything. ``commands`` are the parts of a transaction or batch.
@@ -67,7 +67,7 @@ class AuditRecord:
     is_written: bool = False
 
     # These times are by ``perf_counter``: when the request arrived, and when each of its phases ended.
-    began_s: float = field(default_factory=perf_counter)
+    started_s: float = field(default_factory=perf_counter)
     phases: tuple[tuple[str, float], ...] = ()
 
     def end_phase(self, name: str) -> None:
@@ -82,19 +82,19 @@ class AuditLog:
         self._path = path
         self._node = node
         self._lines: list[bytes] = []
-        self._waiting_bytes = 0
-        self._lost = 0
+        self._buffered_bytes = 0
+        self._lost_records = 0
 
         # ``_anonymous_records`` counts the records without valid credentials in the second that began at
-        # ``_since_s``.
+        # ``_window_start_s``.
         self._anonymous_records = 0
-        self._since_s = 0.0
-        self._writing: asyncio.Task[None] | None = None
+        self._window_start_s = 0.0
+        self._flush_task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
 
-    def check(self) -> None:
+    def check_writable(self) -> None:
         """Raises ``OSError`` if the file can't be written."""
-        _append(self._path, b"")
+        _append_to_file(self._path, b"")
 
     def write(self, record: AuditRecord, status: int | None, error: RaftkvError | None = None) -> None:
         """Add a record to the log, unless it is written already. A stream's record is written at its start.
@@ -106,8 +106,8 @@ class AuditLog:
         record.is_written = True
         if record.database is None:
             record.path = record.path[:_MAX_ANONYMOUS_PATH_CHARS]
-            if not self._admits_anonymous():
-                self._lost += 1
+            if not self._admit_anonymous_record():
+                self._lost_records += 1
                 return
         session = None if record.database is None else record.database.session
         fields: dict[str, Any] = {
@@ -122,61 +122,61 @@ class AuditLog:
             "status": status,
             "code": None if error is None else error.code,
             "outcome": None if error is None else error.outcome.value,
-            "duration_ms": round((perf_counter() - record.began_s) * 1000, 1),
+            "duration_ms": round((perf_counter() - record.started_s) * 1000, 1),
         }
         if record.commands:
             needs = (need for command in record.commands for need in iter_required_permissions(command))
-            fields["operations"] = [_text(each) for each in islice(needs, _MAX_OPERATIONS)]
+            fields["operations"] = [_format_operation(each) for each in islice(needs, _MAX_OPERATIONS)]
             fields["more_operations"] = sum(1 for _ in needs)
-        self._add(msgspec.json.encode(fields) + b"\n")
+        self._buffer_line(msgspec.json.encode(fields) + b"\n")
 
-    def _admits_anonymous(self) -> bool:
+    def _admit_anonymous_record(self) -> bool:
         now_s = time.monotonic()
-        if now_s - self._since_s >= 1:
+        if now_s - self._window_start_s >= 1:
             self._anonymous_records = 0
-            self._since_s = now_s
+            self._window_start_s = now_s
         self._anonymous_records += 1
         return self._anonymous_records <= _MAX_ANONYMOUS_RECORDS_PER_S
 
-    def _add(self, line: bytes) -> None:
-        if self._waiting_bytes + len(line) > _MAX_WAITING_BYTES:
-            self._lost += 1
+    def _buffer_line(self, line: bytes) -> None:
+        if self._buffered_bytes + len(line) > _MAX_BUFFERED_BYTES:
+            self._lost_records += 1
             return
         self._lines.append(line)
-        self._waiting_bytes += len(line)
-        if self._writing is None:
-            self._writing = asyncio.create_task(self._write())
+        self._buffered_bytes += len(line)
+        if self._flush_task is None:
+            self._flush_task = asyncio.create_task(self._flush_loop())
 
-    async def _write(self) -> None:
+    async def _flush_loop(self) -> None:
         while self._lines:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_DELAY_S):
+                async with asyncio.timeout(_FLUSH_DELAY_S):
                     await self._closing.wait()
-            lines, self._lines, self._waiting_bytes = self._lines, [], 0
-            lost, self._lost = self._lost, 0
+            lines, self._lines, self._buffered_bytes = self._lines, [], 0
+            lost, self._lost_records = self._lost_records, 0
             end = msgspec.json.encode({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
             try:
-                await self._deliver(b"".join(lines) + end)
+                await self._append_all(b"".join(lines) + end)
             except OSError as error:
                 logger.error("Audit records lost", path=str(self._path), reason=str(error))
-                self._lost += lost + len(lines)
-        self._writing = None
+                self._lost_records += lost + len(lines)
+        self._flush_task = None
 
-    async def _deliver(self, data: bytes) -> None:
+    async def _append_all(self, data: bytes) -> None:
         """Append ``data``. For a pipe, keep trying until the log is closed. Raises ``OSError``."""
-        while data := await asyncio.to_thread(_append, self._path, data):
+        while data := await asyncio.to_thread(_append_to_file, self._path, data):
             if self._closing.is_set():
                 raise TimeoutError("the pipe wasn't read in time")
-            await asyncio.sleep(_DELAY_S)
+            await asyncio.sleep(_FLUSH_DELAY_S)
 
     async def close(self) -> None:
         """Write the remaining records."""
         self._closing.set()
-        if self._writing is not None:
-            await self._writing
+        if self._flush_task is not None:
+            await self._flush_task
 
 
-def _append(path: Path, data: bytes) -> bytes:
+def _append_to_file(path: Path, data: bytes) -> bytes:
     """Append ``data``, and return the rest that a pipe hasn't taken in time."""
     try:
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
@@ -192,21 +192,21 @@ def _append(path: Path, data: bytes) -> bytes:
             try:
                 rest = rest[os.write(fd, rest) :]
             except BlockingIOError:
-                if not _becomes_writable(fd, deadline_s):
+                if not _wait_until_writable(fd, deadline_s):
                     break
     finally:
         os.close(fd)
     return bytes(rest)
 
 
-def _becomes_writable(fd: int, deadline_s: float) -> bool:
+def _wait_until_writable(fd: int, deadline_s: float) -> bool:
     poll = select.poll()
     poll.register(fd, select.POLLOUT)
     left_s = deadline_s - time.monotonic()
     return left_s > 0 and bool(poll.poll(left_s * 1000))
 
 
-def _text(need: RequiredPermission) -> str:
+def _format_operation(need: RequiredPermission) -> str:
     if need.lease:
         return f"{need.action}:lease {need.lease}"
     return format_permission([need.action], need.start, need.end)

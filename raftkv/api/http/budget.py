@@ -1,7 +1,7 @@
 """Limits the memory that clients can make a node use: bodies that are arriving, responses that they haven't
 read, and events for watches. Small requests and responses aren't counted, since their number is limited.
 
-Large reads also reserve their memory (``allowance.py``). Together they get three quarters of the budget,
+Large reads also reserve their memory (``memory_reservation.py``). Together they get three quarters of the budget,
 so their unread responses leave room for other requests.
 
 Streams of etcd's API may stay paused for any time. So the messages that they keep get a quarter of the
@@ -14,7 +14,7 @@ import asyncio
 from collections import OrderedDict
 from typing import Protocol
 
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.database.auth.usage import check_fair_share
 from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import FairShareQuota
@@ -29,9 +29,9 @@ class ByteBudget:
     __slots__ = (
         "_limit_bytes",
         "_shares",
-        "for_clients",
-        "for_groups",
-        "is_used_up",
+        "client_pool",
+        "group_pool",
+        "is_exhausted",
         "max_paused_bytes",
         "paused_bytes",
         "used_bytes",
@@ -45,69 +45,69 @@ class ByteBudget:
         self.used_bytes = 0
 
         # This is an attribute instead of a property, because every request reads it.
-        self.is_used_up = False
-        self.for_clients = Pool(limit_bytes // 2)
-        self.for_groups = Pool(limit_bytes // 4)
+        self.is_exhausted = False
+        self.client_pool = MemoryPool(limit_bytes // 2)
+        self.group_pool = MemoryPool(limit_bytes // 4)
         self.paused_bytes = 0
         self.max_paused_bytes = limit_bytes // 4
 
     @property
-    def is_awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether large reads wait for memory."""
-        return bool(self.for_clients.waiting or self.for_groups.waiting)
+        return bool(self.client_pool.waiters or self.group_pool.waiters)
 
-    def add(self, change_bytes: int) -> None:
+    def add_usage(self, change_bytes: int) -> None:
         """Add ``change_bytes``, which may be negative, to the memory in use."""
         self.used_bytes += change_bytes
-        self.is_used_up = self.used_bytes >= self._limit_bytes
+        self.is_exhausted = self.used_bytes >= self._limit_bytes
 
-    def hold(self, user: str, size_bytes: int) -> None:
+    def charge_user(self, user: str, size_bytes: int) -> None:
         """Count bytes of a request of ``user``, until ``release``. Raises ``Overloaded``, ``UserLimit``."""
-        self.check()
+        self.check_capacity()
         check_fair_share(self._shares, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)")
         self._shares.add(user, size_bytes)
-        self.add(size_bytes)
+        self.add_usage(size_bytes)
 
     def release(self, user: str, size_bytes: int) -> None:
         self._shares.add(user, -size_bytes)
-        self.add(-size_bytes)
+        self.add_usage(-size_bytes)
 
-    def is_used_up_without(self, own_bytes: int) -> bool:
+    def is_exhausted_without(self, own_bytes: int) -> bool:
         return self.used_bytes - own_bytes >= self._limit_bytes
 
-    def check(self) -> None:
+    def check_capacity(self) -> None:
         """Raises ``Overloaded`` if the budget is used up."""
-        if self.is_used_up:
+        if self.is_exhausted:
             raise Overloaded(
-                f"requests and responses use {size_text(self.used_bytes)} of this node's memory, and the "
-                f"limit is {size_text(self._limit_bytes)} (--max-buffer-bytes): try again in a moment, or "
+                f"requests and responses use {format_size(self.used_bytes)} of this node's memory, and the "
+                f"limit is {format_size(self._limit_bytes)} (--max-buffer-bytes): try again in a moment, or "
                 "ask another node",
                 retry_after_ms=1000,
             )
 
 
-class _Waiter(Protocol):
+class _MemoryWaiter(Protocol):
     reserved_bytes: int
 
 
-class Pool:
+class MemoryPool:
     """Memory that requests get in turn. A request that needs more than all of it runs alone."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.reserved_bytes = 0
-        self.waiting: OrderedDict[_Waiter, tuple[int, asyncio.Future[None]]] = OrderedDict()
+        self.waiters: OrderedDict[_MemoryWaiter, tuple[int, asyncio.Future[None]]] = OrderedDict()
 
-    def fits(self, size_bytes: int) -> bool:
+    def can_reserve(self, size_bytes: int) -> bool:
         return not self.reserved_bytes or self.reserved_bytes + size_bytes <= self.limit_bytes
 
-    def serve(self) -> None:
+    def wake_waiters(self) -> None:
         """Give memory to the first requests that wait, as far as it lasts."""
-        while self.waiting:
-            waiter, (size_bytes, turn) = next(iter(self.waiting.items()))
-            if not self.fits(size_bytes):
+        while self.waiters:
+            waiter, (size_bytes, turn) = next(iter(self.waiters.items()))
+            if not self.can_reserve(size_bytes):
                 return
-            del self.waiting[waiter]
+            del self.waiters[waiter]
             if not turn.done():
                 waiter.reserved_bytes = size_bytes
                 self.reserved_bytes += size_bytes

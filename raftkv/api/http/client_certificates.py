@@ -18,7 +18,7 @@ CERTIFICATE_REQUIRED = (
     "this node requires a client certificate of its CA (--client-cert-auth): use --cert and --cert-key, or "
     "cert= and key= in Python"
 )
-_HEALTH = re.compile(r"/health|/livez(/serializable_read)?|/readyz(/\w+)?")
+_HEALTH_PATH = re.compile(r"/health|/livez(/serializable_read)?|/readyz(/\w+)?")
 
 
 def has_certificate(transport: Any) -> bool:
@@ -26,14 +26,14 @@ def has_certificate(transport: Any) -> bool:
     return transport is not None and bool(transport.get_extra_info("peercert"))
 
 
-def is_probe(http: web.BaseRequest) -> bool:
+def is_health_probe(http: web.BaseRequest) -> bool:
     # HAProxy checks health with OPTIONS.
     if http.method == "OPTIONS":
         return http.rel_url.raw_path in ("/", "*")
-    return http.method in ("GET", "HEAD") and _HEALTH.fullmatch(http.rel_url.raw_path) is not None
+    return http.method in ("GET", "HEAD") and _HEALTH_PATH.fullmatch(http.rel_url.raw_path) is not None
 
 
-def certificate_required() -> Unauthenticated:
+def certificate_required_error() -> Unauthenticated:
     error = Unauthenticated(CERTIFICATE_REQUIRED)
 
     # A Basic challenge would make browsers ask for a password.

@@ -10,14 +10,14 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from raftkv.api.http.documents import Document
-from raftkv.api.http.formats import with_text
+from raftkv.api.http.documents import ApiDocument
+from raftkv.api.http.formats import to_jsonable
 
 NDJSON = "application/x-ndjson"
 SSE = "text/event-stream"
 
-_MAX_SHARED = 4_096
-_MAX_SHARED_BYTES = 8 << 20
+_MAX_CACHED_EVENTS = 4_096
+_MAX_CACHED_BYTES = 8 << 20
 
 T = TypeVar("T")
 
@@ -28,33 +28,36 @@ class StreamEvent:
     A client sends ``id`` to resume after the event. If ``id`` is None, the stream can't be resumed there.
     """
 
-    __slots__ = ("_line", "_text", "data", "id", "name", "readers")
+    __slots__ = ("_encoded_ndjson", "_encoded_sse", "data", "id", "name", "pending_readers")
 
-    def __init__(self, name: str, id: str | None, data: Document) -> None:
+    def __init__(self, name: str, id: str | None, data: ApiDocument) -> None:
         self.name = name
         self.id = id
         self.data = data
 
         # This counts the streams whose clients haven't read the event yet.
-        self.readers = 0
-        self._line = self._text = b""
+        self.pending_readers = 0
+        self._encoded_ndjson = self._encoded_sse = b""
 
-    def encoded(self, media_type: str) -> bytes:
+    def encode(self, media_type: str) -> bytes:
         """Return the event as a line of JSON (``NDJSON``), or a server-sent event (``SSE``):
         https://html.spec.whatwg.org/multipage/server-sent-events.html
         """
         if media_type == NDJSON:
-            if not self._line:
+            if not self._encoded_ndjson:
                 head = {"event": self.name} | ({} if self.id is None else {"id": self.id})
-                self._line = msgspec.json.encode(head | with_text(self.data)) + b"\n"
-            return self._line
-        if not self._text:
+                self._encoded_ndjson = msgspec.json.encode(head | to_jsonable(self.data)) + b"\n"
+            return self._encoded_ndjson
+        if not self._encoded_sse:
             begin = f"event: {self.name}\n" if self.id is None else f"id: {self.id}\nevent: {self.name}\n"
-            self._text = b"%sdata: %s\n\n" % (begin.encode(), msgspec.json.encode(with_text(self.data)))
-        return self._text
+            self._encoded_sse = b"%sdata: %s\n\n" % (
+                begin.encode(),
+                msgspec.json.encode(to_jsonable(self.data)),
+            )
+        return self._encoded_sse
 
 
-class SharedEvents(Generic[T]):
+class EventCache(Generic[T]):
     """A cache of the latest events of one node."""
 
     def __init__(self) -> None:
@@ -65,7 +68,7 @@ class SharedEvents(Generic[T]):
     def __contains__(self, key: Hashable) -> bool:
         return key in self._events
 
-    def get(self, key: Hashable, make: Callable[[], T], size: int | Callable[[T], int]) -> T:
+    def get_or_create(self, key: Hashable, make: Callable[[], T], size: int | Callable[[T], int]) -> T:
         """Return the cached event with this ``key``, or call ``make`` and cache the result.
 
         ``size`` is the event's approximate size in bytes, or a function that measures it.
@@ -80,7 +83,7 @@ class SharedEvents(Generic[T]):
 
         # The newest event stays, however large it is, because the other watches are about to need it.
         while len(self._events) > 1 and (
-            len(self._events) > _MAX_SHARED or self._size_bytes > _MAX_SHARED_BYTES
+            len(self._events) > _MAX_CACHED_EVENTS or self._size_bytes > _MAX_CACHED_BYTES
         ):
             self._size_bytes -= self._events.pop(next(iter(self._events)))[1]
         return event

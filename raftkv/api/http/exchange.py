@@ -10,35 +10,40 @@ from typing import Any
 from aiohttp import HttpVersion11, web
 from multidict import MultiMapping
 
-from raftkv.api.http.allowance import Allowance
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.budget import ByteBudget
-from raftkv.api.http.connection import Connection
+from raftkv.api.http.connection import HttpConnection
+from raftkv.api.http.memory_reservation import MemoryReservation
 from raftkv.api.http.response import AnyResponse, Headers
-from raftkv.base.cluster_id import FORWARDED
-from raftkv.base.packed_headers import OFFERS_SOCKET, PREFER, is_preferred, pack
+from raftkv.base.cluster_id import FORWARDED_HEADER
+from raftkv.base.packed_headers import (
+    PREFER_HEADER,
+    SOCKET_OFFER_HEADER,
+    pack_headers,
+    prefers_packed_headers,
+)
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import RaftkvError
 
 # Parts of a stream are joined up to this size. Larger parts aren't copied.
-JOINED_BYTES = 16 << 10
+MAX_JOINED_BYTES = 16 << 10
 
 
-class Exchange:
+class HttpExchange:
     """One request on a connection, from its headers until its response is sent."""
 
     # A call on a WebSocket has arrived with its whole ``body``, and its response can't be a stream.
-    is_call = False
+    is_socket_call = False
     body: bytes | None = None
 
     # ``error`` is set if the response reports an error.
     error: RaftkvError | None = None
 
     # The request waits by design, like a watch or a long poll, so it never counts as slow.
-    waits = False
+    is_long_running = False
 
     def __init__(
-        self, http: web.BaseRequest, connection: Connection, budget: ByteBudget, record: AuditRecord
+        self, http: web.BaseRequest, connection: HttpConnection, budget: ByteBudget, record: AuditRecord
     ) -> None:
         # ``http`` says who sends the request. The fields after it say what is requested.
         self.http = http
@@ -50,23 +55,23 @@ class Exchange:
         # This path is percent-encoded, too. A named path is replaced with the one that it stands for.
         self.path = record.path
         self.connection = connection
-        self.allowance = Allowance(budget, is_forwarded=FORWARDED in http.headers)
+        self.memory = MemoryReservation(budget, is_forwarded=FORWARDED_HEADER in http.headers)
 
         # The record is only written if there is an audit log.
-        self.record = record
+        self.audit_record = record
 
         # These headers are added to the response, even to an error.
         self.extra_headers: Headers = {}
 
-        # ``in_pieces`` keeps a large response and its body here until ``send``.
-        self._pieces: tuple[web.StreamResponse, deque[bytes]] | None = None
+        # ``build_large_response`` keeps a large response and its body here until ``send_response``.
+        self._large_response: tuple[web.StreamResponse, deque[bytes]] | None = None
 
     # -- the request ---------------------------------------------------------------------------------------
 
     @property
     def is_abandoned(self) -> bool:
         """Whether the client has left or the node is stopping, so that the request may no longer wait."""
-        return self.connection.has_ended
+        return self.connection.is_abandoned
 
     @property
     def forwarded_for(self) -> str:
@@ -75,32 +80,32 @@ class Exchange:
 
     def cancel_if_abandoned(self, task: asyncio.Task[Any]) -> None:
         """Cancel ``task`` when the client leaves, or now if it has left."""
-        when_lost = self.connection.when_lost
+        when_lost = self.connection.tasks_to_cancel
         when_lost.add(task)
         task.add_done_callback(when_lost.discard)
         if self.is_abandoned:
             task.cancel()
 
-    def cut_short(self) -> None:
+    def cancel_for_shutdown(self) -> None:
         """Cancel the request, and answer it now: the node is stopping."""
-        self.connection.cut_short()
+        self.connection.cancel_for_shutdown()
 
-    def ask_for_body(self) -> None:
+    def send_100_continue(self) -> None:
         """Tell a client that waits for permission to send its body. Raises ``ConnectionError``."""
         http = self.http
         if http.headers.get("Expect", "").lower() == "100-continue" and http.version >= HttpVersion11:
-            self.connection.open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            self.connection.require_open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     # -- the response --------------------------------------------------------------------------------------
 
-    def in_pieces(self, headers: Headers, pieces: list[bytes]) -> AnyResponse:
-        """Return a response whose body is too large to be joined at once. ``send`` writes the pieces."""
+    def build_large_response(self, headers: Headers, pieces: list[bytes]) -> AnyResponse:
+        """Return a response whose body is too large to be joined at once. ``send_response`` writes the pieces."""
         response = web.StreamResponse(headers=headers)
         response.content_length = sum(map(len, pieces))
-        self._pieces = response, deque(pieces)
+        self._large_response = response, deque(pieces)
         return response
 
-    async def begin(self, response: web.StreamResponse) -> None:
+    async def send_headers(self, response: web.StreamResponse) -> None:
         """Send the headers.
 
         Raises ``ConnectionError`` if the client is gone, and ``ValueError`` if a header has a control
@@ -115,44 +120,49 @@ class Exchange:
 
         # The headers of a 304 aren't packed into one header: a cache copies them to the response that it has
         # stored, and also serves that response to clients that can't unpack them.
-        may_pack = PREFER in http.headers and response.status != HTTPStatus.NOT_MODIFIED
-        if may_pack and is_preferred(http.headers.getall(PREFER)):
-            if self.connection.accepts_sockets:
-                headers[OFFERS_SOCKET] = "true"
-            packed = pack(headers.items(), http.method)
+        may_pack = PREFER_HEADER in http.headers and response.status != HTTPStatus.NOT_MODIFIED
+        if may_pack and prefers_packed_headers(http.headers.getall(PREFER_HEADER)):
+            if self.connection.accepts_websockets:
+                headers[SOCKET_OFFER_HEADER] = "true"
+            packed = pack_headers(headers.items(), http.method)
             headers.clear()
             headers.extend(packed)
         await response.prepare(http)
 
-    async def send(self, response: web.StreamResponse) -> None:
-        """Send ``response``, or only its end if it has begun. Raises the same errors as ``begin``."""
-        large, self._pieces = self._pieces, None
-        if self.allowance.reserved_bytes:
-            self.allowance.resize_reservation(response.content_length or 0)
+    async def send_response(self, response: web.StreamResponse) -> None:
+        """Send ``response``, or only its end if it has begun. Raises the same errors as ``send_headers``."""
+        large, self._large_response = self._large_response, None
+        if self.memory.reserved_bytes:
+            self.memory.resize_reservation(response.content_length or 0)
         if not response.prepared:
-            await self.begin(response)
+            await self.send_headers(response)
         if large is not None and large[0] is response and self.http.method != "HEAD":
-            await self._write_pieces(*large)
+            await self._write_large_body(*large)
         await response.write_eof()
 
-    async def _write_pieces(self, response: web.StreamResponse, pieces: deque[bytes]) -> None:
+    async def _write_large_body(self, response: web.StreamResponse, pieces: deque[bytes]) -> None:
         """Write a large body. Pieces that wait count towards the byte budget, like any unread response."""
         connection = self.connection
         pace = TimeSlicer()
         connection.queued_bytes = response.content_length or 0
         try:
             while pieces:
-                connection.count_unread()
+                connection.update_unread_bytes()
                 await pace.maybe_yield()
                 connection.queued_bytes -= len(pieces[0])
                 await response.write(pieces.popleft())
         finally:
             pieces.clear()
             connection.queued_bytes = 0
-            connection.count_unread()
+            connection.update_unread_bytes()
 
     async def write_chunk(
-        self, stream: web.StreamResponse, pieces: list[bytes], left_bytes: int = 0, *, has_begun: bool = False
+        self,
+        stream: web.StreamResponse,
+        pieces: list[bytes],
+        left_bytes: int = 0,
+        *,
+        is_continuation: bool = False,
     ) -> None:
         """Send ``pieces`` as one chunk of ``stream``, and return when the client has read nearly all of it.
 
@@ -163,18 +173,20 @@ class Exchange:
         can have gigabytes. So a large chunk is written to the transport (decision 1).
         """
         size_bytes = sum(map(len, pieces))
-        if size_bytes <= JOINED_BYTES and not (left_bytes or has_begun):
+        if size_bytes <= MAX_JOINED_BYTES and not (left_bytes or is_continuation):
             await stream.write(b"".join(pieces))
         elif self.http.version >= HttpVersion11:
-            head = [] if has_begun else [b"%x\r\n" % (size_bytes + left_bytes)]
-            self.connection.open_transport().writelines(head + pieces + ([] if left_bytes else [b"\r\n"]))
+            head = [] if is_continuation else [b"%x\r\n" % (size_bytes + left_bytes)]
+            self.connection.require_open_transport().writelines(
+                head + pieces + ([] if left_bytes else [b"\r\n"])
+            )
         else:
             # HTTP/1.0 has no chunks: the response ends with the connection.
-            self.connection.open_transport().writelines(pieces)
-        await self.connection.until_writable()
+            self.connection.require_open_transport().writelines(pieces)
+        await self.connection.wait_until_writable()
 
 
-def is_handshake(http: web.BaseRequest, socket: web.WebSocketResponse) -> bool:
+def is_websocket_handshake(http: web.BaseRequest, socket: web.WebSocketResponse) -> bool:
     """Whether a request is a valid handshake for ``socket``."""
     # aiohttp only expects ASCII in the key.
     has_valid_key = http.headers.get("Sec-WebSocket-Key", "").isascii()

@@ -16,7 +16,7 @@ checks prevent that foreign sites use a cluster:
   neither, and aren't restricted.
 
 Over plain HTTP to another machine, browsers send no such header with a GET for an image, a script or a link.
-Pages can't read these responses: see ``response.content_headers``.
+Pages can't read these responses: see ``response.build_content_headers``.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from aiohttp import HttpVersion11, web
 from multidict import MultiMapping
 
 from raftkv.api.http.response import Headers, Response
-from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
-from raftkv.dashboard import origins_of
+from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, RECEIVER_HEADER, SENDER_HEADER
+from raftkv.dashboard import extract_origins
 from raftkv.database import Database, NodeDatabase
 from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
-ANY = "*"
+WILDCARD = "*"
 
 # Pages may read these headers, in addition to a few standard ones.
-EXPOSED = (
+EXPOSED_HEADERS = (
     "ETag, Location, Retry-After, Raftkv-Cluster, Raftkv-Consistency, Raftkv-Create-Revision, Raftkv-Keys, "
     "Raftkv-Leader, Raftkv-Lease, Raftkv-Mod-Revision, Raftkv-Node, Raftkv-Revision, Raftkv-Staleness-Ms, "
     "Raftkv-Members, Raftkv-Packed, Raftkv-Snapshot-Group, Raftkv-Version, Content-Disposition, "
     "WWW-Authenticate"
 )
-_METHODS = "GET, HEAD, PUT, POST, DELETE"
+_ALLOWED_METHODS = "GET, HEAD, PUT, POST, DELETE"
 
 # A browser may remember what a preflight allowed for this long, which is Chrome's maximum.
-_PREFLIGHT_S = 7200
+_PREFLIGHT_MAX_AGE_S = 7200
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[\]]*)(?::[0-9]*)?")
 # Names that public DNS doesn't have: RFC 6761 and 6762, ICANN's private-use domain, Kubernetes' services.
-_PRIVATE = (".localhost", ".local", ".internal", ".svc")
+_PRIVATE_SUFFIXES = (".localhost", ".local", ".internal", ".svc")
 
 
 class OriginCheck:
@@ -80,42 +80,48 @@ class OriginCheck:
         is_absolute = not http.raw_path.startswith(("/", "*"))
         host = http.url.raw_authority if is_absolute else hosts[0] if hosts else ""
         self._check_host(host)
-        if is_cross_site(headers, host) and not (self._is_allowed(headers.get("Origin")) or _is_link(http)):
-            raise _cross_site(headers.get("Origin"))
-        if FORWARDED in headers or RECEIVER in headers:
-            self._check_groups(headers, http.path)
+        if is_cross_site(headers, host) and not (
+            self._is_origin_allowed(headers.get("Origin")) or _is_dashboard_navigation(http)
+        ):
+            raise _cross_site_error(headers.get("Origin"))
+        if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
+            self._check_group_headers(headers, http.path)
         service = self._service
-        known = headers.get(HEADER, service.cluster_id)
+        known = headers.get(CLUSTER_HEADER, service.cluster_id)
         if known != service.cluster_id and not self._sharding.has_group(known):
             previous = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
             if known not in previous:
-                self._require_table()
+                self._require_shard_table()
             raise WrongCluster(
-                f"this node belongs to cluster {service.cluster_id}, not to {headers[HEADER][:64]!r}",
+                f"this node belongs to cluster {service.cluster_id}, not to {headers[CLUSTER_HEADER][:64]!r}",
                 extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous},
             )
 
-    def _check_groups(self, headers: MultiMapping[str], path: str) -> None:
+    def _check_group_headers(self, headers: MultiMapping[str], path: str) -> None:
         """Check the sender and the receiver of a request from another group.
 
         The sender is only checked for forwarded requests: the calls that move shards name their own authors.
         """
         try:
-            sender, receiver = (GroupIdentity.parse(headers.get(name, "")) for name in (SENDER, RECEIVER))
+            sender, receiver = (
+                GroupIdentity.parse(headers.get(name, "")) for name in (SENDER_HEADER, RECEIVER_HEADER)
+            )
         except ValueError:
-            raise BadRequest(f"a request between groups names them in {SENDER} and {RECEIVER}") from None
+            raise BadRequest(
+                f"a request between groups names them in {SENDER_HEADER} and {RECEIVER_HEADER}"
+            ) from None
         if not receiver.matches(own := self._sharding.identity):
             raise WrongCluster(f"this node belongs to {own}, not to {str(receiver)[:200]}")
 
         # Even in a store that isn't sharded, the members ask each other for their activity.
-        if FORWARDED in headers and not (path == "/v1/activity" and sender.matches(own)):
+        if FORWARDED_HEADER in headers and not (path == "/v1/activity" and sender.matches(own)):
             try:
                 self._sharding.check_sender(sender)
             except NotInStore:
-                self._require_table()
+                self._require_shard_table()
                 raise
 
-    def _require_table(self) -> None:
+    def _require_shard_table(self) -> None:
         """Raise ``NoQuorum`` if this node has just started. Call this before rejecting another cluster.
 
         After a start, the table of groups may still be in the part of the log that isn't applied yet.
@@ -125,65 +131,77 @@ class OriginCheck:
             raise NoQuorum(detail, retry_after_ms=100) from None
 
     def _check_host(self, host: str) -> None:
-        name = _name_of(host)
+        name = _parse_hostname(host)
         if name is None:
             raise BadRequest(f"the Host header isn't HOST or HOST:PORT: {host[:100]!r}")
-        if _is_private(name) or name in self._hosts or ANY in self._hosts or name.endswith(self._domains):
+        if (
+            _is_private_host(name)
+            or name in self._hosts
+            or WILDCARD in self._hosts
+            or name.endswith(self._domains)
+        ):
             return
         service = self._service
         addresses = [service.client_url(service.node_id)]
         for peer in service.peers():
             addresses += [peer.client_url, peer.address]
-        if name not in {_name_of(each.rpartition("://")[2].rstrip("/")) for each in addresses if each}:
+        if name not in {_parse_hostname(each.rpartition("://")[2].rstrip("/")) for each in addresses if each}:
             raise UnknownHost(
                 f"the host name {name[:100]!r} isn't allowed. To let clients use it, start the node with "
                 f"--allow-host {name[:100]}"
             )
 
-    def _is_allowed(self, origin: str | None) -> bool:
+    def _is_origin_allowed(self, origin: str | None) -> bool:
         origin = (origin or "").lower()
-        return ANY in self._origins or origin in self._origins or origin in member_origins(self._database)
+        return (
+            WILDCARD in self._origins
+            or origin in self._origins
+            or origin in get_member_origins(self._database)
+        )
 
-    def cors_headers(self, headers: MultiMapping[str]) -> Headers:
+    def build_cors_headers(self, headers: MultiMapping[str]) -> Headers:
         """The headers that let an allowed page read the response; {} for others."""
         origin = headers.get("Origin")
-        if origin is None or not self._is_allowed(origin):
+        if origin is None or not self._is_origin_allowed(origin):
             return {}
         # NB: never Access-Control-Allow-Credentials: pages must not use a proxy's credentials.
-        allowed = ANY if ANY in self._origins else origin
+        allowed = WILDCARD if WILDCARD in self._origins else origin
         return {
             "Access-Control-Allow-Origin": allowed,
-            "Access-Control-Expose-Headers": EXPOSED,
+            "Access-Control-Expose-Headers": EXPOSED_HEADERS,
             "Vary": "Origin",
         }
 
-    def preflight(self, headers: MultiMapping[str]) -> Response:
+    def handle_preflight(self, headers: MultiMapping[str]) -> Response:
         """The response to a browser that checks if it may send a page's request (Fetch section 3.2.2)."""
-        allowed = {"Access-Control-Allow-Methods": _METHODS, "Access-Control-Max-Age": str(_PREFLIGHT_S)}
+        allowed = {
+            "Access-Control-Allow-Methods": _ALLOWED_METHODS,
+            "Access-Control-Max-Age": str(_PREFLIGHT_MAX_AGE_S),
+        }
         if names := headers.get("Access-Control-Request-Headers"):
             allowed["Access-Control-Allow-Headers"] = names
         if "Access-Control-Request-Private-Network" in headers:
             allowed["Access-Control-Allow-Private-Network"] = "true"
-        return Response(headers=allowed if self._is_allowed(headers.get("Origin")) else {})
+        return Response(headers=allowed if self._is_origin_allowed(headers.get("Origin")) else {})
 
 
-def member_origins(database: Database) -> set[str]:
+def get_member_origins(database: Database) -> set[str]:
     """Return the origins of the members' dashboards."""
     own_url = database.service.client_url(database.service.node_id)
-    return _origins_of((own_url, *(peer.client_url for peer in database.node.peers())))
+    return _extract_origins_cached((own_url, *(peer.client_url for peer in database.node.peers())))
 
 
-_origins_of = lru_cache(maxsize=8)(origins_of)
+_extract_origins_cached = lru_cache(maxsize=8)(extract_origins)
 
 
-def _is_link(http: web.BaseRequest) -> bool:
+def _is_dashboard_navigation(http: web.BaseRequest) -> bool:
     """Whether a person opens the dashboard, which changes nothing until they tell it to."""
     is_window = http.headers.get("Sec-Fetch-Dest", "document") == "document"
     is_opened = http.method == "GET" and http.headers.get("Sec-Fetch-Mode") == "navigate"
     return is_window and is_opened and http.rel_url.raw_path in ("/ui", "/ui/")
 
 
-def is_of_page(headers: MultiMapping[str]) -> bool:
+def is_browser_request(headers: MultiMapping[str]) -> bool:
     """Whether a browser sent the request for a page, of any site."""
     return "Origin" in headers or any(name.lower().startswith("sec-fetch-") for name in headers)
 
@@ -202,7 +220,7 @@ def is_cross_site(headers: MultiMapping[str], host: str) -> bool:
     return origin is not None and not origin.lower().endswith(f"://{host.lower()}")
 
 
-def _cross_site(origin: str | None) -> CrossSite:
+def _cross_site_error(origin: str | None) -> CrossSite:
     # The origin "null" is a local file or a sandboxed page.
     if origin in (None, "null"):
         return CrossSite(
@@ -215,16 +233,16 @@ def _cross_site(origin: str | None) -> CrossSite:
 
 
 @lru_cache(maxsize=256)
-def _name_of(host: str) -> str | None:
+def _parse_hostname(host: str) -> str | None:
     """The name or address in ``HOST:PORT``, in lower case; None if it is invalid."""
     match = _HOST.fullmatch(host)
     return None if match is None else match[1].lower().removesuffix(".")
 
 
 @lru_cache(maxsize=256)
-def _is_private(name: str) -> bool:
+def _is_private_host(name: str) -> bool:
     """Whether no foreign site can have ``name``. HTTP/1.0 health checks send an empty one."""
-    if "." not in name or name.startswith("[") or name.endswith(_PRIVATE):
+    if "." not in name or name.startswith("[") or name.endswith(_PRIVATE_SUFFIXES):
         return True
     try:
         IPv4Address(name)

@@ -10,8 +10,8 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 
-from raftkv.api.http.documents import Document, ErrorCode, LeaseId, Natural, described
-from raftkv.base.cluster_id import MOVED
+from raftkv.api.http.documents import ApiDocument, ErrorCode, LeaseId, NonNegativeInt, extra_schema
+from raftkv.base.cluster_id import MOVED_HEADER
 from raftkv.database import ReadFreshness, UnprivilegedNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
 from raftkv.state_machine.store.row import Item
@@ -23,7 +23,7 @@ PROBLEM_JSON = "application/problem+json"
 Headers = dict[str, str]
 """Headers by name. The dict is case-sensitive, so each name must always be spelled the same way."""
 
-CHALLENGE = 'Bearer realm="raftkv", Basic realm="raftkv", charset="UTF-8"'
+AUTH_CHALLENGE = 'Bearer realm="raftkv", Basic realm="raftkv", charset="UTF-8"'
 
 
 class Response(Struct, kw_only=True):
@@ -37,7 +37,7 @@ class Response(Struct, kw_only=True):
     body: bytes | None = None
 
     # Whether the connection is closed after this response.
-    is_last: bool = False
+    closes_connection: bool = False
 
     # Nothing of it has been sent.
     prepared: ClassVar[bool] = False
@@ -47,11 +47,11 @@ class Response(Struct, kw_only=True):
         return len(self.body or b"")
 
     def force_close(self) -> None:
-        self.is_last = True
+        self.closes_connection = True
 
-    def over_http(self) -> web.Response:
+    def to_aiohttp(self) -> web.Response:
         response = web.Response(status=self.status, headers=self.headers, body=self.body)
-        if self.is_last:
+        if self.closes_connection:
             response.force_close()
         return response
 
@@ -59,7 +59,7 @@ class Response(Struct, kw_only=True):
 AnyResponse = Response | web.StreamResponse
 
 
-def common_headers(
+def build_store_headers(
     service: UnprivilegedNode, revision: int, content_type: str | None, freshness: ReadFreshness | None = None
 ) -> Headers:
     """Return the headers of all responses about the store.
@@ -83,13 +83,13 @@ def common_headers(
 # -- keys and values ---------------------------------------------------------------------------------------
 
 
-def no_such_key(service: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
+def key_not_found_error(service: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
     """Return the error for a missing key. It has the headers of a read, because it may be stale, too."""
-    headers = common_headers(service, revision, "application/json", freshness)
+    headers = build_store_headers(service, revision, "application/json", freshness)
     return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)
 
 
-def item_headers(item: Item, variant: str = "") -> Headers:
+def build_item_headers(item: Item, variant: str = "") -> Headers:
     """The headers that describe an item, without its content type.
 
     ``variant`` is a part of the entity tag, which distinguishes the formats of a response. Otherwise a
@@ -108,7 +108,7 @@ def item_headers(item: Item, variant: str = "") -> Headers:
     return headers
 
 
-def content_headers(content_type: str | None) -> Headers:
+def build_content_headers(content_type: str | None) -> Headers:
     """The headers for a value's content type.
 
     A value may be a page, script or image from any client. Displayed as a page, it must not have the rights
@@ -125,7 +125,7 @@ def content_headers(content_type: str | None) -> Headers:
     }
 
 
-def json_response(body: Document | Mapping[str, Any], status: int = 200) -> Response:
+def json_response(body: ApiDocument | Mapping[str, Any], status: int = 200) -> Response:
     """Return a response with JSON that is indented for people to read."""
     headers = {"Content-Type": "application/json"}
     return Response(
@@ -136,39 +136,39 @@ def json_response(body: Document | Mapping[str, Any], status: int = 200) -> Resp
 # -- errors ------------------------------------------------------------------------------------------------
 
 
-class Holder(Document):
+class LockHolder(ApiDocument):
     """A client that holds a lock or is the leader of an election, or that waits in the queue."""
 
     lease: LeaseId
-    fencing_token: Natural
+    fencing_token: NonNegativeInt
     value: bytes
 
 
-class Problem(Struct):
+class ProblemDetails(Struct):
     """An error (RFC 9457). Which of the optional fields it has depends on its `code`."""
 
-    type: Annotated[str, described(pattern="^urn:raftkv:error:")]
+    type: Annotated[str, extra_schema(pattern="^urn:raftkv:error:")]
     title: str
     status: int
     detail: str
     code: ErrorCode
-    outcome: Annotated[str, described(enum=list(Outcome))]
+    outcome: Annotated[str, extra_schema(enum=list(Outcome))]
     leader: str | UnsetType = UNSET
-    retry_after_ms: Natural | UnsetType = UNSET
-    revision: Natural | UnsetType = UNSET
-    mod_revision: Natural | UnsetType = UNSET
-    oldest: Natural | UnsetType = UNSET
-    holder: Holder | UnsetType | None = UNSET
+    retry_after_ms: NonNegativeInt | UnsetType = UNSET
+    revision: NonNegativeInt | UnsetType = UNSET
+    mod_revision: NonNegativeInt | UnsetType = UNSET
+    oldest: NonNegativeInt | UnsetType = UNSET
+    holder: LockHolder | UnsetType | None = UNSET
     allow: str | UnsetType = UNSET
     members: list[str] | UnsetType = UNSET
     groups: list[str] | UnsetType = UNSET
-    staleness_ms: Natural | UnsetType = UNSET
-    size_bytes: Natural | UnsetType = UNSET
-    quota_bytes: Natural | UnsetType = UNSET
+    staleness_ms: NonNegativeInt | UnsetType = UNSET
+    size_bytes: NonNegativeInt | UnsetType = UNSET
+    quota_bytes: NonNegativeInt | UnsetType = UNSET
 
 
-def _problem_fields(error: RaftkvError) -> dict[str, object]:
-    """The ``Problem`` for ``error``, with the error's ``extra`` fields."""
+def _build_problem_details(error: RaftkvError) -> dict[str, object]:
+    """The ``ProblemDetails`` for ``error``, with the error's ``extra`` fields."""
     body: dict[str, object] = {
         "type": f"urn:raftkv:error:{error.code}",
         "title": error.title,
@@ -185,17 +185,17 @@ def _problem_fields(error: RaftkvError) -> dict[str, object]:
     return body | error.extra
 
 
-def problem(error: RaftkvError) -> Response:
-    """The response for ``error``. It is complete, so that it can also be sent without an ``Exchange``."""
+def error_response(error: RaftkvError) -> Response:
+    """The response for ``error``. It is complete, so that it can also be sent without an ``HttpExchange``."""
     headers = {**error.headers, "Content-Type": PROBLEM_JSON, "Cache-Control": "no-cache"}
     if error.retry_after_ms is not None:
         headers["Retry-After"] = str(-(-error.retry_after_ms // 1000))
     if error.status == HTTPStatus.UNAUTHORIZED:
-        headers.setdefault("WWW-Authenticate", CHALLENGE)
+        headers.setdefault("WWW-Authenticate", AUTH_CHALLENGE)
     if isinstance(error, ShardMoved):
-        headers[MOVED] = "true"
+        headers[MOVED_HEADER] = "true"
     if allow := error.extra.get("allow"):
         headers["Allow"] = str(allow)
     return Response(
-        headers=headers, body=msgspec.json.encode(_problem_fields(error)) + b"\n", status=error.status
+        headers=headers, body=msgspec.json.encode(_build_problem_details(error)) + b"\n", status=error.status
     )

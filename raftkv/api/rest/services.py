@@ -10,17 +10,24 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from raftkv.api.http.allowance import ITEM_BYTES
-from raftkv.api.http.documents import Deleted, Document, LeaseId, Natural, described
-from raftkv.api.http.formats import IN_JSON, Form
-from raftkv.api.http.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
+from raftkv.api.http.documents import ApiDocument, DeleteResponse, LeaseId, NonNegativeInt, extra_schema
+from raftkv.api.http.formats import JSON_FORMAT, ResponseFormat
+from raftkv.api.http.memory_reservation import ITEM_BYTES
+from raftkv.api.http.parameters import (
+    INSTANCE_ID,
+    READ_PARAMS,
+    SERVICE_NAME,
+    WRITE_PARAMS,
+    flag_param,
+    parse_name,
+)
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse, Response
-from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.http.streams import States, open_watch, states, stream
-from raftkv.api.rest.locks import Leased
+from raftkv.api.http.routes import RouteTable, body_spec, response_spec
+from raftkv.api.http.streams import StateStreamSource, open_watch, state_stream_schemas, stream_events
+from raftkv.api.rest.locks import LeaseBoundRequest
 from raftkv.api.rest.pages import read_page
-from raftkv.api.sharding.parts import read_parts
+from raftkv.api.sharding.scatter_gather import gather_from_groups
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import (
@@ -36,68 +43,68 @@ from raftkv.state_machine.commands.operations import Condition, ConditionKind, D
 from raftkv.state_machine.commands.results import DeleteResult, PutResult
 from raftkv.state_machine.store.locks import SERVICE, LockEntry, LockId
 
-routes = Routes("services")
+routes = RouteTable("services")
 
-_WATCH = flag("watch", "Return a stream of the instances, now and after each change")
+_WATCH = flag_param("watch", "Return a stream of the instances, now and after each change")
 _MAX_META_DEPTH = 100
-_Json = Annotated[Any, described(description="Any JSON value")]
+_JsonValue = Annotated[Any, extra_schema(description="Any JSON value")]
 
 
-class Registration(Leased, kw_only=True):
+class RegisterInstanceRequest(LeaseBoundRequest, kw_only=True):
     """A request to register an instance of a service.
 
     With `if_absent`, the request fails instead of replacing an instance with the same `id`.
     """
 
-    id: Annotated[str, described(minLength=1, pattern="^[^\\x00]+$")]
+    id: Annotated[str, extra_schema(minLength=1, pattern="^[^\\x00]+$")]
     address: Annotated[str, Meta(min_length=1)]
-    meta: _Json = None
+    meta: _JsonValue = None
     if_absent: bool = False
 
 
-class Registered(Document):
+class RegisterInstanceResponse(ApiDocument):
     """A registered instance. It is listed as long as its `lease` exists."""
 
     name: bytes
     id: str
     lease: LeaseId
-    revision: Natural
+    revision: NonNegativeInt
 
 
-class Instance(Document):
+class ServiceInstance(ApiDocument):
     """A running instance of a service."""
 
     id: str
     address: str
-    meta: _Json
+    meta: _JsonValue
     lease: LeaseId
-    create_revision: Natural
+    create_revision: NonNegativeInt
 
 
-class InstancesEvent(Document):
+class InstancesEvent(ApiDocument):
     """An event with all current instances of a service."""
 
     name: bytes
-    instances: list[Instance]
+    instances: list[ServiceInstance]
 
 
-class Instances(InstancesEvent):
+class ListInstancesResponse(InstancesEvent):
     """The current instances of a service."""
 
-    revision: Natural
+    revision: NonNegativeInt
 
 
-class Service(Document):
+class Service(ApiDocument):
     """A service that has instances."""
 
     name: bytes
 
 
-class Services(Document):
+class ListServicesResponse(ApiDocument):
     """The list of services that have instances."""
 
     services: list[Service]
-    revision: Natural
+    revision: NonNegativeInt
 
 
 class StoredInstance(Struct):
@@ -107,11 +114,13 @@ class StoredInstance(Struct):
     meta: msgspec.Raw
 
 
-_LISTED = structured("The running instances, or with `watch=true` a stream of events", Instances)
-_EVENTS = states("instances", InstancesEvent)
+_RETURNS_INSTANCES = response_spec(
+    "The running instances, or with `watch=true` a stream of events", ListInstancesResponse
+)
+_EVENT_SCHEMAS = state_stream_schemas("instances", InstancesEvent)
 
 
-@routes.add("GET /v1/services", *READ, returns=structured("The services", Services))
+@routes.add("GET /v1/services", *READ_PARAMS, returns=response_spec("The services", ListServicesResponse))
 async def list_services(request: Request) -> Response:
     """List services that have instances."""
 
@@ -121,52 +130,58 @@ async def list_services(request: Request) -> Response:
         folders = (await read_page(request, view, None, prefix=SERVICE, delimiter=b"\0")).folders
         return [each[len(SERVICE) : -1] for each in folders], view.revision
 
-    parts = await read_parts(request, read, lambda part: ([each["name"] for each in part["services"]], 0))
+    parts = await gather_from_groups(
+        request, read, lambda part: ([each["name"] for each in part["services"]], 0)
+    )
     found = merge(*(names for names, _ in parts))
     revision = parts[0][1]
     names = await TimeSlicer().collect(map(Service, found))
-    return request.respond(Services(names, revision), revision)
+    return request.respond(ListServicesResponse(names, revision), revision)
 
 
 @routes.add(
     "GET /v1/services/{name}",
     SERVICE_NAME,
     _WATCH,
-    *READ,
-    returns=replace(_LISTED, content={**_LISTED.content, **_EVENTS}),
+    *READ_PARAMS,
+    returns=replace(_RETURNS_INSTANCES, content={**_RETURNS_INSTANCES.content, **_EVENT_SCHEMAS}),
 )
 async def list_instances(request: Request) -> AnyResponse:
     """List the instances of a service."""
-    await request.refresh()
+    await request.ensure_fresh()
     service = LockId(SERVICE, request[SERVICE_NAME])
 
     def instances() -> InstancesEvent:
         entries = request.database.locks.get_entries(service)
-        return InstancesEvent(service.name, [_instance(service, entry, IN_JSON) for entry in entries])
+        return InstancesEvent(
+            service.name, [_decode_instance(service, entry, JSON_FORMAT) for entry in entries]
+        )
 
     if not request[_WATCH]:
         known = request.database.locks.get_entries(service)
-        request.reserve(known.size_bytes + ITEM_BYTES * len(known))
+        request.reserve_memory(known.size_bytes + ITEM_BYTES * len(known))
         entries, revision = list(known), request.database.revision
-        found = await TimeSlicer().collect(_instance(service, entry, request.form) for entry in entries)
-        return request.respond(Instances(service.name, found, revision), revision)
+        found = await TimeSlicer().collect(
+            _decode_instance(service, entry, request.response_format) for entry in entries
+        )
+        return request.respond(ListInstancesResponse(service.name, found, revision), revision)
     with open_watch(request, service.prefix, service.range_end) as watch:
-        return await stream(request, States(request, watch, "instances", instances))
+        return await stream_events(request, StateStreamSource(request, watch, "instances", instances))
 
 
 @routes.add(
     "POST /v1/services/{name}",
     SERVICE_NAME,
-    *WRITE,
-    body=fields(Registration),
-    returns=structured("Registered", Registered, status=201),
+    *WRITE_PARAMS,
+    body=body_spec(RegisterInstanceRequest),
+    returns=response_spec("Registered", RegisterInstanceResponse, status=201),
     errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly, ConditionFailed),
 )
 async def register_instance(request: Request) -> Response:
     """Register an instance, or replace the one with the same id."""
-    body = await request.document(Registration)
-    lease, ttl_ms = body.lease_or_ttl()
-    if not _is_json(body.meta):
+    body = await request.parse_body(RegisterInstanceRequest)
+    lease, ttl_ms = body.parse_lease_or_ttl()
+    if not _is_json_compatible(body.meta):
         raise BadRequest(
             "meta can't be encoded as JSON: it may have text, numbers of 64 bits, true, false and null, "
             f"in up to {_MAX_META_DEPTH} levels of lists and objects"
@@ -179,7 +194,9 @@ async def register_instance(request: Request) -> Response:
     command = Put(key, value, condition=condition, lease=lease, ttl_ms=ttl_ms)
     result: PutResult = await request.database.execute(command, **request.write_options)
     return request.respond(
-        Registered(service.name, body.id, result.lease, result.revision), result.revision, status=201
+        RegisterInstanceResponse(service.name, body.id, result.lease, result.revision),
+        result.revision,
+        status=201,
     )
 
 
@@ -187,8 +204,8 @@ async def register_instance(request: Request) -> Response:
     "DELETE /v1/services/{name}/{id}",
     SERVICE_NAME,
     INSTANCE_ID,
-    *WRITE,
-    returns=structured("`deleted` is 1, or 0 if the instance didn't exist", Deleted),
+    *WRITE_PARAMS,
+    returns=response_spec("`deleted` is 1, or 0 if the instance didn't exist", DeleteResponse),
 )
 async def deregister_instance(request: Request) -> Response:
     """Remove an instance.
@@ -197,22 +214,26 @@ async def deregister_instance(request: Request) -> Response:
     """
     command = Delete(LockId(SERVICE, request[SERVICE_NAME]).entry_key(request[INSTANCE_ID]))
     result: DeleteResult = await request.database.execute(command, **request.write_options)
-    return request.respond(Deleted(result.deleted, result.revision), result.revision)
+    return request.respond(DeleteResponse(result.deleted, result.revision), result.revision)
 
 
-def _instance(service: LockId, entry: LockEntry, form: Form) -> Instance:
+def _decode_instance(service: LockId, entry: LockEntry, form: ResponseFormat) -> ServiceInstance:
     stored = msgspec.json.decode(entry.value, type=StoredInstance)
-    meta = stored.meta if form is IN_JSON else msgspec.json.decode(stored.meta)
-    return Instance(entry.key[len(service.prefix) :].decode(), stored.address, meta, entry.lease, entry.token)
+    meta = stored.meta if form is JSON_FORMAT else msgspec.json.decode(stored.meta)
+    return ServiceInstance(
+        entry.key[len(service.prefix) :].decode(), stored.address, meta, entry.lease, entry.token
+    )
 
 
-def _is_json(value: object, depth: int = 0) -> bool:
+def _is_json_compatible(value: object, depth: int = 0) -> bool:
     """Whether both JSON and msgpack can return ``value`` as it is. Each has values that the other lacks."""
     match value:
         case dict():
-            return all(type(name) is str for name in value) and _is_json(list(value.values()), depth)
+            return all(type(name) is str for name in value) and _is_json_compatible(
+                list(value.values()), depth
+            )
         case list():
-            return depth < _MAX_META_DEPTH and all(_is_json(each, depth + 1) for each in value)
+            return depth < _MAX_META_DEPTH and all(_is_json_compatible(each, depth + 1) for each in value)
         case int():
             return -(2**63) <= value < 2**64
         case float():

@@ -8,17 +8,23 @@ from typing import Annotated, Any, assert_never
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.http.documents import (
-    Document,
-    Envelope,
+    ApiDocument,
     ErrorCode,
+    KeyValueItem,
     LeaseId,
-    Listed,
-    Natural,
-    Positive,
+    ListedItem,
+    NonNegativeInt,
+    PositiveInt,
     any_of,
-    listed,
+    serialize_items,
 )
-from raftkv.api.rest.operations import Fields, GetFields, IncrementFields, OneOperation, Transaction
+from raftkv.api.rest.operations import (
+    AnyOperation,
+    GetOperation,
+    IncrementOperation,
+    OperationRequest,
+    TxnRequest,
+)
 from raftkv.database.rejections import rejection_to_error
 from raftkv.errors import NotANumber, NumberTooLarge, RaftkvError
 from raftkv.state_machine.commands.results import (
@@ -38,142 +44,152 @@ from raftkv.state_machine.commands.results import (
 from raftkv.state_machine.store.row import to_stored_key
 
 # An error message names at most this many keys.
-_NAMED_KEYS = 5
+_MAX_KEYS_IN_ERROR = 5
 
 
-class Written(Document):
+class PutOpResult(ApiDocument):
     """The result of a `put`. `created` is true if the key didn't exist before."""
 
-    revision: Natural
-    version: Positive
+    revision: NonNegativeInt
+    version: PositiveInt
     created: bool
     lease: LeaseId | UnsetType = UNSET
 
 
-class FoundItem(Document):
+class GetOpResult(ApiDocument):
     """The result of a `get` of one key, or of a `claim`. `item` is `null` if no key was found."""
 
-    item: Envelope | None
+    item: KeyValueItem | None
 
 
-class FoundItems(Document):
+class RangeOpResult(ApiDocument):
     """The result of a `get` of a range. `more` is true if the range has further keys."""
 
-    items: list[Listed]
+    items: list[ListedItem]
     more: bool
 
 
-class DeletedKeys(Document):
+class DeleteOpResult(ApiDocument):
     """The result of a `delete`: the number of deleted keys."""
 
-    deleted: Natural
+    deleted: NonNegativeInt
 
 
-class Incremented(Document):
+class IncrementOpResult(ApiDocument):
     """The result of an `increment`: the key's new value and version."""
 
     value: int
-    version: Positive
+    version: PositiveInt
 
 
-class Branch(Document):
+class TxnOpResult(ApiDocument):
     """Whether the comparisons held, and the results of the operations that ran."""
 
     succeeded: bool
-    results: list[Outcome] | None
+    results: list[OperationResponse] | None
 
 
-class Failed(Document):
+class OperationError(ApiDocument):
     """The error of an operation that wasn't applied."""
 
     code: ErrorCode
     detail: str
 
 
-class Outcome(Document):
+class OperationResponse(ApiDocument):
     """The result of an operation, in the field that is named like the operation.
 
     If the operation wasn't applied, the reason is in `error`.
     """
 
-    put: Written | UnsetType = UNSET
-    get: Annotated[Any, any_of(FoundItem, FoundItems)] = UNSET
-    delete: DeletedKeys | UnsetType = UNSET
-    increment: Incremented | UnsetType = UNSET
-    claim: FoundItem | UnsetType = UNSET
-    txn: Branch | UnsetType = UNSET
-    error: Failed | UnsetType = UNSET
+    put: PutOpResult | UnsetType = UNSET
+    get: Annotated[Any, any_of(GetOpResult, RangeOpResult)] = UNSET
+    delete: DeleteOpResult | UnsetType = UNSET
+    increment: IncrementOpResult | UnsetType = UNSET
+    claim: GetOpResult | UnsetType = UNSET
+    txn: TxnOpResult | UnsetType = UNSET
+    error: OperationError | UnsetType = UNSET
 
 
-def branch(requested: Transaction, result: TxnResult, revision: int | None = None) -> Branch:
+def serialize_txn_result(
+    requested: TxnRequest, result: TxnResult, revision: int | None = None
+) -> TxnOpResult:
     """Return the document for the branch that ran. ``revision`` is that of the enclosing transaction."""
     if result.results is None:
-        return Branch(result.succeeded, None)
+        return TxnOpResult(result.succeeded, None)
     operations = requested.then if result.succeeded else requested.otherwise
     # NB: if nothing was changed in the end, a put's own revision will belong to another request.
     applied_at = result.revision if revision is None else revision
-    return Branch(result.succeeded, outcomes(operations, result.results, applied_at))
+    return TxnOpResult(result.succeeded, serialize_results(operations, result.results, applied_at))
 
 
-def outcomes(
-    operations: Sequence[OneOperation], results: Sequence[Any], revision: int | None = None
-) -> list[Outcome]:
+def serialize_results(
+    operations: Sequence[OperationRequest], results: Sequence[Any], revision: int | None = None
+) -> list[OperationResponse]:
     """Return the outcome of each operation. ``revision`` is their common one, or None if each has its own."""
-    return [_outcome(each, result, revision) for each, result in zip(operations, results, strict=True)]
+    return [
+        _serialize_result(each, result, revision) for each, result in zip(operations, results, strict=True)
+    ]
 
 
-def _outcome(
-    operation: OneOperation, result: OperationResult | FailureResult | Outcome, revision: int | None
-) -> Outcome:
+def _serialize_result(
+    operation: OperationRequest,
+    result: OperationResult | FailureResult | OperationResponse,
+    revision: int | None,
+) -> OperationResponse:
     match result:
         case PutResult(applied_at, version, lease):
             at = applied_at if revision is None else revision
-            return Outcome(put=Written(at, version, version == 1, lease or UNSET))
+            return OperationResponse(put=PutOpResult(at, version, version == 1, lease or UNSET))
 
         # Another group has already built this outcome.
-        case Outcome():
+        case OperationResponse():
             return result
         case GetResult(item=item):
-            assert isinstance(operation.get, GetFields)
-            key = to_stored_key(operation.get.given_key or b"")
-            return Outcome(get=FoundItem(None if item is None else Envelope.of(key, item)))
+            assert isinstance(operation.get, GetOperation)
+            key = to_stored_key(operation.get.decoded_key or b"")
+            return OperationResponse(
+                get=GetOpResult(None if item is None else KeyValueItem.from_item(key, item))
+            )
         case RangeResult(items=items, more=more):
-            assert isinstance(operation.get, GetFields)
-            found = listed(items, keys_only=operation.get.keys_only is True)
-            return Outcome(get=FoundItems(found, more))
+            assert isinstance(operation.get, GetOperation)
+            found = serialize_items(items, keys_only=operation.get.keys_only is True)
+            return OperationResponse(get=RangeOpResult(found, more))
         case DeleteResult(deleted=deleted):
-            return Outcome(delete=DeletedKeys(deleted))
+            return OperationResponse(delete=DeleteOpResult(deleted))
         case IncrementResult(value=value, version=version):
-            return Outcome(increment=Incremented(value, version))
+            return OperationResponse(increment=IncrementOpResult(value, version))
         case ClaimResult(claimed=claimed):
-            return Outcome(claim=FoundItem(None if claimed is None else Envelope.of(*claimed)))
+            return OperationResponse(
+                claim=GetOpResult(None if claimed is None else KeyValueItem.from_item(*claimed))
+            )
         case TxnResult():
-            assert isinstance(operation.txn, Transaction)
-            return Outcome(txn=branch(operation.txn, result, revision))
+            assert isinstance(operation.txn, TxnRequest)
+            return OperationResponse(txn=serialize_txn_result(operation.txn, result, revision))
         case ConditionNotMet() | MalformedResult() | RejectedResult():
             error = rejection_to_error(result)
-            name_keys(error, operation.fields)
-            return Outcome(error=Failed(error.code, error.detail))
+            add_keys_to_error(error, operation.payload)
+            return OperationResponse(error=OperationError(error.code, error.detail))
         case _:
             assert_never(result)
 
 
-def name_keys(error: RaftkvError, requested: Fields) -> None:
+def add_keys_to_error(error: RaftkvError, requested: AnyOperation) -> None:
     """Add the key to the error of an increment, or the candidates if the operation increments several.
 
     NB: the state machine knows the key, but can't add it. The error's text is stored for retries and counts
     toward their limit, so it must be the same in all releases.
     """
     if isinstance(error, NotANumber | NumberTooLarge):
-        keys = list(dict.fromkeys(_incremented(requested)))
-        shown = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_NAMED_KEYS]]
-        more = ", ..." if len(keys) > _NAMED_KEYS else ""
+        keys = list(dict.fromkeys(_iter_incremented_keys(requested)))
+        shown = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_MAX_KEYS_IN_ERROR]]
+        more = ", ..." if len(keys) > _MAX_KEYS_IN_ERROR else ""
         error.detail += f" ({'key' if len(keys) == 1 else 'one of the keys'} {', '.join(shown)}{more})"
 
 
-def _incremented(requested: Fields) -> Iterator[bytes]:
-    if isinstance(requested, IncrementFields):
-        yield requested.given_key or b""
-    elif isinstance(requested, Transaction):
+def _iter_incremented_keys(requested: AnyOperation) -> Iterator[bytes]:
+    if isinstance(requested, IncrementOperation):
+        yield requested.decoded_key or b""
+    elif isinstance(requested, TxnRequest):
         for each in (*requested.then, *requested.otherwise):
-            yield from _incremented(each.fields)
+            yield from _iter_incremented_keys(each.payload)

@@ -22,7 +22,7 @@ from raftkv.backup.continuous.objects import PIECE_BYTES, read_segments, write_s
 from raftkv.backup.continuous.upkeep import without
 from raftkv.backup.copied_download import CopiedDownload
 from raftkv.backup.errors import BackupError, os_errors_translated, start_errors_translated
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import RevisionCompacted
 from raftkv.replica.excerpt import LogExcerpt
@@ -148,7 +148,7 @@ class Copier:
                 return False
             self.is_restorable, self.confirmed_index = False, None
             begun = Future[SnapshotMeta]()
-            self._snapshot = in_background(self._copy_snapshot, begun)
+            self._snapshot = run_in_daemon_thread(self._copy_snapshot, begun)
             try:
                 self._last = begun.result()
             except Exception:
@@ -158,7 +158,7 @@ class Copier:
             self._written_s = -inf
         is_busy = self._copy_log(self._last)
         if self._snapshot is None and self._is_snapshot_due():
-            self._snapshot = in_background(self._copy_snapshot, Future())
+            self._snapshot = run_in_daemon_thread(self._copy_snapshot, Future())
         return is_busy
 
     def _is_snapshot_due(self) -> bool:

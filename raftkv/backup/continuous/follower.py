@@ -22,7 +22,7 @@ from raftkv.backup.continuous.retention import RetentionPolicy
 from raftkv.backup.errors import BackupError, DestinationUnavailable, Full, start_errors_translated
 from raftkv.backup.group_reader import GroupReader
 from raftkv.base.text import format_duration
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.setbacks import is_temporary
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED
@@ -165,7 +165,7 @@ class Follower:
         copied within ``stop_timeout_s`` or before a second signal, and after an error that a retry can't fix.
         Raises ``RaftkvError`` only if the cluster rejects the backup at startup.
         """
-        self._threads.append(in_background(self._follow_store))
+        self._threads.append(run_in_daemon_thread(self._follow_store))
         while not signals():
             self._pause()
         self._stopped_s = time.monotonic()
@@ -219,7 +219,7 @@ class Follower:
             self._retry_at_startup(lambda: self._retention.start(self._retain_s))
             table = self._retry_at_startup(remote.table)
             self._follow_groups(table, chains)
-            self._threads.append(in_background(self._keep))
+            self._threads.append(run_in_daemon_thread(self._keep))
             listed_s = time.monotonic()
             while True:
                 self._sleep(POLL_S)
@@ -294,7 +294,7 @@ class Follower:
         for cluster_id in groups.keys() - former.keys():
             group = groups[cluster_id]
             chain = chains.pop(cluster_id, Chain(self._home_id, cluster_id))
-            self._threads.append(in_background(self._copy, group, chain))
+            self._threads.append(run_in_daemon_thread(self._copy, group, chain))
 
     def _copiers(self) -> dict[str, Copier | None]:
         return {cluster_id: group.copier for cluster_id, group in self._groups.items()}

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 
 from raftkv.backup.errors import os_errors_translated
 from raftkv.base.addresses import Address
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 
 
 class _Lag(Collector):
@@ -66,7 +66,7 @@ class Metrics:
             class Server(ThreadingHTTPServer):
                 address_family = socket.getaddrinfo(host, address.port)[0][0] if host else socket.AF_INET
 
-            in_background(Server((host, address.port), Handler).serve_forever)
+            run_in_daemon_thread(Server((host, address.port), Handler).serve_forever)
 
     def _counter(self, name: str, meaning: str) -> Counter:
         return Counter(f"raftkv_backup_{name}", meaning, registry=self.registry)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from raftkv.backup.continuous.bucket import Bucket
 from raftkv.backup.continuous.catalog import is_object
 from raftkv.backup.errors import Full
-from raftkv.base.text import duration_in_words
+from raftkv.base.text import format_duration_in_words
 
 DEFAULT_RETENTION_MS = 7 * 86_400_000
 
@@ -56,7 +56,7 @@ class RetentionPolicy:
             self._current = _Setting(previous.generation + 1 if previous else 1, round(requested_s * 1000))
             source = "--retain"
             if previous and previous.duration_ms != self._current.duration_ms:
-                source += f", previously {duration_in_words(previous.duration_ms)}"
+                source += f", previously {format_duration_in_words(previous.duration_ms)}"
         elif previous:
             self._current = previous
             source = "stored with the backup"
@@ -97,7 +97,7 @@ class RetentionPolicy:
         self._bucket.delete([setting.object_name for setting in self._stored if setting < current])
 
     def _announce(self, setting: _Setting, source: str) -> None:
-        duration = duration_in_words(setting.duration_ms)
+        duration = format_duration_in_words(setting.duration_ms)
         self._inform(f"Retention: {duration} ({source}). Older restore points are deleted")
 
 

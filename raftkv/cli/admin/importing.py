@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv import Client
-from raftkv.base.text import counted
+from raftkv.base.text import format_count
 from raftkv.cli.admin.key_files import import_keys
 from raftkv.cli.options import endpoint_list, with_client
 from raftkv.cli.output import Failure, reported, show
@@ -135,7 +135,7 @@ def _copying(client: Client, output: str) -> Iterator[EtcdImporter]:
 
 def _add_users(copy: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
     copy.copy_accounts(snapshot, may_exist=True)
-    text = f"Imported {counted(copy.user_count, 'user')} and {counted(copy.role_count, 'role')}."
+    text = f"Imported {format_count(copy.user_count, 'user')} and {format_count(copy.role_count, 'role')}."
     show({"users": copy.user_count, "roles": copy.role_count, "missing": copy.skipped}, output, text)
     _check_complete(copy)
 
@@ -148,7 +148,7 @@ def _report(copy: EtcdImporter, output: str) -> None:
         "role": copy.role_count,
     }
     text = (
-        f"Imported {', '.join(counted(number, noun) for noun, number in counts.items())}, up to revision "
+        f"Imported {', '.join(format_count(number, noun) for noun, number in counts.items())}, up to revision "
         f"{copy.revision}. The cluster accepts writes.\n"
         "To compare it with etcd, run etcdctl endpoint hashkv on both."
     )

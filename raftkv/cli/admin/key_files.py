@@ -11,7 +11,7 @@ from typing import IO, Any, NamedTuple
 import click
 
 from raftkv import Client, Put, RaftkvError
-from raftkv.base.text import counted
+from raftkv.base.text import format_count
 from raftkv.base.text_files import decode_text
 from raftkv.cli.options import with_client
 from raftkv.cli.output import Failure, printable, reported, show
@@ -55,7 +55,7 @@ def import_keys(*, file: IO[bytes], dry_run: bool, client: Client, output: str) 
         click.echo(f"Warning: {warning}.", err=True)
     if not dry_run:
         _write(client, entries, output)
-    text = f"{'would import' if dry_run else 'imported'} {counted(len(entries), 'key')}"
+    text = f"{'would import' if dry_run else 'imported'} {format_count(len(entries), 'key')}"
     show({"keys": len(entries), "dry_run": dry_run, "warnings": warnings}, output, text)
 
 
@@ -146,7 +146,7 @@ def _warnings(entries: Sequence[Entry]) -> Iterator[str]:
 
 def _named(keys: Sequence[bytes]) -> str:
     names = ", ".join(printable(key[:100]) for key in keys[:_NAMED_KEYS])
-    return f"{counted(len(keys), 'key')} ({names}{', ...' if len(keys) > _NAMED_KEYS else ''})"
+    return f"{format_count(len(keys), 'key')} ({names}{', ...' if len(keys) > _NAMED_KEYS else ''})"
 
 
 def _write(client: Client, entries: Sequence[Entry], output: str) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftkv import Client, Probe
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 
 
 def look_at_all(client: Client, endpoints: Iterable[str]) -> list[Probe]:
     """Ask all nodes at the same time. Returns their answers in the given order."""
-    looks = [in_background(client.nodes.status, endpoint) for endpoint in endpoints]
+    looks = [run_in_daemon_thread(client.nodes.status, endpoint) for endpoint in endpoints]
     return [look.result() for look in looks]

@@ -9,7 +9,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.base.text import counted, rough_age
+from raftkv.base.text import format_count, format_rough_age
 from raftkv.cli.admin.observation import ClusterEvent, NodeView, lag, leader_elsewhere, leader_of
 from raftkv.cli.output import plain_columns
 
@@ -95,7 +95,7 @@ def summary(views: Sequence[NodeView]) -> Text:
         return Text(f"{text}No quorum.{advice}", style="bold red")
     if leader.report is not None and leader.report.get("log_stuck"):
         return Text(f"{text}The log is stuck, and writes time out.{advice}", style="bold red")
-    tolerated = f"{counted(spare, 'more node')} may fail." if spare else "No more nodes may fail."
+    tolerated = f"{format_count(spare, 'more node')} may fail." if spare else "No more nodes may fail."
     return Text(text + tolerated + advice, style="green" if spare and not advice else "yellow")
 
 
@@ -154,7 +154,7 @@ def _cells(view: NodeView, leader: NodeView | None, now_s: float) -> list[str]:
 
 def _undo(archive: object) -> str:
     reach_ms = archive.get("reach_ms") if isinstance(archive, Mapping) else None
-    return rough_age(reach_ms) if isinstance(reach_ms, int) else ""
+    return format_rough_age(reach_ms) if isinstance(reach_ms, int) else ""
 
 
 def _reason(view: NodeView, now_s: float) -> str:

@@ -10,7 +10,7 @@ import click
 
 from raftkv.backup.errors import BackupError, BadArgument
 from raftkv.backup.progress import PIECES, Progress
-from raftkv.base.text import counted
+from raftkv.base.text import format_count
 from raftkv.cli.output import Failure
 from raftkv.cli.progress import SHORT, Advance, bar
 
@@ -61,7 +61,7 @@ def warn(text: str) -> None:
 def group_lines(store: dict[str, Any]) -> str:
     """Return a line for each group in the description of a sharded store's backup."""
     return "\n".join(
-        f"  {group['group']}: {counted(group['shards'], 'shard')} at revision {group['revision']}, "
+        f"  {group['group']}: {format_count(group['shards'], 'shard')} at revision {group['revision']}, "
         f"from node {group['node']} of cluster {group['cluster_id']}"
         for group in store["groups"]
     )

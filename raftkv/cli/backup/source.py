@@ -6,7 +6,7 @@ from datetime import datetime
 
 import click
 
-from raftkv.base.moments import TIME_FORMS, check_not_later_today, parse_moment
+from raftkv.base.timestamps import TIME_FORMATS_HELP, parse_time_or_age, reject_future_time_of_day
 from raftkv.cli.options import combined
 
 
@@ -18,10 +18,10 @@ def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -
     if value is None:
         return None
     if value.isdecimal():
-        raise click.BadParameter(f"a backup is read by time, not by revision: give {TIME_FORMS}")
+        raise click.BadParameter(f"a backup is read by time, not by revision: give {TIME_FORMATS_HELP}")
     try:
-        check_not_later_today(value)
-        return parse_moment(value)
+        reject_future_time_of_day(value)
+        return parse_time_or_age(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -33,7 +33,7 @@ source_options = combined(
         "moment",
         callback=_moment,
         metavar="MOMENT",
-        help=f"The moment to read from a continuous backup: {TIME_FORMS}. Default: the backup's end.",
+        help=f"The moment to read from a continuous backup: {TIME_FORMATS_HELP}. Default: the backup's end.",
     ),
 )
 

@@ -13,7 +13,7 @@ from math import inf
 import click
 
 from raftkv import Client, Item, View
-from raftkv.base.text import over_limit
+from raftkv.base.text import format_over_limit
 from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import Supervision, begin_supervising, supervision_options
 from raftkv.cli.data.changes import is_message
@@ -146,7 +146,7 @@ class _Variables:
         # The other half is left for the arguments and the other variables.
         most_bytes = os.sysconf("SC_ARG_MAX") // 2
         if (size_bytes := sum(len(name) + len(value) + 10 for name, value in values.items())) > most_bytes:
-            raise Failure(f"as variables, the keys are {over_limit(size_bytes, most_bytes)}")
+            raise Failure(f"as variables, the keys are {format_over_limit(size_bytes, most_bytes)}")
         return {name: os.fsdecode(value) for name, value in values.items()}
 
 

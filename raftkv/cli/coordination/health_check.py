@@ -14,7 +14,7 @@ from http import HTTPStatus
 import click
 import urllib3
 
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 from raftkv.cli.coordination.orphans import start_own
 
 Probe = Callable[[float], None]
@@ -35,7 +35,7 @@ class HealthCheck:
     ) -> None:
         self.is_healthy = False
         self._on_result = on_result
-        in_background(self._repeat, probe, interval_s)
+        run_in_daemon_thread(self._repeat, probe, interval_s)
 
     def _repeat(self, probe: Probe, interval_s: float) -> None:
         was_healthy = None

@@ -15,7 +15,7 @@ from math import inf
 import click
 
 from raftkv import Client, LockHeld, LockLost, NoSuchLease, RaftkvError
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
@@ -194,7 +194,7 @@ class _Waiter:
             limit = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
             warn(f"Waiting for {self._target}{limit}")
         left_s = max(0.0, self._setbacks.deadline - time.monotonic())
-        waiting = in_background(self._target.acquire, lease.id, self._value, left_s)
+        waiting = run_in_daemon_thread(self._target.acquire, lease.id, self._value, left_s)
         while not (waiting.done() or lease.lost):
             wait([waiting], _CHECK_S)
 

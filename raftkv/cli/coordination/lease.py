@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from raftkv import Client
-from raftkv.base.text import counted, exact_duration, format_duration
+from raftkv.base.text import format_count, format_duration, format_exact_duration
 from raftkv.cli.options import duration_text, raw_bytes, read_options, write_options
 from raftkv.cli.output import printable, show, show_rows
 from raftkv.client.encoding import key_bytes
@@ -56,7 +56,7 @@ def keepalive(lease_id: int, client: Client, output: str) -> None:
 def revoke(lease_id: int, client: Client, output: str) -> None:
     """Revoke LEASE, and delete the keys attached to it."""
     done = client.revoke(lease_id)
-    show(done.document, output, f"revoked lease {lease_id} and deleted {counted(done.deleted, 'key')}")
+    show(done.document, output, f"revoked lease {lease_id} and deleted {format_count(done.deleted, 'key')}")
 
 
 @lease.command()
@@ -88,4 +88,4 @@ def _left(lease: LeaseInfo) -> str:
 
 
 def _ttl(ttl_s: float) -> str:
-    return exact_duration(round(ttl_s * 1000))
+    return format_exact_duration(round(ttl_s * 1000))

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import cache
 from weakref import WeakSet
 
-from raftkv.base.threads import in_background
+from raftkv.base.threads import run_in_daemon_thread
 
 # The number is from prctl(2).
 _PR_GET_CHILD_SUBREAPER = 37
@@ -37,7 +37,7 @@ def start_own(start: Callable[[], subprocess.Popen[bytes]]) -> subprocess.Popen[
 def reap_orphans() -> None:
     """If this process adopts orphans, reap them from now on, in the background."""
     if _adopts_orphans():
-        in_background(_reap)
+        run_in_daemon_thread(_reap)
 
 
 def _adopts_orphans() -> bool:

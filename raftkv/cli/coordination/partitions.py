@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from raftkv import Client
-from raftkv.base.text import ranges
+from raftkv.base.text import format_ranges
 from raftkv.cli.client_log import warnings_shown
 from raftkv.cli.options import limit_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, print_json, print_rows, printable, show_rows
@@ -91,9 +91,9 @@ def _shares(table: PartitionTable) -> Iterator[tuple[str, ...]]:
     for number in range(len(table.assigned)):
         shares[str(owners[number].lease) if number in owners else ""].append(number)
     for worker, value in sorted(table.workers.items(), key=lambda each: int(each[0])):
-        yield printable(value), worker, str(len(shares[worker])), ranges(shares[worker])
+        yield printable(value), worker, str(len(shares[worker])), format_ranges(shares[worker])
     if shares[""]:
-        yield "", "", str(len(shares[""])), ranges(shares[""])
+        yield "", "", str(len(shares[""])), format_ranges(shares[""])
 
 
 def _document(table: PartitionTable) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol
 
 import click
 
-from raftkv.base.garbage import collect_as_usual
+from raftkv.base.gc_threshold import restore_gc_threshold
 from raftkv.base.platforms import require_unix
 from raftkv.cli.coordination.orphans import reap_orphans
 from raftkv.cli.options import combined, optional_limit
@@ -68,7 +68,7 @@ def begin_supervising(stop: Callable[[], object] | None = None) -> None:
     else:
         signal.signal(signal.SIGTERM, SigtermHandler(stop))
     reap_orphans()
-    collect_as_usual()
+    restore_gc_threshold()
 
 
 # -- a command that needs a lease ---------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, ScalarNode
 from ruamel.yaml.representer import SafeRepresenter
 
-from raftkv.base.setting_types import BYTES, LITERAL, TEXT, Setting
+from raftkv.base.setting_types import BYTES_TYPE, LITERAL_TYPE, TEXT_TYPE, StoredSetting
 from raftkv.base.text_files import decode_text
 from raftkv.cli.output import Failure, printable
 from raftkv.client.encoding import data_bytes, key_text
@@ -37,7 +37,7 @@ _ALIAS_OR_TAG = re.compile(r"""(alias|tag|tag handle) ['"].*""")
 _ONE_LINE = re.compile(r"\ufeff?([^\0\r\n\udc80-\udcff]*)(\r?\n)?")
 
 
-def read_source(path: Path) -> dict[bytes, Setting]:
+def read_source(path: Path) -> dict[bytes, StoredSetting]:
     """Return the values of a source by name. Raises ``Failure`` if it is missing, invalid or empty."""
     try:
         root = path.resolve(strict=True)
@@ -51,7 +51,7 @@ def read_source(path: Path) -> dict[bytes, Setting]:
     return values
 
 
-def as_yaml(values: Mapping[bytes, Setting]) -> str:
+def as_yaml(values: Mapping[bytes, StoredSetting]) -> str:
     """Return a source with exactly these values by name. Raises ``Failure`` if it can't have a name."""
     for name in values:
         if is_hidden(name) or not all(name.split(b"/")) or isinstance(_text_or_bytes(name), bytes):
@@ -79,7 +79,7 @@ def _unique(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 # -- folders -------------------------------------------------------------------------------------------------
 
 
-def _files(folder: Path, above: bytes, visiting: tuple[Path, ...]) -> Iterator[tuple[bytes, Setting]]:
+def _files(folder: Path, above: bytes, visiting: tuple[Path, ...]) -> Iterator[tuple[bytes, StoredSetting]]:
     """Yield a folder's names and values. ``visiting`` has the real folders from the source down to it."""
     for path in sorted(folder.iterdir()):
         name = above + os.fsencode(path.name)
@@ -93,7 +93,7 @@ def _files(folder: Path, above: bytes, visiting: tuple[Path, ...]) -> Iterator[t
         if target.is_dir():
             yield from _files(target, name + b"/", (*visiting, target))
         elif target.is_file():
-            yield name, Setting(_file_value(target.read_bytes()))
+            yield name, StoredSetting(_file_value(target.read_bytes()))
         else:
             raise ValueError(f"{printable(name)} is neither a file nor a folder")
 
@@ -158,7 +158,7 @@ def _load(text: str) -> Any:
     return {} if document is None else document
 
 
-def _settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, Setting]]:
+def _settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, StoredSetting]]:
     if not isinstance(mapping, dict):
         raise ValueError("it must be a mapping of names to values")
     for part, value in _named(mapping).items():
@@ -192,17 +192,19 @@ def _named(mapping: dict[Any, Any]) -> dict[str, Any]:
     return _unique((getattr(name, "written", name), value) for name, value in mapping.items())
 
 
-def _value(value: Any) -> Setting:
+def _value(value: Any) -> StoredSetting:
     """Return the value as it is stored. Text and bytes only get a type if they could be misread."""
     match value:
         case _Number() | _Literal():
-            return Setting(str(value).encode(), LITERAL)
+            return StoredSetting(str(value).encode(), LITERAL_TYPE)
         case bytes():
-            return Setting(value, BYTES if isinstance(_text_or_bytes(value), str) else None)
+            return StoredSetting(value, BYTES_TYPE if isinstance(_text_or_bytes(value), str) else None)
         case str():
-            return Setting(data_bytes(value), TEXT if _is_json_container(value) else None)
+            return StoredSetting(data_bytes(value), TEXT_TYPE if _is_json_container(value) else None)
     plain = _plain(value)
-    return Setting(data_bytes(plain if isinstance(plain, str | list | dict) else json.dumps(plain)), LITERAL)
+    return StoredSetting(
+        data_bytes(plain if isinstance(plain, str | list | dict) else json.dumps(plain)), LITERAL_TYPE
+    )
 
 
 def _is_json_container(text: str) -> bool:
@@ -277,13 +279,13 @@ def _dump(document: dict[str, Any]) -> str:
     return out.getvalue()
 
 
-def _exported(setting: Setting) -> Any:
+def _exported(setting: StoredSetting) -> Any:
     """Return what to write in YAML, so that reading it gives the same bytes and the same type."""
-    text = setting.value if setting.content_type == BYTES else _text_or_bytes(setting.value)
-    if setting.content_type != LITERAL or isinstance(text, bytes):
+    text = setting.value if setting.content_type == BYTES_TYPE else _text_or_bytes(setting.value)
+    if setting.content_type != LITERAL_TYPE or isinstance(text, bytes):
         return text
     with suppress(ValueError, YAMLError):
-        value = setting.parsed()
+        value = setting.parse_value()
         tag = {int: "int", float: "float", date: "timestamp", datetime: "timestamp"}.get(type(value))
         if tag and text not in ("inf", "-inf", "nan"):
             value = ScalarNode(f"tag:yaml.org,2002:{tag}", text)

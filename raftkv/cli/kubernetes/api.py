@@ -11,7 +11,7 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Protocol
 
-from raftkv.base.tls_contexts import new_context
+from raftkv.base.tls_contexts import create_tls_context
 from raftkv.cli.output import Failure
 
 _ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -37,7 +37,7 @@ class OwnNamespace:
             self._port = int(os.environ["KUBERNETES_SERVICE_PORT"])
             self._name = (_ACCOUNT / "namespace").read_text().strip()
             self._token = (_ACCOUNT / "token").read_text().strip()
-            self._tls = new_context(ssl.SSLContext, _ACCOUNT / "ca.crt")
+            self._tls = create_tls_context(ssl.SSLContext, _ACCOUNT / "ca.crt")
         except (KeyError, OSError):
             raise Failure(
                 "this command must run in a pod with a service account, as in the Helm chart"

@@ -10,8 +10,8 @@ import click
 
 from raftkv import RaftkvError, backup
 from raftkv.backup.errors import BackupError
-from raftkv.base.moments import parse_moment
-from raftkv.base.restore_mark import restore_mark
+from raftkv.base.restore_fingerprint import compute_restore_fingerprint
+from raftkv.base.timestamps import parse_time_or_age
 from raftkv.cli.kubernetes.api import OwnNamespace
 from raftkv.cli.kubernetes.release import Change, Release
 from raftkv.cli.options import combined, connect, endpoint_list
@@ -77,11 +77,13 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
     """Check the backup before a restore stops any member."""
     # The backup of a finished restore may be gone. Before an installation, the Secrets' files are missing.
     with suppress(click.ClickException, RaftkvError):
-        if not _why_not_restored(endpoints, restore_mark(restore_from, restore_at, restore_name)):
+        if not _why_not_restored(
+            endpoints, compute_restore_fingerprint(restore_from, restore_at, restore_name)
+        ):
             click.echo("The cluster was already restored from this backup")
             return
     try:
-        moment = None if restore_at in ("", "latest") else parse_moment(restore_at)
+        moment = None if restore_at in ("", "latest") else parse_time_or_age(restore_at)
         backup.verify(restore_from, moment=moment)
     except (BackupError, ValueError) as error:
         raise Failure(
@@ -97,7 +99,7 @@ def wait_for_restore(
     restore_from: str, restore_at: str, restore_name: str, endpoints: tuple[str, ...]
 ) -> None:
     """Wait until the restored cluster serves requests."""
-    mark = restore_mark(restore_from, restore_at, restore_name)
+    mark = compute_restore_fingerprint(restore_from, restore_at, restore_name)
     said = ""
     while reason := _why_not_restored(endpoints, mark):
         if reason != said:

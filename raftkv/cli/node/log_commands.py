@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from raftkv.base.text import counted
+from raftkv.base.text import format_count
 from raftkv.cli.output import printable
 from raftkv.client.encoding import field, read_field
 from raftkv.consensus.membership import decode_membership, encode_membership
@@ -118,7 +118,7 @@ def _words(command: Mapping[str, Any]) -> Iterator[str]:
         yield f"[{in_words([command['part']])}]"
     yield from (f"{name}={value}" for name, value in command.items() if type(value) is int and value)
     if "compares" in command:
-        yield f"if {counted(len(command['compares']), 'comparison')}"
+        yield f"if {format_count(len(command['compares']), 'comparison')}"
     for name in _NESTED:
         if command.get(name):
             yield f"{'' if name == 'commands' else name + ' '}[{in_words(command[name])}]"

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from raftkv.base.text import counted, size_text
+from raftkv.base.text import format_count, format_size
 from raftkv.cli.options import output_option
 from raftkv.cli.output import Failure, print_json, start_errors_reported
 
@@ -79,15 +79,15 @@ def verify(directory: Path, output: str) -> None:
 
 
 def _print_report(document: Mapping[str, Any]) -> None:
-    starts = counted(document["incarnation"], "time")
+    starts = format_count(document["incarnation"], "time")
     click.echo(f"node {document['node']}, cluster {document['cluster_id']}, started {starts}")
     sizes = (
-        f"{counted(document['batches'], 'batch', 'batches')}, {counted(document['records'], 'record')}, "
-        f"{size_text(document['total_bytes'])}"
+        f"{format_count(document['batches'], 'batch', 'batches')}, {format_count(document['records'], 'record')}, "
+        f"{format_size(document['total_bytes'])}"
     )
-    click.echo(f"{counted(document['segments'], 'segment')}, {sizes}")
+    click.echo(f"{format_count(document['segments'], 'segment')}, {sizes}")
     log = document["log"]
-    entries = counted(log["entries"], "entry", "entries")
+    entries = format_count(log["entries"], "entry", "entries")
     if log["entries"]:
         entries += f", {log['first_index']} to {log['last_index']}, the last of term {log['last_term']}"
     if log["begins_after_index"]:
@@ -98,11 +98,11 @@ def _print_report(document: Mapping[str, Any]) -> None:
         if snapshot["damage"] is not None:
             click.secho(f"a snapshot that can't be used: {snapshot['damage']}", fg="yellow")
             continue
-        size = f"{counted(snapshot['chunks'], 'chunk')}, {size_text(snapshot['size_bytes'])}"
+        size = f"{format_count(snapshot['chunks'], 'chunk')}, {format_size(snapshot['size_bytes'])}"
         use = "; a start restores it" if snapshot["used"] else ""
         click.echo(f"snapshot up to {snapshot['index']} of term {snapshot['term']}: {size}{use}")
     if document["torn_tail"]:
-        tail = f"{size_text(document['torn_tail_bytes'])} at the end were never acknowledged"
+        tail = f"{format_size(document['torn_tail_bytes'])} at the end were never acknowledged"
         click.echo(f"{tail}; the next start drops them: {document['torn_tail']}")
     if document["manifest_damage"]:
         click.secho(f"the next start replaces the manifest: {document['manifest_damage']}", fg="yellow")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.base.cluster_id import HEADER, SNAPSHOT_GROUP
+from raftkv.base.cluster_id import CLUSTER_HEADER, SNAPSHOT_GROUP_HEADER
 from raftkv.base.durations import Duration
 from raftkv.client.http.caller import Calls, Download
 from raftkv.client.requests import Consistency, Request, query_of
@@ -26,8 +26,8 @@ class AsyncSnapshotDownload:
     def __init__(self, download: Download) -> None:
         self.endpoint, self._response, self._data = download
         headers = self._response.headers
-        self.cluster_id = headers.get(HEADER.lower(), "")
-        self.group = headers.get(SNAPSHOT_GROUP.lower())
+        self.cluster_id = headers.get(CLUSTER_HEADER.lower(), "")
+        self.group = headers.get(SNAPSHOT_GROUP_HEADER.lower())
         keys = headers.get("raftkv-keys", "")
         self.keys = int(keys) if keys.isdecimal() else None
 
@@ -109,4 +109,4 @@ class AsyncSnapshots(Calls):
             NoQuorum: The cluster had no leader in time.
         """
         reply = await self._caller.call(Request("GET", "/v1/log", query_of(after=after)), timeout)
-        return LogExcerpt(reply.body, reply.endpoint, reply.headers.get(HEADER.lower(), ""))
+        return LogExcerpt(reply.body, reply.endpoint, reply.headers.get(CLUSTER_HEADER.lower(), ""))

@@ -10,8 +10,8 @@ from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from raftkv.base.cluster_id import KnownCluster
-from raftkv.base.durations import Duration, limit, seconds
+from raftkv.base.cluster_id import ClusterIdTracker
+from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.encoding import Key
 from raftkv.client.errors import Unreachable
 from raftkv.client.logs import logger
@@ -34,7 +34,7 @@ class LeaseCalls(Protocol):
     """The methods of the client that a kept lease needs."""
 
     @property
-    def _known_cluster(self) -> KnownCluster: ...
+    def _known_cluster(self) -> ClusterIdTracker: ...
 
     async def grant(
         self, ttl: Duration, *, key: Key | None = None, timeout: Duration | None = None
@@ -79,7 +79,7 @@ class AsyncKeptLease(Background):
         self._key = key
         self._survives_outages = survives_outages
         self._why_give_up = why_give_up
-        self.ttl_s = seconds(ttl)
+        self.ttl_s = to_seconds(ttl)
         self._lease: int | None = None
         # The id of the cluster that granted the lease.
         self._cluster_id = ""
@@ -157,7 +157,7 @@ class AsyncKeptLease(Background):
         Returns:
             True if it is lost or revoked, and False if it still lives after that time.
         """
-        timeout_s = limit(timeout)
+        timeout_s = to_timeout_s(timeout)
         if self._task is None or self._runtime.owns(self._task):
             return await self._changed.until(lambda: self._has_ended, timeout_s)
 

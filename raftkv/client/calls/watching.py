@@ -8,7 +8,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
-from raftkv.base.durations import Duration, limit
+from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.encoding import key_bytes, key_text, read_field
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
@@ -171,7 +171,7 @@ class AsyncWatch:
         async def receive() -> Event | None:
             return await anext(self._changes, None)
 
-        timeout_s = limit(timeout)
+        timeout_s = to_timeout_s(timeout)
         polling = self._polling = self._polling or self._runtime.spawn(receive())
         await wait_for(self._runtime, polling, timeout_s)
         try:

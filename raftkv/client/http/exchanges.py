@@ -12,9 +12,9 @@ from contextlib import closing, nullcontext
 from math import inf
 from typing import TypeVar
 
-from raftkv.base.cluster_id import HEADER as CLUSTER
-from raftkv.base.named_paths import is_stable, named_target
-from raftkv.base.packed_headers import PACKED
+from raftkv.base.cluster_id import CLUSTER_HEADER as CLUSTER
+from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
+from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import HEADER as CREDENTIALS
 from raftkv.client.http.endpoints import split_endpoint
@@ -44,7 +44,7 @@ _REJECTED_S = 1.0
 
 # The responses of a node have one of these headers.
 _CLUSTER = CLUSTER.lower()
-_PACKED = PACKED.lower()
+_PACKED = PACKED_HEADER.lower()
 
 # They are missing while a node waits for its cluster, and when it says that its port expects TLS. Then the
 # body is an error, the node's status, or the answer to a probe.
@@ -140,8 +140,8 @@ class Exchanges:
         _check_headers(request.headers)
         endpoint, prefix = split_endpoint(endpoint)
         place = nullcontext() if self._limits is None else self._limits.request(request, endpoint)
-        if not is_stable(request.path):
-            request = request._replace(path=named_target(request.path))
+        if not is_proxy_safe(request.path):
+            request = request._replace(path=move_names_to_query(request.path))
         if prefix:
             request = request._replace(path=prefix + request.path)
         self._check_open()

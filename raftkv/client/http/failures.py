@@ -11,7 +11,7 @@ This module is pure. Rules:
 
 from __future__ import annotations
 
-from raftkv.base.cluster_id import REFUSED
+from raftkv.base.cluster_id import WRONG_CLUSTER_STATUS
 from raftkv.client.errors import UNFIT_STATUSES, BadAnswer, StaleConnection, Unreachable
 from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.requests import Request
@@ -37,7 +37,7 @@ from raftkv.errors import (
 _MAX_REFUSED_ROUNDS = 4
 
 # After these statuses, another node may succeed, or the same node later.
-_RETRYABLE_STATUSES = frozenset({REFUSED, 408, 429, 502, 503, 504})
+_RETRYABLE_STATUSES = frozenset({WRONG_CLUSTER_STATUS, 408, 429, 502, 503, 504})
 
 # Errors with these statuses are results of the state machine.
 _RESULT_STATUSES = frozenset({404, 409, 410, 412, 422})
@@ -129,7 +129,7 @@ class Failures:
 
 
 def is_from_other_cluster(error: RaftkvError) -> bool:
-    return error.status == REFUSED and not isinstance(error, BadAnswer | Unreachable)
+    return error.status == WRONG_CLUSTER_STATUS and not isinstance(error, BadAnswer | Unreachable)
 
 
 def is_unavailable(error: RaftkvError) -> bool:

@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator
 from contextlib import closing, suppress
 from functools import partial
 
-from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, KnownCluster
-from raftkv.base.packed_headers import PREFER, PREFERENCE, unpack
+from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, MEMBERS_HEADER, ClusterIdTracker
+from raftkv.base.packed_headers import PACKED_PREFERENCE, PREFER_HEADER, unpack_headers
 from raftkv.client.errors import MAYBE_DONE, StaleConnection, Unreachable, foreign_answer
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.attempts import Attempt
@@ -41,9 +41,9 @@ from raftkv.client.requests import Reply, Request, read_error
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, WrongCluster
 
-_HEADER = HEADER.lower()
-_FORWARDED = FORWARDED.lower()
-_MEMBERS = MEMBERS.lower()
+_HEADER = CLUSTER_HEADER.lower()
+_FORWARDED = FORWARDED_HEADER.lower()
+_MEMBERS = MEMBERS_HEADER.lower()
 
 # A node answers this without a quorum. A proxy that only passes on the API might turn away ``/livez``.
 _CHECK = Request("GET", "/v1/cluster")
@@ -73,7 +73,7 @@ class Sender:
         self.runtime = runtime
         self.endpoints = endpoints
         self.credentials = credentials
-        self.cluster = KnownCluster()
+        self.cluster = ClusterIdTracker()
         self.availability = Availability()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.exchange, is_on=learn)
         self.limits = Limits(runtime, self.discovery.group_of)
@@ -83,7 +83,7 @@ class Sender:
 
     def reopen(self) -> None:
         """Accepts calls again after ``close``. They may reach a new cluster, as in a program's next test."""
-        self.cluster = KnownCluster()
+        self.cluster = ClusterIdTracker()
         self.discovery.reopen()
         self._exchanges.reopen()
         self.sockets.reopen()
@@ -109,7 +109,11 @@ class Sender:
                 return await self.finish(moved.call, began_at, attempt)
         except (NotSent, NoReply) as failure:
             return _error_of(failure, request, endpoint)
-        if not asked_for and reply.status < 500 and not self.cluster.hear(reply.headers.get(_HEADER, "")):
+        if (
+            not asked_for
+            and reply.status < 500
+            and not self.cluster.pin_or_verify(reply.headers.get(_HEADER, ""))
+        ):
             outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
             return WrongCluster(
                 f"{endpoint} belongs to another cluster than the first node that answered", outcome=outcome
@@ -198,16 +202,16 @@ class Sender:
             self.endpoints.failed(endpoint, error)
             raise
         self.endpoints.answered(endpoint)
-        return Reply(endpoint, status, unpack(headers), body)
+        return Reply(endpoint, status, unpack_headers(headers), body)
 
     def _addressed(self, request: Request, endpoint: str) -> Request:
         if allowed_endpoints.current is not None:
             allowed_endpoints.check(endpoint)
-        headers = {**self.credentials.headers(), **request.headers, PREFER: PREFERENCE}
+        headers = {**self.credentials.headers(), **request.headers, PREFER_HEADER: PACKED_PREFERENCE}
         if request.key is not None:
             headers[IDEMPOTENCY_KEY] = request.key
         if self.cluster.id:
-            headers[HEADER] = self.cluster.id
+            headers[CLUSTER_HEADER] = self.cluster.id
         if self.endpoints.is_foreign(endpoint):
             # Behind a TCP load balancer, only a new connection can reach another server.
             headers["Connection"] = "close"
@@ -231,14 +235,14 @@ class Sender:
             raise _error_of(error, request, endpoint) from error
         self.endpoints.answered(endpoint)
         response = response._replace(
-            headers=unpack(response.headers), pieces=self._pieces(endpoint, response)
+            headers=unpack_headers(response.headers), pieces=self._pieces(endpoint, response)
         )
         if _FORWARDED in response.headers:
             self.discovery.note_forwarded()
         if response.status >= 300:
             with closing(response):
                 raise read_error(Reply(endpoint, response.status, response.headers, await response.read()))
-        if self.cluster.hear(response.headers.get(_HEADER, "")):
+        if self.cluster.pin_or_verify(response.headers.get(_HEADER, "")):
             self.discovery.note_members(endpoint, response.headers.get(_MEMBERS))
         return response
 

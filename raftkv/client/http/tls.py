@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftkv.base.tls_contexts import new_context
+from raftkv.base.tls_contexts import create_tls_context
 from raftkv.client.http.credentials import Stamp, stamp_of
 from raftkv.errors import BadRequest
 
@@ -77,7 +77,7 @@ class Tls:
 
     def _load(self) -> ssl.SSLContext:
         ca, cert, key = self._settings
-        context = new_context(ssl.SSLContext, ca)
+        context = create_tls_context(ssl.SSLContext, ca)
         if cert:
             context.load_cert_chain(cert, key or None, _no_password)
         return context

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, replace
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from raftkv.base.durations import Duration, limit, seconds
+from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.encoding import whole_number
 from raftkv.client.errors import BarrierBroken
@@ -96,7 +96,7 @@ class AsyncBarrier:
         self.parties = whole_number("parties", parties, MAX_PARTIES)
         self._runtime = runtime
         self._calls = calls
-        self._ttl_s = seconds(ttl)
+        self._ttl_s = to_seconds(ttl)
         self._prefix = prefix_of("barriers", name)
         self._state_key = f"{self._prefix}state"
         # The party has a lease only while it is a member.
@@ -120,7 +120,7 @@ class AsyncBarrier:
             RuntimeError: This object already waits. Use one object for each task or thread.
             RaftkvError: The cluster was unavailable. For the others, this party has died, unless they passed.
         """
-        timeout_s = limit(timeout)
+        timeout_s = to_timeout_s(timeout)
         if self._is_waiting:
             raise RuntimeError(f"this object already waits at {self}: use one object for each task")
         self._is_waiting = True

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from raftkv.base.durations import Duration
-from raftkv.base.signatures import signature_of
+from raftkv.base.signatures import get_signature
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership
@@ -127,7 +127,7 @@ def check_result(result: object) -> None:
 def accepts(function: Callable[..., object], count: int) -> bool:
     """Whether ``function`` can be called with ``count`` arguments."""
     try:
-        signature_of(function).bind(*range(count))
+        get_signature(function).bind(*range(count))
     except TypeError:
         return False
     return True
@@ -142,6 +142,6 @@ def check_function(function: Callable[..., object], *parameters: str, is_blockin
     if is_blocking and inspect.iscoroutinefunction(function):
         raise TypeError(f"Client needs a function like {expected}. For a coroutine function, use AsyncClient")
     try:
-        signature_of(function).bind(*parameters)
+        get_signature(function).bind(*parameters)
     except TypeError as error:
         raise TypeError(f"expected a function like {expected}, got {function!r}: {error}") from None

@@ -34,7 +34,7 @@ from contextlib import (
 from math import inf
 from typing import TypeVar
 
-from raftkv.base.durations import Duration, limit
+from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.atomic import AtomicCounter
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.runtime.interface import Runtime, Signal, Task, cut_short
@@ -89,7 +89,7 @@ class LifeCycle:
         """
         if self._is_stopped(is_main_loop):
             self._count_late_start()
-        grace_s = limit(grace)
+        grace_s = to_timeout_s(grace)
         activity = Activity(self.runtime, self.releases, inf if grace_s is None else grace_s)
         sigterm = self.stopping_on_sigterm() if is_main_loop else nullcontext()
         self._activities[activity] = is_main_loop
@@ -385,7 +385,7 @@ class Activity:
 
 def seconds_of_limit(time_limit: Duration | None) -> float | None:
     """Converts a user's ``time_limit`` to seconds. Raises ``ValueError`` if it is zero or invalid."""
-    if (limit_s := limit(time_limit)) == 0:
+    if (limit_s := to_timeout_s(time_limit)) == 0:
         raise ValueError("time_limit must be above zero, or None for no limit")
     return limit_s
 

@@ -17,7 +17,7 @@ from math import inf
 from types import TracebackType
 from typing import Self
 
-from raftkv.base.durations import Duration, limit, seconds
+from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, unless_lost
 from raftkv.client.calls.locks import acquired, proclamation
 from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
@@ -55,7 +55,7 @@ class Held:
         self._calls = calls
         self._spares = spares if value is None else None
         self._ttl = ttl
-        self._wait_s = limit(wait)
+        self._wait_s = to_timeout_s(wait)
         self._value = None if value is None else data_bytes(value)
         self._kept: AsyncKeptLease | None = None
         self._token: int | None = None
@@ -179,7 +179,7 @@ class Held:
 
     async def _wait(self, setbacks: Setbacks, timeout: Duration | None) -> int:
         runtime = self._caller.runtime
-        wait_s = limit(timeout) if self._wait_s is None else self._wait_s
+        wait_s = to_timeout_s(timeout) if self._wait_s is None else self._wait_s
         deadline = setbacks.deadline = inf if wait_s is None else runtime.time() + wait_s
         while True:
             try:
@@ -189,7 +189,7 @@ class Held:
             wait_s = None if wait_s is None else max(0.0, deadline - runtime.time())
 
     async def _acquire_once(self, setbacks: Setbacks, wait_s: float | None, timeout: Duration | None) -> int:
-        spare = None if self._spares is None else self._spares.take(self.name, seconds(self._ttl))
+        spare = None if self._spares is None else self._spares.take(self.name, to_seconds(self._ttl))
         if spare is not None:
             began_s = self._caller.runtime.time()
             try:

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from types import TracebackType
 from typing import Self, TypeVar
 
-from raftkv.base.durations import Duration, limit
+from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.results import Event
 from raftkv.client.runtime.interface import Task, wait_for
@@ -78,7 +78,7 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
 
     def _wait(self, timeout: Duration | None) -> Task[T]:
         step = self._started_step()
-        self._runner.run(wait_for(self._runner.runtime, step, limit(timeout)))
+        self._runner.run(wait_for(self._runner.runtime, step, to_timeout_s(timeout)))
         return step
 
     def _take(self) -> T:

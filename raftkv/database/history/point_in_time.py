@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from raftkv.base.moments import PINNED, as_text, parse_age, parse_moment
+from raftkv.base.timestamps import PINNED_PREFIX, format_rfc3339, parse_age, parse_time_or_age
 from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.state_machine.store.row import MAX_REVISION
 
@@ -53,14 +53,16 @@ class PointInTime(Struct, frozen=True, array_like=True):
         if _REVISION_RE.fullmatch(text):
             return PointInTime(revision=int(text))
         try:
-            if text.startswith(PINNED):
-                data = base64.urlsafe_b64decode(text.removeprefix(PINNED) + "==")
+            if text.startswith(PINNED_PREFIX):
+                data = base64.urlsafe_b64decode(text.removeprefix(PINNED_PREFIX) + "==")
                 return PointInTime(
                     *msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, HistoryPosition]])
                 )
             if (age := parse_age(text)) is not None:
                 return PointInTime(age_ms=min(age // _MS, 1 << 46)) if age else NOW
-            return PointInTime(max(0, (parse_moment(text, UTC) - datetime(1970, 1, 1, tzinfo=UTC)) // _MS))
+            return PointInTime(
+                max(0, (parse_time_or_age(text, UTC) - datetime(1970, 1, 1, tzinfo=UTC)) // _MS)
+            )
         except (ValueError, msgspec.DecodeError):
             raise BadRequest(
                 f"{text[:100]!r} is not a moment: give a time such as 2026-12-27T09:00:00Z, an age such as "
@@ -72,7 +74,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
         if self.revision is not None:
             return str(self.revision)
         data = msgspec.msgpack.encode((self.wall_ms, self.pins))
-        return PINNED + base64.urlsafe_b64encode(data).decode().rstrip("=")
+        return PINNED_PREFIX + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     def to_absolute_time(self, now_ms: int) -> PointInTime:
         """Returns the moment with its age converted to a time.
@@ -82,7 +84,9 @@ class PointInTime(Struct, frozen=True, array_like=True):
         if self.age_ms is not None and self.wall_ms is None:
             return PointInTime(max(0, now_ms - self.age_ms), age_ms=self.age_ms)
         if self.wall_ms is not None and not self.pins and self.wall_ms > now_ms + _MAX_CLOCK_SKEW_MS:
-            raise BadRequest(f"{as_text(self.wall_ms)} is in the future: it is {as_text(now_ms)} now")
+            raise BadRequest(
+                f"{format_rfc3339(self.wall_ms)} is in the future: it is {format_rfc3339(now_ms)} now"
+            )
         return self
 
 

@@ -14,8 +14,8 @@ from msgspec import Meta, Struct
 
 from raftkv.archive.archive import Archive
 from raftkv.archive.records import ChangeRecord, Former, Gap
-from raftkv.base.moments import as_text
 from raftkv.base.text import format_duration
+from raftkv.base.timestamps import format_rfc3339
 from raftkv.database.consistency import check_revision_applied
 from raftkv.database.history.point_in_time import (
     HistoryPosition,
@@ -290,7 +290,7 @@ class HistoryReader:
 
     def _history_lost_error(self) -> RevisionCompacted:
         return RevisionCompacted(
-            f"the history begins at {as_text(self._group_removed_ms)}, when a group was removed or replaced: that "
+            f"the history begins at {format_rfc3339(self._group_removed_ms)}, when a group was removed or replaced: that "
             "group had a part of the earlier changes"
         )
 

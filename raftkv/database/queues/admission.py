@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.database.types import Quota
 from raftkv.errors import QuotaExceeded
 from raftkv.state_machine.store.store import Store
@@ -55,8 +55,8 @@ class JobAdmissionControl:
         """The error for a put that isn't admitted."""
         quota = self._quota
         return QuotaExceeded(
-            f"no job was added: the store holds {size_text(self._used_bytes)}, and new jobs fill it only to "
-            f"{_JOB_QUOTA_FRACTION:.0%} of its quota of {size_text(quota.limit_bytes)}. Let workers catch up, delete "
+            f"no job was added: the store holds {format_size(self._used_bytes)}, and new jobs fill it only to "
+            f"{_JOB_QUOTA_FRACTION:.0%} of its quota of {format_size(quota.limit_bytes)}. Let workers catch up, delete "
             f"jobs or keys, or {quota.increase_hint}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )

@@ -9,7 +9,7 @@ from datetime import datetime
 from itertools import accumulate
 from typing import NamedTuple
 
-from raftkv.base.queues import MAX_PRIORITY, encodable
+from raftkv.base.queues import MAX_PRIORITY, escape_surrogates
 from raftkv.state_machine.commands.operations import MAX_NUMBER
 
 # The message after an error's type, in ``TYPE: MESSAGE`` or ``TYPE(MESSAGE)``.
@@ -56,9 +56,9 @@ class FailureRecord(NamedTuple):
         try:
             fields = FailureRecord()._asdict() | json.loads(value)
             return FailureRecord(
-                encodable(str(fields["error"])),
-                encodable(str(fields["traceback"])),
-                encodable(str(fields["worker"])),
+                escape_surrogates(str(fields["error"])),
+                escape_surrogates(str(fields["traceback"])),
+                escape_surrogates(str(fields["worker"])),
                 _normalize_timestamp(fields["started"]),
                 _normalize_timestamp(fields["time"]),
                 max(0, min(MAX_NUMBER, int(fields["attempts"]))),

@@ -18,11 +18,11 @@ from hashlib import sha256
 from math import inf
 from typing import Any, TypeVar
 
-from raftkv.api.extension import ClientPort
+from raftkv.api.extension import ClientPortContext
 from raftkv.api.http.admission import count_request
-from raftkv.api.http.allowance import ITEM_BYTES, SMALL_BYTES, Allowance
 from raftkv.api.http.audit import AuditRecord
-from raftkv.api.http.events import SharedEvents
+from raftkv.api.http.events import EventCache
+from raftkv.api.http.memory_reservation import ITEM_BYTES, SMALL_BYTES, MemoryReservation
 from raftkv.database import Database
 from raftkv.database.auth.sessions import looks_like_token
 from raftkv.database.auth.usage import UsageLimiter
@@ -70,7 +70,7 @@ class RpcMethod:
     - ``is_read``: the method changes nothing.
     - ``allows_anonymous``: it needs no credentials.
     - ``reports_status``: it shows the state of the node or its cluster, even without a quorum.
-    - ``is_long_running``: it may take any time. Its handler must not raise ``MustWait``.
+    - ``is_long_running``: it may take any time. Its handler must not raise ``MemoryUnavailable``.
     - ``is_probe``: it doesn't use the store, and isn't audited.
     - ``has_large_request``: it waits, but its request may be large, so its handler calls ``release_request_memory`` first.
     """
@@ -124,20 +124,20 @@ def rpc_method(name: str, *paths: str, **options: bool) -> Callable[[Handler], H
 class ServerContext:
     """What the calls of one node share. Its ``database`` checks no user's permissions."""
 
-    def __init__(self, port: ClientPort) -> None:
+    def __init__(self, port: ClientPortContext) -> None:
         self.database = port.database
         self.service = port.database.service
         self.limits = port.limits
-        self.logins = port.logins
-        self.traffic = port.traffic
+        self.logins = port.authenticator
+        self.traffic = port.request_metrics
         self.audit = port.audit
-        self.budget = port.clients.budget
+        self.budget = port.connections.budget
         self.cluster_id = derive_etcd_id(self.service.cluster_id)
         self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
         self.max_message_bytes = self.limits.max_request_bytes + _OVERHEAD_BYTES
         # This limit keeps an incomplete message small, however long its stream stays open.
         self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _FIELDS_BYTES
-        self.event_cache = SharedEvents[bytes]()
+        self.event_cache = EventCache[bytes]()
         # ``full_scan_semaphore`` limits how many calls read the whole store at the same time.
         self.full_scan_semaphore = asyncio.Semaphore(self.limits.max_backups)
         self.health_watch_count = 0
@@ -212,7 +212,7 @@ class EtcdCall:
         self.context = context
         self.method = called
         self.connection = connection
-        self.reservation = Allowance(context.budget)
+        self.reservation = MemoryReservation(context.budget)
         is_long = called.has_small_requests or called.server_streaming
         self.max_message_bytes = context.max_stream_message_bytes if is_long else context.max_message_bytes
         self.requests: deque[bytes] = deque()
@@ -240,18 +240,18 @@ class EtcdCall:
         return (is_anonymous and database.accounts.auth_required) or database.sharding.shards is not None
 
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
-        """Write the call, with its ``operation``, to the audit log if there is one, and tell ``Activity``."""
+        """Write the call, with its ``operation``, to the audit log if there is one, and tell ``RequestStats``."""
         audit = self.context.audit
-        activity = self.context.traffic.activity
+        activity = self.context.traffic.stats
         called = self.method
-        weight = activity.weigh(self.started_s)
+        weight = activity.sample_request(self.started_s)
         if (audit is not None or weight is not None) and not called.is_probe:
             record = self._make_audit_record(error)
             status = 200 if error is None else error.status
             if audit is not None:
                 audit.write(record, status, error)
             if weight is not None:
-                activity.note(
+                activity.record_request(
                     record,
                     weight,
                     address=self.connection.client,
@@ -260,7 +260,7 @@ class EtcdCall:
                     key=None,
                     status=status,
                     is_read=called.is_read,
-                    waits=called.is_long_running or called.server_streaming,
+                    is_long_running=called.is_long_running or called.server_streaming,
                 )
         self.operation = None
         self.audit_query = ""
@@ -274,28 +274,28 @@ class EtcdCall:
 
         # The age of a stream says nothing about one of its messages.
         if not self.method.client_streaming:
-            record.began_s = self.started_s
+            record.started_s = self.started_s
         if self.admitted_s:
             record.phases = (("login", self.admitted_s),)
         return record
 
     # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
 
-    def depend_on_accounts(self) -> bool:
+    def needs_account_lookup(self) -> bool:
         # A call for data waits whatever its token is, so that it never reads a log that is partly applied.
         if not self.method.reports_status:
             return True
-        return self.context.logins.etcd_depends_on_accounts(self.token, self.connection.transport)
+        return self.context.logins.etcd_needs_account_lookup(self.token, self.connection.transport)
 
-    def may_be_new(self) -> bool:
+    def may_be_newly_created(self) -> bool:
         if self.token:
             return looks_like_token(self.token.removeprefix("Bearer "))
-        return self.context.logins.etcd_depends_on_accounts(self.token, self.connection.transport)
+        return self.context.logins.etcd_needs_account_lookup(self.token, self.connection.transport)
 
-    async def find_user(self, deadline: float) -> UserDatabase:
+    async def authenticate(self, deadline: float) -> UserDatabase:
         """Returns the database of the user that the token names, or else the client's certificate."""
         if self.token:
-            database = await self.context.logins.of_etcd_token(self.token, deadline)
+            database = await self.context.logins.authenticate_etcd_token(self.token, deadline)
         else:
             database = self._authenticate_certificate()
         self.database = database
@@ -305,7 +305,7 @@ class EtcdCall:
         if self.connection.transport is None:
             raise ConnectionResetError("the client is gone")
         try:
-            database = self.context.logins.of_certificate(self.connection.transport)
+            database = self.context.logins.authenticate_certificate(self.connection.transport)
         except Unauthenticated as error:
             # For etcd, such a certificate names a user without permissions.
             raise PermissionDenied(error.detail) from None
@@ -320,8 +320,8 @@ class EtcdCall:
             return
         self.requests.append(request)
         if self.method.client_streaming:
-            self.reservation.count_received(len(request) + _MESSAGE_OVERHEAD_BYTES)
-            most_bytes = SMALL_BYTES if self.context.budget.is_used_up else _MAX_WAITING_BYTES
+            self.reservation.add_received_bytes(len(request) + _MESSAGE_OVERHEAD_BYTES)
+            most_bytes = SMALL_BYTES if self.context.budget.is_exhausted else _MAX_WAITING_BYTES
             if self.reservation.received_bytes > min(most_bytes, self.max_waiting_bytes):
                 self.abort(
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
@@ -370,7 +370,7 @@ class EtcdCall:
         data = self.requests.popleft()
         is_stream = self.method.client_streaming
         if is_stream:
-            self.reservation.count_received(-len(data) - _MESSAGE_OVERHEAD_BYTES)
+            self.reservation.add_received_bytes(-len(data) - _MESSAGE_OVERHEAD_BYTES)
         if self.is_compressed:
             data = self.decompress(data)
         self.request_bytes = len(data)
@@ -434,19 +434,19 @@ class EtcdCall:
 
     def count_response_memory(self, items: int, size_bytes: int) -> None:
         """Counts more keys and bytes of the next response towards the byte budget."""
-        self.reservation.count_response(size_bytes + items * ITEM_BYTES)
+        self.reservation.add_response_bytes(size_bytes + items * ITEM_BYTES)
 
     def charge_response_memory(self, items: int, size_bytes: int) -> None:
         """Counts keys and bytes like ``count_response_memory``, and raises an error if there is no memory for them."""
-        self.reservation.count_response(size_bytes + items * ITEM_BYTES)
-        if self.context.budget.is_used_up and self._is_response_large:
+        self.reservation.add_response_bytes(size_bytes + items * ITEM_BYTES)
+        if self.context.budget.is_exhausted and self._is_response_large:
             if self.reservation.response_bytes > self.context.limits.max_buffer_bytes // 2:
                 text = (
                     "raftkv: the response needs too much memory, for its number of keys or for values that "
                     "have been replaced: read in pages (limit), or raise --max-buffer-bytes"
                 )
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
-            self.context.budget.check()
+            self.context.budget.check_capacity()
 
     def get_row_tracker(self) -> RowMemoryTracker:
         """Returns the counter for the memory of the ranges that the call reads."""
@@ -459,9 +459,9 @@ class EtcdCall:
         """Raises an error if other requests have left no memory for the response to an applied write."""
         budget = self.context.budget
         if (
-            budget.is_used_up
+            budget.is_exhausted
             and self._is_response_large
-            and budget.is_used_up_without(self.reservation.response_bytes)
+            and budget.is_exhausted_without(self.reservation.response_bytes)
         ):
             text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
             raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
@@ -483,7 +483,7 @@ class EtcdCall:
         """Releases all memory except that of the request, before the handler is called again."""
         received_bytes = self.reservation.received_bytes
         self.release_memory()
-        self.reservation.count_received(received_bytes)
+        self.reservation.add_received_bytes(received_bytes)
 
     @property
     def is_chunked(self) -> bool:
@@ -517,7 +517,7 @@ class EtcdCall:
 
     async def send_encoded(self, pieces: Sequence[Chunk]) -> None:
         await self.write(pieces)
-        self.reservation.count_response(-self.reservation.response_bytes)
+        self.reservation.add_response_bytes(-self.reservation.response_bytes)
 
     async def write(self, pieces: Sequence[Chunk]) -> None:
         """Writes one encoded message, as fast as the client reads. Raises ConnectionError if it is gone."""

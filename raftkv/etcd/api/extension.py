@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from raftkv.api.extension import ClientPort
-from raftkv.api.http.exchange import Exchange
+from raftkv.api.extension import ClientPortContext
+from raftkv.api.http.exchange import HttpExchange
 from raftkv.base.logs import get_logger
 from raftkv.errors import install_advice
 
@@ -26,9 +26,9 @@ _PATH_RE = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 
 
 class EtcdApi:
-    """An ``api.extension.Extension``: the JSON gateway, and gRPC."""
+    """An ``api.extension.ApiExtension``: the JSON gateway, and gRPC."""
 
-    def __init__(self, port: ClientPort) -> None:
+    def __init__(self, port: ClientPortContext) -> None:
         # This is None until the first request.
         self.gateway: JsonGateway | None = None
         self._port = port
@@ -37,16 +37,16 @@ class EtcdApi:
     def has_path(self, path: str) -> bool:
         return _PATH_RE.match(path) is not None
 
-    async def handle(self, exchange: Exchange) -> web.StreamResponse:
+    async def handle(self, exchange: HttpExchange) -> web.StreamResponse:
         return await (self.gateway or await self._load_gateway()).handle(exchange)
 
-    async def http2(self, client: str) -> asyncio.Protocol | None:
+    async def create_http2_protocol(self, client: str) -> asyncio.Protocol | None:
         gateway = self.gateway or await self._load_gateway()
         if not _has_grpc():
             return None
         from raftkv.etcd.api.grpc import GrpcConnection  # noqa: PLC0415 - optional
 
-        return GrpcConnection(gateway.server, self._port.clients, client)
+        return GrpcConnection(gateway.server, self._port.connections, client)
 
     def drain(self) -> None:
         if self.gateway is not None:

@@ -15,9 +15,9 @@ from http import HTTPStatus
 import msgspec
 from aiohttp import WSMsgType, web
 
-from raftkv.api.extension import ClientPort
-from raftkv.api.http.exchange import Exchange, is_handshake
-from raftkv.api.http.formats import check_document_type
+from raftkv.api.extension import ClientPortContext
+from raftkv.api.http.exchange import HttpExchange, is_websocket_handshake
+from raftkv.api.http.formats import check_body_media_type
 from raftkv.base.logs import get_logger
 from raftkv.database.etcd.alarms import ALARM_NAMES
 from raftkv.database.large_requests import LARGE_BYTES
@@ -40,24 +40,24 @@ _READ_BYTES = 8 << 10
 
 
 class JsonGateway:
-    def __init__(self, port: ClientPort) -> None:
+    def __init__(self, port: ClientPortContext) -> None:
         self.server = EtcdServer(port)
         self._origin_check = port.origin_check
 
-    async def handle(self, exchange: Exchange) -> web.StreamResponse:
+    async def handle(self, exchange: HttpExchange) -> web.StreamResponse:
         http = exchange.http
         path = exchange.http.rel_url.raw_path
         try:
             self._origin_check.check(http)
             if http.method == "POST":
-                check_document_type(http.headers)
+                check_body_media_type(http.headers)
         except RaftkvError as error:
             exchange.error = status = to_grpc_error(error)
             return _make_error_response(status)
         if http.method == "OPTIONS":
-            return self._origin_check.preflight(http.headers).over_http()
+            return self._origin_check.handle_preflight(http.headers).to_aiohttp()
         if path in ("/version", "/health"):
-            exchange.record.is_written = True
+            exchange.audit_record.is_written = True
             return (
                 await self._handle_probe(http)
                 if http.method in ("GET", "HEAD")
@@ -74,7 +74,7 @@ class JsonGateway:
             return _make_text_response(405, Allow="POST")
 
         # The call writes an audit record of its own.
-        exchange.record.is_written = True
+        exchange.audit_record.is_written = True
         kind = _WebSocketCall if is_socket else _HttpCall
         return await kind(self.server, method, exchange).serve()
 
@@ -112,7 +112,7 @@ class _HttpCall(EtcdCall):
     # This ends each message in a stream.
     _message_suffix = b"}\n"
 
-    def __init__(self, server: EtcdServer, method: RpcMethod, exchange: Exchange) -> None:
+    def __init__(self, server: EtcdServer, method: RpcMethod, exchange: HttpExchange) -> None:
         super().__init__(server.context, method, exchange.connection)
         http = exchange.http
         self.token = http.headers.get("Authorization", "")
@@ -156,13 +156,13 @@ class _HttpCall(EtcdCall):
         task = asyncio.current_task()
         connection.may_pause = self.method.is_long_running
         if self.method.is_long_running or self.method.server_streaming:
-            connection.when_lost.add(task)
-            if connection.has_ended:
+            connection.tasks_to_cancel.add(task)
+            if connection.is_abandoned:
                 self.abort(GrpcError(StatusCode.CANCELED, "context canceled"))
         try:
             await self._server.run_call(self)
         finally:
-            connection.when_lost.discard(task)
+            connection.tasks_to_cancel.discard(task)
             connection.is_watcher = connection.may_pause = False
             reading.cancel()
             await asyncio.wait([reading])
@@ -188,11 +188,11 @@ class _HttpCall(EtcdCall):
         http = self._http_request
         body = JsonStreamSplitter()
         is_stream = self.method.client_streaming
-        self._exchange.ask_for_body()
+        self._exchange.send_100_continue()
         most_bytes = _READ_BYTES
         while piece := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
             if http.content.is_eof():
-                self.connection.stay_paused()
+                self.connection.keep_reading_paused()
             if is_stream:
                 for request in body.feed(piece):
                     self.feed_request(request)
@@ -205,13 +205,13 @@ class _HttpCall(EtcdCall):
                     (http.content_length or len(body.buffer)) * 3 // 4, self.max_message_bytes
                 )
             if len(body.buffer) > most_bytes and not self.method.has_small_requests:
-                self._exchange.allowance.hold(len(body.buffer) - most_bytes)
+                self._exchange.memory.charge_bytes(len(body.buffer) - most_bytes)
                 most_bytes = len(body.buffer)
         if body.buffer.strip() or not is_stream:
             self.feed_request(bytes(body.buffer))
 
     def release_request_memory(self) -> None:
-        self._exchange.allowance.release_held()
+        self._exchange.memory.release_charged_bytes()
 
     async def write(self, pieces: Sequence[Chunk]) -> None:
         await super().write(
@@ -230,9 +230,9 @@ class _HttpCall(EtcdCall):
             self._stream = web.StreamResponse(headers=_JSON_HEADERS | {"X-Accel-Buffering": "no"})
             if not self.method.server_streaming:
                 self._stream.content_length = sum(map(len, pieces)) + left_bytes
-            await self._exchange.begin(self._stream)
+            await self._exchange.send_headers(self._stream)
         if self.method.server_streaming:
-            await self._exchange.write_chunk(self._stream, pieces, left_bytes, has_begun=has_begun)
+            await self._exchange.write_chunk(self._stream, pieces, left_bytes, is_continuation=has_begun)
         else:
             await self._stream.write(b"".join(pieces))
 
@@ -248,9 +248,9 @@ class _WebSocketCall(_HttpCall):
         # The body may be twice as large as a message, because base64 enlarges its keys and values.
         most_bytes = 2 * self.max_message_bytes
         self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
-        if not is_handshake(self._http_request, self._socket):
+        if not is_websocket_handshake(self._http_request, self._socket):
             return _make_text_response(400)
-        await self._exchange.begin(self._socket)
+        await self._exchange.send_headers(self._socket)
         self.connection.is_watcher = self.connection.is_websocket = True
         await self._run_call()
         with suppress(ConnectionError):
@@ -276,8 +276,8 @@ class _WebSocketCall(_HttpCall):
             # aiohttp only sends whole messages, so the frames are written here. Each part is a frame of its
             # own, because aiohttp may send a pong at any time.
             head = _make_frame_header(size_bytes, is_first=not has_begun, is_last=not left_bytes)
-            self.connection.open_transport().writelines([head, *pieces])
-            await self.connection.until_writable()
+            self.connection.require_open_transport().writelines([head, *pieces])
+            await self.connection.wait_until_writable()
 
 
 def _make_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> bytes:

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import ngh2
 
-from raftkv.api.http.connection_limits import MIN_STALL_S, Clients
+from raftkv.api.http.connection_limits import MIN_STALL_S, ConnectionRegistry
 from raftkv.database.auth.usage import UsageLimiter
 from raftkv.database.large_requests import TimeSlicer, call_in_batches
 from raftkv.errors import Outcome, Overloaded
@@ -63,12 +63,12 @@ _CONFIGURATION = ngh2.Configuration(
 class GrpcConnection(asyncio.Protocol):
     """The ``connection_limits.ClientConnection`` of a gRPC client. ``client`` is the client's address.
 
-    As in etcd, it may be idle for any time, unless other clients need room (``Clients.make_room``).
+    As in etcd, it may be idle for any time, unless other clients need room (``ConnectionRegistry.evict_idle_connections``).
     """
 
     has_sent_nothing = is_watcher = lacks_certificate = False
 
-    def __init__(self, server: EtcdServer, clients: Clients, client: str) -> None:
+    def __init__(self, server: EtcdServer, clients: ConnectionRegistry, client: str) -> None:
         self.client = client
         self.transport: Any = None
         self.unread_bytes = 0
@@ -88,16 +88,16 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
-        self._clients.opened(self, transport)
+        self._clients.register(self, transport)
         self.http2.initiate_connection(_SETTINGS)
         self.http2.set_local_window_size(_WINDOW_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        self._clients.closed(self)
+        self._clients.unregister(self)
         if self.usage is not None:
             self.usage.on_disconnect(self)
-        self._clients.clean_up_soon(self.cut_short)
+        self._clients.schedule_cleanup(self.cancel_for_shutdown)
 
     # -- reading -------------------------------------------------------------------------------------------
 
@@ -159,7 +159,9 @@ class GrpcConnection(asyncio.Protocol):
             self._reject_stream(
                 stream, GrpcError(StatusCode.UNIMPLEMENTED, f"unknown method {name} for service {service}")
             )
-        elif server.context.budget.is_used_up and (len(self.calls) >= _GUARANTEED_CALLS or self.unread_bytes):
+        elif server.context.budget.is_exhausted and (
+            len(self.calls) >= _GUARANTEED_CALLS or self.unread_bytes
+        ):
             self._reject_stream(stream, GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
         else:
             call = self.calls[stream] = _GrpcCall(server.context, method, self)
@@ -170,7 +172,7 @@ class GrpcConnection(asyncio.Protocol):
             call.needs_leader = headers.get(b"hasleader") == b"true"
             call.is_compressed = headers.get(b"grpc-encoding") == b"gzip"
             if not method.is_long_running:
-                call.reservation.count_received(_CALL_BYTES)
+                call.reservation.add_received_bytes(_CALL_BYTES)
             server.start_call(call)
 
     def _reject_stream(self, stream: int, error: GrpcError) -> None:
@@ -207,10 +209,10 @@ class GrpcConnection(asyncio.Protocol):
 
     def count_unread(self) -> None:
         if self.transport is not None and not self.transport.is_closing():
-            self._clients.count(self, self.queued_bytes + self.transport.get_write_buffer_size())
+            self._clients.set_unread_bytes(self, self.queued_bytes + self.transport.get_write_buffer_size())
 
     def note_progress(self) -> None:
-        self._clients.note_progress(self)
+        self._clients.record_read_progress(self)
 
     def pause_writing(self) -> None:
         self._is_paused = True
@@ -243,16 +245,16 @@ class GrpcConnection(asyncio.Protocol):
             self.http2.send_goaway()
         self._flush()
 
-    def close_idle(self) -> bool:
+    def close_if_idle(self) -> bool:
         if self.transport is None or self.unused_since_s is None:
             return False
         self.drain()
         self.transport.close()
         return True
 
-    close_unused = close_idle
+    close_if_unused = close_if_idle
 
-    def cut_short(self) -> None:
+    def cancel_for_shutdown(self) -> None:
         call_in_batches(_GrpcCall.cancel, self.calls.values())
 
 
@@ -270,7 +272,7 @@ class _GrpcCall(EtcdCall):
 
     def release_request_memory(self) -> None:
         self._partial_message = None
-        self.reservation.count_received(-self.reservation.received_bytes)
+        self.reservation.add_received_bytes(-self.reservation.received_bytes)
 
     def on_data_received(self, data: bytes, *, is_last: bool) -> None:
         if self.failure is None and not self.is_half_closed:
@@ -308,8 +310,8 @@ class _GrpcCall(EtcdCall):
     def _charge_request_memory(self, size_bytes: int) -> None:
         counted_bytes = self.reservation.received_bytes
         if size_bytes > max(counted_bytes, _CALL_BYTES) and not self.method.has_small_requests:
-            self.context.budget.check()
-            self.reservation.count_received(size_bytes - counted_bytes)
+            self.context.budget.check_capacity()
+            self.reservation.add_received_bytes(size_bytes - counted_bytes)
 
     def decompress(self, request: bytes) -> bytes:
         if type(request) is not _GzippedRequest:
@@ -385,7 +387,9 @@ class _GrpcCall(EtcdCall):
                     while http2.queued_body_size(self.stream_id) >= left_bytes:
                         await self.wait()
                     return
-            is_in_the_way = budget.is_used_up or (budget.is_awaited and self.reservation.reserved_bytes > 0)
+            is_in_the_way = budget.is_exhausted or (
+                budget.has_waiters and self.reservation.reserved_bytes > 0
+            )
             if not self.paused_bytes and (is_in_the_way or self.context.time() >= end_s):
                 # Go's client resumes after this code.
                 http2.reset_stream(self.stream_id, ngh2.ErrorCode.INTERNAL_ERROR)

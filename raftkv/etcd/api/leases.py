@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.api.http.allowance import ITEM_BYTES
+from raftkv.api.http.memory_reservation import ITEM_BYTES
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import NoSuchLease
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
@@ -41,7 +41,7 @@ async def revoke_lease(call: EtcdCall, request: Message) -> Fields:
     return {"header": call.make_header(revoked.revision)}
 
 
-@rpc_method("etcdserverpb.Lease.LeaseKeepAlive", "lease/keepalive", waits=True)
+@rpc_method("etcdserverpb.Lease.LeaseKeepAlive", "lease/keepalive", is_long_running=True)
 async def keep_alive(call: EtcdCall) -> None:
     async def renew(lease: int) -> Fields:
         try:

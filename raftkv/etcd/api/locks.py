@@ -44,7 +44,7 @@ _DEFAULT_TTL_MS = 60_000
 _RETRY_S = 0.2
 
 
-@rpc_method("v3lockpb.Lock.Lock", "lock/lock", waits=True)
+@rpc_method("v3lockpb.Lock.Lock", "lock/lock", is_long_running=True)
 async def lock(call: EtcdCall, request: Message) -> Fields:
     key, _ = await _acquire(call, request.name, request.lease, None)
     return {"header": call.make_header(), "key": to_client_key(key)}
@@ -56,7 +56,9 @@ async def unlock(call: EtcdCall, request: Message) -> Fields:
     return {"header": call.make_header(deleted.revision)}
 
 
-@rpc_method("v3electionpb.Election.Campaign", "election/campaign", waits=True, has_large_request=True)
+@rpc_method(
+    "v3electionpb.Election.Campaign", "election/campaign", is_long_running=True, has_large_request=True
+)
 async def campaign(call: EtcdCall, request: Message) -> Fields:
     name = request.name
     acquiring = _acquire(call, request.name, request.lease, request.value)
@@ -95,7 +97,7 @@ async def get_leader(call: EtcdCall, request: Message) -> Fields:
     return {"header": call.make_header(revision), "kv": make_key_value(*leader)}
 
 
-@rpc_method("v3electionpb.Election.Observe", "election/observe", is_read=True, waits=True)
+@rpc_method("v3electionpb.Election.Observe", "election/observe", is_read=True, is_long_running=True)
 async def observe(call: EtcdCall, request: Message) -> None:
     """Sends each leader, and each value that it proclaims.
 
@@ -243,7 +245,7 @@ async def _send_leader_if_changed(
             seen, size_bytes = (leader[0], leader[1].mod_revision), len(leader[1].value)
             if seen == before:
                 return seen
-            if call.reservation.maybe_reserve(size_bytes):
+            if call.reservation.try_reserve(size_bytes):
                 # The observer keeps the value and its encoded message.
                 call.unsent_bytes = 2 * size_bytes
                 await call.send({"header": call.make_header(query.revision), "kv": make_key_value(*leader)})

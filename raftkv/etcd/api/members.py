@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from secrets import token_hex
 
-from raftkv.api.admin.members import peer_address
+from raftkv.api.admin.members import parse_peer_address
 from raftkv.consensus.types import AddLearner, MembershipChange, Move, NodeId, Promote, Remove
 from raftkv.errors import BadRequest
 from raftkv.etcd.api.calls import EtcdCall, derive_etcd_id, rpc_method
@@ -97,7 +97,7 @@ async def _resolve_member_id(call: EtcdCall, number: int) -> NodeId:
 def _parse_peer_address(request: Message) -> str:
     try:
         (url,) = request.peerURLs
-        return peer_address(url.partition("://")[2])
+        return parse_peer_address(url.partition("://")[2])
     except (ValueError, BadRequest):
         raise invalid_argument_error("given member URLs are invalid") from None
 

@@ -18,7 +18,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from raftkv.api.http.allowance import PAGE_BYTES, SMALL_BYTES
+from raftkv.api.http.memory_reservation import PAGE_BYTES, SMALL_BYTES
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer, wait_for_time_slice
 from raftkv.database.watching import Change, CompactedError, Watch
 from raftkv.errors import PermissionDenied, RaftkvError, TimedOut, TooManyRequests, Unauthenticated, UserLimit
@@ -62,7 +62,7 @@ _MAX_BLOCKED_S = 30.0
 _RETRY_S = 0.5
 
 
-@rpc_method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
+@rpc_method("etcdserverpb.Watch.Watch", "watch", is_read=True, is_long_running=True)
 async def watch(call: EtcdCall) -> None:
     with closing(_WatchStream(call)) as stream:
         await stream.run()
@@ -332,10 +332,10 @@ class _WatchStream:
             await wait_for_time_slice()
         if (
             total_bytes > SMALL_BYTES
-            and _event_cache_key(call, changes[0], with_previous) not in context.events
+            and _event_cache_key(call, changes[0], with_previous) not in context.event_cache
         ):
             await call.reservation.wait_and_reserve(min(total_bytes, PAGE_BYTES))
-        while total_bytes > _SMALL_BYTES and context.budget.is_used_up:
+        while total_bytes > _SMALL_BYTES and context.budget.is_exhausted:
             await asyncio.sleep(_POLL_S)
             await wait_for_time_slice()
         max_bytes = context.limits.max_request_bytes if watched.allows_fragments else float("inf")
@@ -402,7 +402,9 @@ def _encode_events(call: EtcdCall, changes: Sequence[Change], *, with_previous: 
         change = revision, key, old if with_previous else None, new
         name = _event_cache_key(call, change, with_previous)
         events.append(
-            call.context.events.get(name, partial(_encode_event, call, change), _estimate_event_bytes(change))
+            call.context.event_cache.get_or_create(
+                name, partial(_encode_event, call, change), _estimate_event_bytes(change)
+            )
         )
     return call.codec.separator.join(events)
 

@@ -1,6 +1,6 @@
 """How a node with ``--restore-from`` finds its cluster: it creates it from a backup, but only once.
 
-- The id of a cluster that a restore has created begins with a mark (``base/restore_mark.py``). So each
+- The id of a cluster that a restore has created begins with a mark (``base/restore_fingerprint.py``). So each
   member knows that the restore is done, even one that has joined later. A node without that data hears it
   from any member.
 - If no member has the mark any more, a receipt next to the backup (``backup/receipts.py``) or the data that a

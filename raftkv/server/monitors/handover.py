@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftkv.archive.archive import KEPT_SHARE, Archive
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.consensus.membership import promote_learner
 from raftkv.consensus.types import Membership, NodeId, RemovalBlocker
 from raftkv.replica.interfaces import PeerView
@@ -60,7 +60,7 @@ def find_removal_blocker(
         return None
     if not roomy:
         return RemovalBlocker(
-            f"no other working member has room for the history of {leaving} ({size_text(held.size_bytes)}). "
+            f"no other working member has room for the history of {leaving} ({format_size(held.size_bytes)}). "
             "Raise --archive-bytes on one of them, or free its disk, or use --force to give up that history",
             is_permanent=True,
         )

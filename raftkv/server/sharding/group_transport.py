@@ -27,7 +27,14 @@ from typing import Any
 
 import msgpack
 
-from raftkv.base.cluster_id import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
+from raftkv.base.cluster_id import (
+    FORWARDED_HEADER,
+    MOVED_HEADER,
+    NODE_TOKEN_HEADER,
+    RECEIVER_HEADER,
+    SENDER_HEADER,
+    WRONG_CLUSTER_STATUS,
+)
 from raftkv.client.errors import MAYBE_DONE
 from raftkv.client.http.credentials import HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
@@ -131,12 +138,12 @@ class HttpGroupTransport:
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
     ) -> GroupResponse:
-        is_call = FORWARDED not in request.headers
+        is_call = FORWARDED_HEADER not in request.headers
         if not is_call and (own := self._credentials.headers()):
             # Send all tokens, because the other node may know only one of them.
             known = (own, *self._credentials.alternatives())
             tokens = dict.fromkeys(each[AUTHORIZATION].partition(" ")[2] for each in known)
-            request = request._replace(headers={**request.headers, NODE_TOKEN: " ".join(tokens)})
+            request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: " ".join(tokens)})
         connections = self._rpc_pool if is_call else self._forwarding_pool
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried = sorted(nodes, key=lambda node: node.failed_s)
@@ -234,7 +241,7 @@ class HttpGroupTransport:
         error = read_error(Reply(node.url, status, headers, body))
 
         # The response to a HEAD request has no body, so only its header says that the shard has moved.
-        if not body and MOVED in headers:
+        if not body and MOVED_HEADER in headers:
             error = ShardMoved("another group serves the shard")
         return GroupResponse(status, headers, _single_chunk_stream(body), lambda: None, error)
 
@@ -244,7 +251,9 @@ class HttpGroupTransport:
         """Send ``request``, and return the response if it comes from the node's group. Raises the same errors
         as ``GroupConnectionPool.send_request``.
         """
-        names = {SENDER: str(self.get_local_identity())} | ({RECEIVER: str(node.group)} if node.group else {})
+        names = {SENDER_HEADER: str(self.get_local_identity())} | (
+            {RECEIVER_HEADER: str(node.group)} if node.group else {}
+        )
         named = request._replace(headers={**request.headers, **names})
         response = await connections.send_request(node.url, named, head_s)
         responder = _parse_responder(response.headers)
@@ -256,7 +265,7 @@ class HttpGroupTransport:
         # The request may have been applied, because the response may be from a proxy that has passed it on.
         if responder is None:
             raise NoReply(f"the response (status {response.status}) isn't from a raftkv node")
-        failure = NotSent if response.status == REFUSED else NoReply
+        failure = NotSent if response.status == WRONG_CLUSTER_STATUS else NoReply
         raise failure(f"the node belongs to another cluster ({responder.incarnation})")
 
     # -- health checks -------------------------------------------------------------------------------------
@@ -363,7 +372,7 @@ def _is_node_specific_error(error: RaftkvError) -> bool:
 
 def _parse_responder(headers: Mapping[str, str]) -> GroupIdentity | None:
     try:
-        return GroupIdentity.parse(headers.get(SENDER.lower(), ""))
+        return GroupIdentity.parse(headers.get(SENDER_HEADER.lower(), ""))
     except ValueError:
         return None
 

@@ -16,8 +16,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from raftkv.base.cluster_id import FORWARDED
-from raftkv.base.moments import as_text
+from raftkv.base.cluster_id import FORWARDED_HEADER
+from raftkv.base.timestamps import format_rfc3339
 from raftkv.client.http.transport import target_of
 from raftkv.client.requests import Query, Request, read_error
 from raftkv.consensus.types import InvariantBroken
@@ -263,7 +263,7 @@ class HistoryClients:
         ]
         self._model.check_watched(server.name, key, first, events, asked_ms)
         self._world.probes["past watched"] += bool(events)
-        self._world.probes["watch forwarded"] += bool(events) and FORWARDED.lower() in reply.headers
+        self._world.probes["watch forwarded"] += bool(events) and FORWARDED_HEADER.lower() in reply.headers
 
     # -- changes ---------------------------------------------------------------------------------------------
 
@@ -301,7 +301,7 @@ def _query_of(values: Document) -> Query:
 def _text(when: AskedMoment | Time | Age) -> str:
     if isinstance(when, AskedMoment):
         return when.text
-    return as_text(when.wall_ms) if isinstance(when, Time) else f"{when.ms}ms"
+    return format_rfc3339(when.wall_ms) if isinstance(when, Time) else f"{when.ms}ms"
 
 
 def _shown(item: Document | None) -> Shown | None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv.api import RestServer
-from raftkv.api.http.connection import address_of
-from raftkv.api.http.exchange import Exchange
+from raftkv.api.http.connection import get_client_address
+from raftkv.api.http.exchange import HttpExchange
 from raftkv.api.http.routes import Route
 from raftkv.config import Config
 from raftkv.consensus.ready import Ready
@@ -95,13 +95,13 @@ class SimCluster(Simulation):
 
     def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         rest = RestServer(database, build_api_limits(config))
-        admit = rest._dispatcher._database_for
+        admit = rest._dispatcher._authenticate
 
-        async def admit_unless_refused(exchange: Exchange, route: Route | None) -> Database:
-            if (error := self.refused.get(address_of(exchange.http.transport))) is not None:
+        async def admit_unless_refused(exchange: HttpExchange, route: Route | None) -> Database:
+            if (error := self.refused.get(get_client_address(exchange.http.transport))) is not None:
                 raise error("an operator has locked this process out by mistake")
             return await admit(exchange, route)
 
-        rest._dispatcher._database_for = admit_unless_refused  # type: ignore[method-assign]
+        rest._dispatcher._authenticate = admit_unless_refused  # type: ignore[method-assign]
         self._run.sockets.listeners[server.name] = server.loop, rest
         return SimFrontEnd(server)

@@ -15,7 +15,7 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
-from raftkv.base.durations import seconds
+from raftkv.base.durations import to_seconds
 from raftkv.consensus.types import NodeId
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.sim.node.server import SimServer
@@ -146,7 +146,7 @@ class ProgramFaults:
 
         # The call may have no TTL, or one that the client will reject.
         with suppress(TypeError, ValueError):
-            if (ttl_ms := seconds(ttl) * 1000) not in self._ttls_ms and ttl_ms <= max_ms:
+            if (ttl_ms := to_seconds(ttl) * 1000) not in self._ttls_ms and ttl_ms <= max_ms:
                 self._ttls_ms.append(ttl_ms)
 
     # -- occasions -----------------------------------------------------------------------------------------

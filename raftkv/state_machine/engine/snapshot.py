@@ -107,7 +107,7 @@ class StateExporter(Iterator[bytes]):
         self._snapshot = machine.store.snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
         # The revision and the number of keys of the exported store.
-        self.revision, self.keys = self._snapshot.revision, self._snapshot.keys
+        self.revision, self.keys = self._snapshot.revision, self._snapshot.key_count
         sessions = machine.sessions.export_rows()
         etcd = machine.etcd.export_values()
         more, rest = _export_metadata(machine, machine.store.history)

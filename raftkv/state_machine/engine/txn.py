@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import assert_never
 
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.state_machine.commands.compare import compare_range, compare_row
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
@@ -424,7 +424,7 @@ class TxnExecutor:
     def _charge_read_bytes(self, size_bytes: int) -> None:
         self._budget.remaining_bytes -= size_bytes
         if self._budget.remaining_bytes < 0:
-            detail = f"more than {size_text(MAX_READ_BYTES)} would be read at once"
+            detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
             raise TxnFailed(self._reject(RejectionCode.ANSWER_TOO_LARGE, detail))
 
     def _reject(self, reason: RejectionCode, detail: str) -> RejectedResult:

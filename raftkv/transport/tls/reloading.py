@@ -9,7 +9,7 @@ import time
 from datetime import UTC, datetime
 
 from raftkv.base.logs import get_logger
-from raftkv.base.secret_files import SecretFiles
+from raftkv.base.secret_files import ReloadableSecret
 from raftkv.transport.tls.certificates import Contexts, TlsFiles, load
 from raftkv.transport.tls.verified import VerifiedConnections
 
@@ -22,7 +22,7 @@ _WARNING_INTERVAL_S = 12 * 3600.0
 _WARNING_S = 14 * 86_400.0
 
 
-class Certificates(SecretFiles[Contexts]):
+class Certificates(ReloadableSecret[Contexts]):
     def __init__(self, files: TlsFiles, host: str = "") -> None:
         """Loads the files, or raises ``CertificateError``. For ``host``, see ``load``."""
         self._files = files
@@ -34,20 +34,20 @@ class Certificates(SecretFiles[Contexts]):
     def _load(self) -> Contexts:
         return load(self._files, self._host, self._connections)
 
-    def _must_wait(self, loaded: Contexts) -> bool:
+    def _should_defer_activation(self, loaded: Contexts) -> bool:
         return time.time() < min(loaded.begins_s + _CLOCK_SKEW_S, self.current.expires_s - _CLOCK_SKEW_S)
 
-    def _use(self, loaded: Contexts) -> None:
+    def _activate(self, loaded: Contexts) -> None:
         self.current = loaded
         self._warned_at_s = float("-inf")
         logger.info("Loaded the new certificates", expires=_date(loaded.expires_s))
         self._connections.trust_only(loaded.peers.authorities)
 
-    async def look(self) -> None:
+    async def reload_if_changed(self) -> None:
         now_s = time.time()
         self._warn(now_s)
         self._connections.close_expired(now_s)
-        await super().look()
+        await super().reload_if_changed()
 
     def _warn(self, now_s: float) -> None:
         """Log that the certificate, or a CA that it depends on, expires soon or has expired."""

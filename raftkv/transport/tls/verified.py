@@ -15,7 +15,7 @@ import time
 from math import inf
 from typing import Any, NamedTuple, cast
 
-from raftkv.base.certificate_names import NODE_URI, Certificate, common_name, is_node
+from raftkv.base.certificate_names import NODE_URI, Certificate, get_common_name, is_node_certificate
 from raftkv.base.logs import get_logger
 
 logger = get_logger(__name__)
@@ -113,8 +113,8 @@ class ToNode(ssl.SSLObject):
     def do_handshake(self) -> None:
         super().do_handshake()
         found = cast(Certificate, self.getpeercert())
-        if not is_node(found):
-            name = common_name(found)
+        if not is_node_certificate(found):
+            name = get_common_name(found)
             raise ssl.SSLCertVerificationError(
                 1, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
             )

@@ -11,7 +11,7 @@ import msgspec
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from raftkv.base.socket_messages import PATH, Answer, Hello
+from raftkv.base.socket_messages import SOCKET_PATH, CallResponse, ServerHello
 from tests.support.api.client import Connection, Headers, Reply
 from tests.support.api.node import RestNode
 
@@ -28,13 +28,13 @@ class Socket(Connection):
 
     def __init__(self, node: RestNode, credentials: Headers = ()) -> None:
         super().__init__(node)
-        opened = self.request("GET", PATH, [*HANDSHAKE.items(), *credentials])
+        opened = self.request("GET", SOCKET_PATH, [*HANDSHAKE.items(), *credentials])
         assert opened.status == 101, opened
         self.protocol = Protocol(Side.CLIENT, max_size=None)
         self._numbers = count(1)
         self._frames: deque[Any] = deque()
         self._replies: dict[int, Reply] = {}
-        self.max_calls = msgspec.msgpack.decode(self.frame().data, type=Hello).max_calls
+        self.max_calls = msgspec.msgpack.decode(self.frame().data, type=ServerHello).max_calls
 
     def flush(self) -> None:
         """Send the frames that ``protocol`` has been given."""
@@ -63,7 +63,7 @@ class Socket(Connection):
         while number not in self._replies:
             frame = self.frame()
             assert frame.opcode is Opcode.BINARY, frame
-            for each in msgspec.msgpack.decode(frame.data, type=list[Answer]):
+            for each in msgspec.msgpack.decode(frame.data, type=list[CallResponse]):
                 assert each.number not in self._replies
                 self._replies[each.number] = Reply(each.status, each.headers, each.body)
         return self._replies.pop(number)

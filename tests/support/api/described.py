@@ -17,11 +17,11 @@ from schemathesis.specs.openapi import checks
 
 from raftkv.api.app import ROUTES
 from raftkv.api.http.events import NDJSON, SSE
-from raftkv.api.http.openapi import document
-from raftkv.base.durations import PATTERN
+from raftkv.api.http.openapi import build_openapi_document
+from raftkv.base.durations import DURATION_PATTERN
 from tests.support.waiting import DEADLINE_S
 
-DOCUMENT = document(ROUTES)
+DOCUMENT = build_openapi_document(ROUTES)
 SCHEMA = schemathesis.openapi.from_dict(DOCUMENT)
 OPERATIONS = {
     operation.label: operation for operation in (found.ok() for found in SCHEMA.get_all_operations())
@@ -40,7 +40,7 @@ _NAMES = ["a", "b", "b%2Fc"]
 _SHARED: dict[str, list[Any]] = {"key": _NAMES, "name": _NAMES, "id": [1, 2, "a"], "lease": [1, 2, 3]}
 # What is awaited needn't come.
 _DURATIONS = {"timeout": "5s", "wait": "20ms", "max_staleness": "10s"}
-_DURATION = re.compile(PATTERN)
+_DURATION = re.compile(DURATION_PATTERN)
 
 
 @schemathesis.serializer("application/msgpack")

@@ -21,7 +21,7 @@ from structlog import DropEvent
 from structlog.typing import EventDict
 
 from raftkv import cli
-from raftkv.base.logs import redirected
+from raftkv.base.logs import redirect_logs
 from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.server import process
@@ -155,7 +155,7 @@ def processes_in_memory(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> It
     monkeypatch.setattr(process, "gc", Mock(callbacks=[]))
     # Otherwise, each second of virtual time would have thousands of writes.
     monkeypatch.setattr("tests.support.cluster.load._Writers.pause_s", 0.05)
-    with redirected(_log):
+    with redirect_logs(_log):
         yield
         loop.run_until(lambda: all(each.has_ended for each in started), within_s=60)
         loop.skip(0.01)

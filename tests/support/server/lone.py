@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, cast
 
-from raftkv.base.metrics import NodeHistograms
+from raftkv.base.metrics import NodeMetrics
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.messages import Envelope, Message
 from raftkv.consensus.node import ConsensusNode
@@ -103,7 +103,7 @@ class Lone:
             disk=self.disk,
             network=cast(Any, self),
             clock=loop.time,
-            metrics=NodeHistograms(),
+            metrics=NodeMetrics(),
             certificates=None,
         )
         self.snapshots = SnapshotCoordinator(self.core, begin, self.worker)

@@ -9,14 +9,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from raftkv.base.cluster_id import FORWARDED
+from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.errors import Outcome
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 from tests.support.virtual_time import advance
 
 OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
-OF_USER = {FORWARDED: "10.0.0.7", "Authorization": "Bearer of-a-user"}
+OF_USER = {FORWARDED_HEADER: "10.0.0.7", "Authorization": "Bearer of-a-user"}
 PUT = ForwardedRequest("PUT", "/v1/kv/a", OF_USER, b"1")
 GET = ForwardedRequest("GET", "/v1/kv/a", OF_USER, b"", is_idempotent=True)
 REPEATABLE = PUT._replace(is_idempotent=True)

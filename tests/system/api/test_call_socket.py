@@ -13,7 +13,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from raftkv import Node
-from raftkv.base.socket_messages import PATH, Answer
+from raftkv.base.socket_messages import SOCKET_PATH, CallResponse
 from raftkv.config import Address
 from raftkv.launcher import free_ports
 from tests.support.certificates import user_files
@@ -21,7 +21,7 @@ from tests.support.server.embedded import put, requiring, role
 from tests.support.waiting import DEADLINE_S
 
 encode = msgspec.msgpack.encode
-decode = msgspec.msgpack.Decoder(list[Answer]).decode
+decode = msgspec.msgpack.Decoder(list[CallResponse]).decode
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def context(*, has_certificate: bool = True) -> ssl.SSLContext:
 
 
 def socket_url(node: Node) -> str:
-    return node.url.replace("https", "wss") + PATH
+    return node.url.replace("https", "wss") + SOCKET_PATH
 
 
 async def test_the_client_of_aiohttp_has_the_rights_of_its_certificate(node: Node) -> None:
@@ -82,4 +82,4 @@ async def test_a_socket_needs_a_certificate_even_with_a_token(node: Node) -> Non
 
 async def test_the_metrics_port_has_no_socket(node: Node) -> None:
     with pytest.raises(InvalidStatus, match="404"):
-        await connect(f"ws://{node._config.metrics_listen}{PATH}", proxy=None, open_timeout=DEADLINE_S)
+        await connect(f"ws://{node._config.metrics_listen}{SOCKET_PATH}", proxy=None, open_timeout=DEADLINE_S)

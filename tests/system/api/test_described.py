@@ -95,7 +95,7 @@ def test_streams_are_documented(caller: Caller) -> None:
 def test_an_envelope_has_what_is_documented(caller: Caller) -> None:
     """The answer may be a value of any type, too: the document can't tell which it is."""
     caller.do("PUT /v1/kv/{key}", {"key": "enveloped"}, body=b"v")
-    schema = DOCUMENT["components"]["schemas"]["Envelope"]
+    schema = DOCUMENT["components"]["schemas"]["KeyValueItem"]
     for accept in ("application/json", "application/msgpack"):
         answer = caller.do("GET /v1/kv/{key}", {"key": "enveloped"}, accept=accept)
         found = unpack(None, answer) if "msgpack" in accept else answer.json()

@@ -26,7 +26,7 @@ def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
     """Nodes run on uvloop, and embedded ones on the loop of their program."""
     monkeypatch.setattr("raftkv.api.http.connection._HEAD_GRACE_S", DEADLINE_S)
     monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", 0.0)
-    monkeypatch.setattr("raftkv.api.http.connection_limits._CHECK_S", 0.02)
+    monkeypatch.setattr("raftkv.api.http.connection_limits._CHECK_INTERVAL_S", 0.02)
     with closing(LoopThread(request.param)) as loop, closing(RestNode(loop)) as node:
         yield node
 
@@ -60,7 +60,7 @@ def test_a_request_in_the_kernel_is_answered_when_the_node_stops(node: RestNode,
 def test_a_request_in_the_kernel_keeps_its_connection_open(node: RestNode, idle: Connection) -> None:
     async def make_room() -> None:
         idle.send(PUT)
-        node._server.clients.make_room()
+        node._server.connections.evict_idle_connections()
         assert not node.connections
         block_the_loop()
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.base.cluster_id import HEADER
+from raftkv.base.cluster_id import CLUSTER_HEADER
 from tests.support.api.node import BACKED_UP, OWNER, RestNode
 from tests.support.backup.commands import backup, run
 from tests.support.backup.files import KEYS, content, sample
@@ -58,7 +58,7 @@ def serve(loop_thread: LoopThread) -> Iterator[Serve]:
 def response(body: bytes, status: int = 200, *, missing_bytes: int = 0) -> bytes:
     kind = "application/octet-stream" if status == 200 else "application/problem+json"
     headers = f"Connection: close\r\nContent-Type: {kind}\r\nContent-Length: {len(body) + missing_bytes}"
-    return f"HTTP/1.1 {status} Any\r\n{HEADER}: 0123456789abcdef\r\n{headers}\r\n\r\n".encode() + body
+    return f"HTTP/1.1 {status} Any\r\n{CLUSTER_HEADER}: 0123456789abcdef\r\n{headers}\r\n\r\n".encode() + body
 
 
 def problem(status: int, code: str) -> bytes:

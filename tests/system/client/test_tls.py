@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 import raftkv
-from raftkv.base.certificate_names import common_name
+from raftkv.base.certificate_names import get_common_name
 from raftkv.cli import main
 from raftkv.client.http.tls import why_no_tls
 from raftkv.client.http.transport import Absent
@@ -61,8 +61,8 @@ def url(node: RestNode, scheme: str = "https") -> str:
 def users_of(node: RestNode) -> list[str]:
     """The names of the connected clients."""
     assert node._server is not None
-    transports = node._server.clients._transports.values()
-    return [common_name(transport.get_extra_info("peercert")) for transport in transports]
+    transports = node._server.connections._transports.values()
+    return [get_common_name(transport.get_extra_info("peercert")) for transport in transports]
 
 
 def test_a_client_with_its_ca(node: RestNode) -> None:

@@ -19,7 +19,7 @@ import pytest
 import uvloop
 
 from raftkv import AsyncClient, Client, Unreachable
-from raftkv.base.certificate_names import common_name
+from raftkv.base.certificate_names import get_common_name
 from raftkv.client.http import attempts
 from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.protocol import WebSocket
@@ -176,8 +176,8 @@ async def test_a_socket_has_the_current_certificate(secured: RestNode, kind: typ
         return carried.count > before
 
     def users() -> set[str]:
-        transports = secured.loop.call(lambda: list(secured._server.clients._transports.values()))
-        return {common_name(each.get_extra_info("peercert")) for each in transports}
+        transports = secured.loop.call(lambda: list(secured._server.connections._transports.values()))
+        return {get_common_name(each.get_extra_info("peercert")) for each in transports}
 
     files = {"cert": tmp_path / "user.crt", "key": tmp_path / "user.key"}
     async with opened(kind, secured.url, ca=user_files().ca, **files) as client:

@@ -39,7 +39,7 @@ SETUP = """async (now) => {
 def load_modules(page: Page) -> None:
     def serve(route: Route) -> None:
         name = route.request.url.rpartition("/")[2]
-        headers, body = dashboard.file(name) or ({"Content-Type": "text/html"}, b"<p>")
+        headers, body = dashboard.get_static_file(name) or ({"Content-Type": "text/html"}, b"<p>")
         route.fulfill(headers=headers, body=body)
 
     page.route("**/*", serve)

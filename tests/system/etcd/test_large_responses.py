@@ -105,12 +105,12 @@ def test_a_client_that_reads_a_part_is_no_longer_stalled(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, over_grpc: bool
 ) -> None:
     """Each check may find as many unread bytes as the one before, but they are other ones."""
-    monkeypatch.setattr(connection_limits, "_CHECK_S", 3600)
+    monkeypatch.setattr(connection_limits, "_CHECK_INTERVAL_S", 3600)
     fill(node, [bytes(150_000)] * 200)
-    clients, rpc = node._server.clients, Grpc(node.port)
+    clients, rpc = node._server.connections, Grpc(node.port)
 
     async def is_stalled() -> bool:
-        clients._check()
+        clients._check_for_stalls()
         return bool(clients._stalls)
 
     with rpc.channel, ExitStack() as stack:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Node
-from raftkv.base.certificate_names import common_name
+from raftkv.base.certificate_names import get_common_name
 from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.server.secrets import NodeSecrets
@@ -32,7 +32,7 @@ WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 @pytest.fixture(autouse=True)
 def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.base.secret_files._POLL_S", 0.01)
+    monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.01)
 
 
 def with_tls(directory: Path, files: TlsFiles, size: int = 1, **more: Any) -> list[Config]:
@@ -166,7 +166,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
             certificates = secrets_of(node).certificates
             assert certificates is not None
             newest = list(certificates.current.clients.connections._open)[-1:]
-            return [common_name(each.get_extra_info("peercert")) for each in newest]
+            return [get_common_name(each.get_extra_info("peercert")) for each in newest]
 
         assert await names() == ["old"]
         for early in (Minimal("early", ca, (DAY_S, 2 * DAY_S)), Minimal("foreign", new_ca)):

@@ -97,10 +97,10 @@ def test_the_last_words_reach_a_pipe() -> None:
 
 LATE = """
 import atexit, sys
-from raftkv.base.stderr import never_block_on_stderr
+from raftkv.base.stderr import install_nonblocking_stderr
 
 atexit.register(lambda: print("late", "x" * int(sys.argv[1]), file=sys.stderr))
-never_block_on_stderr()
+install_nonblocking_stderr()
 print("early", file=sys.stderr)
 """
 
@@ -154,10 +154,10 @@ def test_each_line_is_written_or_counted(is_blocking: bool) -> None:
 def test_an_exit_skips_to_the_last_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stderr, "_EXIT_WAIT_S", 0.0)
     with full_pipe() as (reader, writer):
-        lines = stderr.LineWriter(writer, lambda count: f"{count} dropped")
+        lines = stderr.BackgroundLineWriter(writer, lambda count: f"{count} dropped")
         for number in range(100):
             lines.write(b"line %d\n" % number)
-        lines.finish()
+        lines.flush_at_exit()
         read = lines_until(reader, "line 99")
     assert read[-10:] == [f"line {number}" for number in range(90, 100)]
 
@@ -246,7 +246,7 @@ def write_records(log: AuditLog, count: int) -> None:
 async def test_an_audit_log_waits_for_the_reader_of_its_pipe(tmp_path: Path) -> None:
     os.mkfifo(path := tmp_path / "audit")
     log = AuditLog(path, "n1")
-    log.check()
+    log.check_writable()
     write_records(log, 50)
     await until(lambda: not log._lines, "the first attempt")
 

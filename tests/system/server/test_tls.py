@@ -27,7 +27,7 @@ LOADED, REJECTED = "Loaded the new certificates", "Rejected a connection: TLS fa
 async def test_a_cluster_whose_certificates_are_replaced_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.base.secret_files._POLL_S", 0.02)
+    monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.02)
     authority = TrialCa(tmp_path / "tls")
     files = authority.issue_node([HOST])
     tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}

@@ -255,14 +255,14 @@ async def test_a_certificate_is_loaded_once_it_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The CA's clock is ahead. The failure is logged once."""
-    monkeypatch.setattr("raftkv.base.secret_files._POLL_S", 0.02)
+    monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCK_SKEW_S", 0)
     authority = Minimal("ca")
     found = Certificates(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
     new = Minimal("node", authority, (2, 50 * DAY_S))
     install(tmp_path, [new], [authority])
     with capture_logs() as lines:
-        following = asyncio.create_task(found.follow())
+        following = asyncio.create_task(found.watch_files())
         await until(lambda: found.current.expires_s == new.expires_s)
         following.cancel()
     assert sum("not yet valid" in line.get("reason", "") for line in lines) <= 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.api.http.accept import MediaRange, best_of, favourites, media_ranges
+from raftkv.api.http.accept import MediaRange, negotiate_media_type, parse_media_ranges, preferred_types
 from tests.support.api.client import Connection, Headers
 
 RAW = {
@@ -156,11 +156,11 @@ def test_streams(client: Connection, accept: str, kind: str) -> None:
 
 
 def test_the_parts_of_a_header() -> None:
-    assert media_ranges("a/b;x=1;Q = .5 , , */*;q=1.;y, c/*;q=7") == (
+    assert parse_media_ranges("a/b;x=1;Q = .5 , , */*;q=1.;y, c/*;q=7") == (
         MediaRange("a/b", 0.5),
         MediaRange("*/*", 1.0),
         MediaRange("c/*", 1.0),
     )
-    assert favourites("a/b;q=0.2, c/d;q=0.2, e/f;q=0.1") == ("a/b", "c/d")
-    assert best_of(("a/b", "c/d"), "c/*, */*") == "c/d"
-    assert best_of(("a/b", "c/d"), "c/d;q=0.1, */*;q=0.2") == "a/b"
+    assert preferred_types("a/b;q=0.2, c/d;q=0.2, e/f;q=0.1") == ("a/b", "c/d")
+    assert negotiate_media_type(("a/b", "c/d"), "c/*, */*") == "c/d"
+    assert negotiate_media_type(("a/b", "c/d"), "c/d;q=0.1, */*;q=0.2") == "a/b"

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.http import activity
-from raftkv.api.http.activity import KINDS, MAX_SLOW, Activity
+from raftkv.api.http import request_stats
 from raftkv.api.http.audit import AuditRecord
-from raftkv.base.cluster_id import FORWARDED
-from raftkv.base.metrics import NodeHistograms
+from raftkv.api.http.request_stats import DIMENSIONS, MAX_SLOW_REQUESTS, RequestStats
+from raftkv.base.cluster_id import FORWARDED_HEADER
+from raftkv.base.metrics import NodeMetrics
 from raftkv.client.async_client import AsyncClient
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection
@@ -39,8 +39,8 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 @pytest.fixture
 def all_are_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(activity, "SLOW_S", 0)
-    monkeypatch.setattr(activity, "_SLOW_PER_S", MAX_SLOW)
+    monkeypatch.setattr(request_stats, "SLOW_THRESHOLD_S", 0)
+    monkeypatch.setattr(request_stats, "_SLOW_REQUESTS_PER_S", MAX_SLOW_REQUESTS)
 
 
 def send(node: RestNode, method: str, path: str, body: Any = None, headers: Any = ROOT) -> Any:
@@ -53,12 +53,12 @@ def report(node: RestNode) -> Any:
     return json.loads(send(node, "GET", "/v1/activity").body)
 
 
-def end(kept: Activity, key: bytes, address: str = "", *, record: AuditRecord | None = None) -> bool:
+def end(kept: RequestStats, key: bytes, address: str = "", *, record: AuditRecord | None = None) -> bool:
     """End a request, and return whether it was looked at."""
-    record = record or AuditRecord("", "PUT", "/", began_s=perf_counter() + 3600)
-    if (weight := kept.weigh(record.began_s)) is not None:
+    record = record or AuditRecord("", "PUT", "/", started_s=perf_counter() + 3600)
+    if (weight := kept.sample_request(record.started_s)) is not None:
         facts: Any = {"request": "PUT", "status": 200, "is_read": False, "waits": False, "forwarded_for": ""}
-        kept.note(record, weight, address=address, key=key, **facts)
+        kept.record_request(record, weight, address=address, key=key, **facts)
     return weight is not None
 
 
@@ -110,19 +110,19 @@ def test_only_trusted_proxies_name_the_client(node: RestNode, header: str, clien
 
 
 async def test_the_zone_of_a_forwarded_address_is_dropped() -> None:
-    kept = Activity("n1", NodeHistograms(), ["10.9.0.1"])
+    kept = RequestStats("n1", NodeMetrics(), ["10.9.0.1"])
     facts: Any = {"request": "PUT", "status": 200, "is_read": False, "waits": False, "key": None}
     record = AuditRecord("", "PUT", "/")
-    assert kept.weigh(record.began_s) == 1
-    kept.note(record, 1, address="10.9.0.1", forwarded_for="fe80::1%any text", **facts)
-    assert kept.busiest("clients") == {"fe80::1": 1}
+    assert kept.sample_request(record.started_s) == 1
+    kept.record_request(record, 1, address="10.9.0.1", forwarded_for="fe80::1%any text", **facts)
+    assert kept.most_common("clients") == {"fe80::1": 1}
 
 
 def test_a_client_cannot_hide(loop: MemoryLoop) -> None:
     with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node:
         writer = create_accounts(node).headers["writer"]
         send(node, "PUT", "/v1/kv/k", 1, [*writer, ("X-Forwarded-For", "1.1.1.1")])
-        send(node, "PUT", "/v1/kv/k", 1, [*writer, (FORWARDED, "1.1.1.1")])
+        send(node, "PUT", "/v1/kv/k", 1, [*writer, (FORWARDED_HEADER, "1.1.1.1")])
         found = report(node)
     assert (found["users"], found["clients"]) == ({"writer": 1, "(none)": 1}, {"127.0.0.1": 2})
 
@@ -170,8 +170,8 @@ def test_a_forwarded_request_counts_where_it_arrived(loop: MemoryLoop, token: st
 
 
 async def test_a_flood_stays_visible_in_noise_and_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(activity, "perf_counter", asyncio.get_running_loop().time)
-    kept, looked_at = Activity("n1", NodeHistograms(), ()), 0
+    monkeypatch.setattr(request_stats, "perf_counter", asyncio.get_running_loop().time)
+    kept, looked_at = RequestStats("n1", NodeMetrics(), ()), 0
     for number in range(120_000):
         # The flood begins late, and has a regular pattern.
         if number >= 40_000 and number % 4 == 0:
@@ -179,40 +179,40 @@ async def test_a_flood_stays_visible_in_noise_and_memory_is_bounded(monkeypatch:
         else:
             looked_at += end(kept, b"%d/%s/" % (number, b"\xff" * 500), f"noise {number}")
     assert looked_at < 2_000
-    assert kept.requests() == pytest.approx(120_000, rel=0.01)
+    assert kept.count_recent_requests() == pytest.approx(120_000, rel=0.01)
     for kind, name in (("prefixes", "flood/"), ("clients", "10.0.0.7")):
-        assert next(iter(kept.busiest(kind).items())) == (name, pytest.approx(20_000, rel=0.25))
-    for kind in KINDS:
-        assert all(len(slot.counts[kind]) <= 200 for slot in kept._slots)
-        assert max(map(len, kept.busiest(kind))) <= 128
+        assert next(iter(kept.most_common(kind).items())) == (name, pytest.approx(20_000, rel=0.25))
+    for kind in DIMENSIONS:
+        assert all(len(slot.counts[kind]) <= 200 for slot in kept._buckets)
+        assert max(map(len, kept.most_common(kind))) <= 128
     await asyncio.sleep(50)
-    assert kept.requests()
+    assert kept.count_recent_requests()
     await asyncio.sleep(11)
-    assert (kept.requests(), kept.busiest("prefixes")) == (0, {})
+    assert (kept.count_recent_requests(), kept.most_common("prefixes")) == (0, {})
 
     # After the flood, each request counts again, and only for itself.
     for _ in range(3):
         end(kept, b"quiet/k")
-    assert kept.busiest("prefixes") == {"quiet/": 3}
+    assert kept.most_common("prefixes") == {"quiet/": 3}
 
 
 async def test_slow_requests_are_kept_outside_of_the_sample_but_only_a_few() -> None:
-    kept = Activity("n1", NodeHistograms(), ())
+    kept = RequestStats("n1", NodeMetrics(), ())
     for _ in range(10_000):
         end(kept, b"fast")
     for age_s in [1000] * 50 + [9000]:
-        end(kept, b"%d" % age_s, record=AuditRecord("", "", "", began_s=perf_counter() - age_s))
-    assert [each.key for each in kept.slow] == ["1000"] * 5 + ["9000"]
-    for _ in range(2 * MAX_SLOW):
+        end(kept, b"%d" % age_s, record=AuditRecord("", "", "", started_s=perf_counter() - age_s))
+    assert [each.key for each in kept.slow_requests] == ["1000"] * 5 + ["9000"]
+    for _ in range(2 * MAX_SLOW_REQUESTS):
         await asyncio.sleep(1)
-        end(kept, b"k", record=AuditRecord("", "", "", began_s=perf_counter() - 1))
-    assert len(kept.slow) == MAX_SLOW
+        end(kept, b"k", record=AuditRecord("", "", "", started_s=perf_counter() - 1))
+    assert len(kept.slow_requests) == MAX_SLOW_REQUESTS
 
 
 async def test_the_time_is_split_into_phases(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(activity, "perf_counter", lambda: 11.0)
-    histograms = NodeHistograms()
-    histograms.stalls += [(1.0, 2.0), (10.2, 10.4)]
-    kept = Activity("n1", histograms, ())
-    end(kept, b"k", record=AuditRecord("", "", "", began_s=10.0, phases=(("login", 10.25),)))
-    assert kept.slow[0].phases_ms == {"commit": 600, "busy": 200, "login": 200}
+    monkeypatch.setattr(request_stats, "perf_counter", lambda: 11.0)
+    histograms = NodeMetrics()
+    histograms.loop_stalls += [(1.0, 2.0), (10.2, 10.4)]
+    kept = RequestStats("n1", histograms, ())
+    end(kept, b"k", record=AuditRecord("", "", "", started_s=10.0, phases=(("login", 10.25),)))
+    assert kept.slow_requests[0].phases_ms == {"commit": 600, "busy": 200, "login": 200}

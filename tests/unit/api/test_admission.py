@@ -9,7 +9,7 @@ from math import inf
 
 import pytest
 
-from raftkv.api.http.logins import HttpCredentials
+from raftkv.api.http.authenticator import HttpCredentials
 from raftkv.errors import NoQuorum, Unauthenticated
 from raftkv.replica.pending import replica_lag_error
 from tests.support.api.accounts import ROOT_TOKEN, Accounts, bearer, create_accounts
@@ -89,7 +89,7 @@ def test_a_slow_check_of_credentials_leaves_time_to_catch_up(
     async def barrier(deadline: float) -> None:
         time_left_s.append(deadline - asyncio.get_running_loop().time())
 
-    monkeypatch.setattr(HttpCredentials, "find_user", find_slowly)
+    monkeypatch.setattr(HttpCredentials, "authenticate", find_slowly)
     monkeypatch.setattr(node.service, "read_barrier", barrier)
     with Connection(node) as client:
         assert client.request("GET", "/v1/status", [("Authorization", "Basic YTpi")]).status == 401

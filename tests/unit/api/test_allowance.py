@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from raftkv.api.http.allowance import SMALL_BYTES, Allowance, MustWait
 from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.memory_reservation import SMALL_BYTES, MemoryReservation, MemoryUnavailable
 from tests.support.virtual_time import settle
 
 MIB = 1 << 20
@@ -15,14 +15,14 @@ MIB = 1 << 20
 
 async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() -> None:
     budget = ByteBudget(8 * MIB)
-    pool = budget.for_clients
-    first, huge, second, third = (Allowance(budget) for _ in range(4))
+    pool = budget.client_pool
+    first, huge, second, third = (MemoryReservation(budget) for _ in range(4))
     first.reserve(2 * MIB)
     waits = [
         asyncio.create_task(each.wait_and_reserve(size)) for each, size in ((huge, 9 * MIB), (second, MIB))
     ]
     await settle()
-    with pytest.raises(MustWait):
+    with pytest.raises(MemoryUnavailable):
         third.reserve(MIB)
     third.reserve(SMALL_BYTES)
     assert pool.reserved_bytes == 2 * MIB
@@ -33,8 +33,8 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
 
 async def test_a_request_that_has_memory_never_waits_and_a_huge_one_runs_alone() -> None:
     budget = ByteBudget(8 * MIB)
-    pool = budget.for_clients
-    first, huge = Allowance(budget), Allowance(budget)
+    pool = budget.client_pool
+    first, huge = MemoryReservation(budget), MemoryReservation(budget)
     first.reserve(MIB)
     waiting = asyncio.create_task(huge.wait_and_reserve(9 * MIB))
     await settle()

@@ -111,11 +111,11 @@ async def test_a_log_that_cannot_be_written_delays_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """... and says how much is missing."""
-    monkeypatch.setattr(audit, "_MAX_WAITING_BYTES", 1_000)
+    monkeypatch.setattr(audit, "_MAX_BUFFERED_BYTES", 1_000)
     file = tmp_path / "logs" / "audit.log"
     log = AuditLog(file, "n1")
     with pytest.raises(OSError, match="No such file"):
-        log.check()
+        log.check_writable()
 
     def write(number: int) -> None:
         for each in range(number):
@@ -123,8 +123,8 @@ async def test_a_log_that_cannot_be_written_delays_nothing(
 
     with capture_logs() as lines:
         write(20)
-        assert log._writing is not None
-        await log._writing
+        assert log._flush_task is not None
+        await log._flush_task
     assert [line["event"] for line in lines] == ["Audit records lost"]
     file.parent.mkdir()
     write(1)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.http.exchange import Exchange
+from raftkv.api.http.exchange import HttpExchange
 from raftkv.errors import Outcome, RequestTimeout, ShuttingDown
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import LIMITS, RestNode
@@ -37,7 +37,7 @@ def test_a_request_that_has_arrived_keeps_its_connection_open(
     node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
     client.send(PUT)
-    loop.call(node._server.clients.make_room)
+    loop.call(node._server.connections.evict_idle_connections)
     assert not node.connections
     assert client.reply().status == 201
     loop.skip(1)
@@ -54,7 +54,7 @@ def test_a_request_that_arrives_while_its_connection_is_closed_is_answered_or_no
         with Connection(node) as client:
             assert client.request("GET", "/livez").status == 200
             (served,) = node.connections
-            node.wait(lambda: loop.call(served.close_idle))  # noqa: B023
+            node.wait(lambda: loop.call(served.close_if_idle))  # noqa: B023
             loop.skip(delay_us / 1e6)
             client.send(PUT)
             answered.append(not client.is_closed())
@@ -68,7 +68,7 @@ def test_a_request_that_has_begun_to_arrive_gets_more_time(
     client: Connection, idle: Any, loop: MemoryLoop
 ) -> None:
     client.send(PUT[:20])
-    assert loop.call(idle.close_idle)
+    assert loop.call(idle.close_if_idle)
     loop.skip(0.05)
     client.send(PUT[20:])
     assert client.reply().status == 201
@@ -96,7 +96,7 @@ def test_a_bug_while_a_response_is_sent_is_logged(
     monkeypatch: pytest.MonkeyPatch,
     log_lines: list[MutableMapping[str, Any]],
 ) -> None:
-    monkeypatch.setattr(Exchange, "send", None)
+    monkeypatch.setattr(HttpExchange, "send_response", None)
     client.send(PUT)
     assert client.is_closed()
     assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Response failed"]

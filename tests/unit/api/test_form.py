@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import UNSET
 
-from raftkv.api.http.documents import Document, bytes_of
-from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, Form, with_text
+from raftkv.api.http.documents import ApiDocument, parse_bytes_field
+from raftkv.api.http.formats import JSON_FORMAT, MSGPACK_FORMAT, ResponseFormat, to_jsonable
 
 
-class Tree(Document):
+class Tree(ApiDocument):
     key: Any = UNSET
     value: Any = UNSET
 
@@ -31,11 +31,11 @@ _DOCUMENTS = _trees(st.recursive(_LEAVES, lambda inner: st.lists(inner) | _trees
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("form", [IN_JSON, IN_MSGPACK], ids=["json", "msgpack"])
+@pytest.mark.parametrize("form", [JSON_FORMAT, MSGPACK_FORMAT], ids=["json", "msgpack"])
 @given(_DOCUMENTS)
-def test_pieces(form: Form, document: Any) -> None:
-    with mock.patch("raftkv.api.http.formats._PIECE_BYTES", 2):
-        assert b"".join(form.pieces(document)) == form.dump(document)
+def test_pieces(form: ResponseFormat, document: Any) -> None:
+    with mock.patch("raftkv.api.http.formats._CHUNK_BYTES", 2):
+        assert b"".join(form.dump_chunks(document)) == form.dump(document)
 
 
 @pytest.mark.parametrize(
@@ -49,21 +49,21 @@ def test_pieces(form: Form, document: Any) -> None:
     ids=["short zeros", "a quarter", "a fifth", "white space"],
 )
 def test_what_is_text(data: bytes, name: str) -> None:
-    fields = with_text(Tree(value=data))
+    fields = to_jsonable(Tree(value=data))
     assert (
         list(fields),
-        bytes_of("value", fields.get("value", UNSET), fields.get("value_base64", UNSET)),
+        parse_bytes_field("value", fields.get("value", UNSET), fields.get("value_base64", UNSET)),
     ) == ([name], data)
 
 
 def test_fields_keep_their_order() -> None:
     tree = Tree([Tree(b"\xff", "é".encode()), Tree(value=b"a")], 1)
     expected = '{"key":[{"key_base64":"/w==","value":"é"},{"value":"a"}],"value":1}\n'
-    assert IN_JSON.dump(tree).decode() == expected
+    assert JSON_FORMAT.dump(tree).decode() == expected
 
 
 @pytest.mark.parametrize("value", [b"", "é".encode(), b"\xff", bytes(65 << 10), UNSET, None], ids=range(6))
 def test_a_document_is_the_same_in_a_list(value: Any) -> None:
     trees = [Tree(b"a", b"1"), Tree(b"b", value)]
-    alone = b",".join(IN_JSON.dump(each).strip() for each in trees)
-    assert IN_JSON.dump(Tree(trees)) == b'{"key":[%b]}\n' % alone
+    alone = b",".join(JSON_FORMAT.dump(each).strip() for each in trees)
+    assert JSON_FORMAT.dump(Tree(trees)) == b'{"key":[%b]}\n' % alone

@@ -12,7 +12,7 @@ from random import Random
 import msgspec
 import pytest
 
-from raftkv.api.http.cursors import Cursor
+from raftkv.api.http.cursors import PageCursor
 from raftkv.api.rest import rollback
 from raftkv.archive import range_gaps
 from raftkv.database.history.point_in_time import PointInTime
@@ -90,7 +90,7 @@ def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
         archive._file.give_way([JOBS.encode()], float("inf"))
         return [False] * len(transactions)
 
-    monkeypatch.setattr(rollback._Rollback, "_apply", fail_conditions)
+    monkeypatch.setattr(rollback._RangeRollback, "_apply_transactions", fail_conditions)
     assert skipped_by_rollback(store, prefix="", to=good) == dict.fromkeys(keys, "gone")
 
 
@@ -126,7 +126,7 @@ def test_a_user_learns_no_name_of_a_foreign_key(
     # A cursor can be made up, and may point anywhere.
     for bound, reverse in product((None, b"", b"a", b"zz"), (False, True)):
         dated, undated, twice = (
-            None if bound is None else Cursor(bound, reverse, 0, each).encode()
+            None if bound is None else PageCursor(bound, reverse, 0, each).encode()
             for each in (moments, (), moments * 2)
         )
         replies += [
@@ -144,7 +144,7 @@ def test_a_user_learns_no_name_of_a_foreign_key(
     for reply in replies:
         assert b"secret" not in reply.body
         for cursor in re.findall(rb'"cursor": ?"(.*?)"', reply.body):
-            assert b"secret" not in Cursor.parse(cursor, LIMITS).bound
+            assert b"secret" not in PageCursor.parse(cursor, LIMITS).bound
 
 
 @pytest.mark.parametrize("seed", spread(range(6), 6))

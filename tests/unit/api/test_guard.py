@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.api.http.origin_check import EXPOSED
+from raftkv.api.http.origin_check import EXPOSED_HEADERS
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
 from tests.support.api.client import Connection, Reply, streamed
@@ -251,7 +251,7 @@ def test_all_sites(loop: MemoryLoop) -> None:
 
 
 def test_all_headers_may_be_read() -> None:
-    assert set(DOCUMENT["components"]["headers"]) <= set(EXPOSED.split(", "))
+    assert set(DOCUMENT["components"]["headers"]) <= set(EXPOSED_HEADERS.split(", "))
 
 
 # -- documents ---------------------------------------------------------------------------------------------

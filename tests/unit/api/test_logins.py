@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.base.certificate_names import NODE_URI, common_name
+from raftkv.base.certificate_names import NODE_URI, get_common_name
 from raftkv.database.auth import passwords
 from raftkv.database.auth.accounts import AccountStore as Stored
 from raftkv.database.auth.permissions import Action, Permission
@@ -294,10 +294,10 @@ def test_a_client_certificate_names_the_user(
 
 
 def test_only_the_subject_of_a_certificate_counts() -> None:
-    assert common_name(CERTIFICATE) == "reader"
-    assert not common_name({"issuer": CERTIFICATE["issuer"]})
-    assert not common_name({})
-    assert not common_name(None)
+    assert get_common_name(CERTIFICATE) == "reader"
+    assert not get_common_name({"issuer": CERTIFICATE["issuer"]})
+    assert not get_common_name({})
+    assert not get_common_name(None)
 
 
 CREDENTIALS = (

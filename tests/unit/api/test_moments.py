@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.base.moments import as_text
+from raftkv.base.timestamps import format_rfc3339
 from raftkv.state_machine.commands.commands import Tick, encode
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.client import Connection
@@ -100,7 +100,7 @@ def test_a_cluster_that_joins_brings_no_past(apart: Store) -> None:
     add(apart)
     apart.move("g2")
     apart.set("k", "later")
-    for moment in (before, as_text(START_MS + 3000), pinned):
+    for moment in (before, format_rfc3339(START_MS + 3000), pinned):
         assert apart.values(at=moment) == {"k": "live"}
     assert apart.ask("GET /v1/history/deleted", prefix="").json == {"keys": [], "cursor": None, "since": None}
     assert apart.ask("POST /v1/rollback", prefix="", to=foreign).status == 410

@@ -11,11 +11,11 @@ import schemathesis
 from aiohttp.web import Response
 
 from raftkv.api.admin.cluster import get_status
-from raftkv.api.http.documents import BASE64, Document
-from raftkv.api.http.openapi import document
-from raftkv.api.http.parameters import KEY, integer
+from raftkv.api.http.documents import BASE64_SCHEMA, ApiDocument
+from raftkv.api.http.openapi import build_openapi_document
+from raftkv.api.http.parameters import KEY, integer_param
 from raftkv.api.http.request import Request
-from raftkv.api.http.routes import Routes, json_only
+from raftkv.api.http.routes import RouteTable, json_response_spec
 from raftkv.errors import BadRequest
 from tests.support.api.client import Connection
 from tests.support.api.described import DOCUMENT, SCHEMA
@@ -42,10 +42,10 @@ def filled(path: str) -> str:
 
 def test_a_declared_parameter_is_parsed_and_described() -> None:
     """The same declaration does both."""
-    routes = Routes("keys")
-    depth = integer("depth", 1, 9, 3, "How deep")
+    routes = RouteTable("keys")
+    depth = integer_param("depth", 1, 9, 3, "How deep")
 
-    @routes.add("GET /v1/new/{key}", KEY, depth, returns=json_only("It", {}))
+    @routes.add("GET /v1/new/{key}", KEY, depth, returns=json_response_spec("It", {}))
     async def get_new(request: Request) -> Response:
         """Show something new.
 
@@ -53,7 +53,7 @@ def test_a_declared_parameter_is_parsed_and_described() -> None:
         """
         raise NotImplementedError
 
-    operation = document(routes.all)["paths"]["/v1/new/{key}"]["get"]
+    operation = build_openapi_document(routes.routes)["paths"]["/v1/new/{key}"]["get"]
     assert (operation["operationId"], operation["summary"]) == ("getNew", "Show something new")
     assert operation["description"] == "In detail."
     assert {"$ref": "#/components/parameters/depth"} in operation["parameters"]
@@ -63,24 +63,24 @@ def test_a_declared_parameter_is_parsed_and_described() -> None:
 
 
 def test_bytes_that_may_be_null_are_described_as_they_are_sent() -> None:
-    class Previous(Document):
+    class Previous(ApiDocument):
         value: bytes | None
 
-    routes = Routes("keys")
-    routes.add("GET /previous", returns=json_only("It", Previous))(get_status)
-    assert document(routes.all)["components"]["schemas"]["Previous"]["properties"] == {
+    routes = RouteTable("keys")
+    routes.add("GET /previous", returns=json_response_spec("It", Previous))(get_status)
+    assert build_openapi_document(routes.routes)["components"]["schemas"]["Previous"]["properties"] == {
         "value": {"type": ["string", "null"]},
-        "value_base64": BASE64,
+        "value_base64": BASE64_SCHEMA,
     }
 
 
 def test_two_parameters_must_not_have_the_same_name_in_the_document() -> None:
-    routes = Routes("keys")
+    routes = RouteTable("keys")
     for name, low in (("a", 1), ("b", 2)):
-        depth = integer("depth", low, 9, 3, "How deep")
-        routes.add(f"GET /{name}", depth, returns=json_only("It", {}))(get_status)
+        depth = integer_param("depth", low, 9, 3, "How deep")
+        routes.add(f"GET /{name}", depth, returns=json_response_spec("It", {}))(get_status)
     with pytest.raises(ValueError, match="two parameters are called depth"):
-        document(routes.all)
+        build_openapi_document(routes.routes)
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -122,7 +122,9 @@ def test_it_is_an_openapi_document() -> None:
 
 def test_every_code_is_answered_somewhere() -> None:
     known = {code: status for status, code in STATUS.values()}
-    assert set(DOCUMENT["components"]["schemas"]["Problem"]["properties"]["code"]["enum"]) == set(known)
+    assert set(DOCUMENT["components"]["schemas"]["ProblemDetails"]["properties"]["code"]["enum"]) == set(
+        known
+    )
     answered: dict[str, int] = {}
     for response in DOCUMENT["components"]["responses"].values():
         only = response["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]

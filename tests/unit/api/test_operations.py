@@ -11,8 +11,8 @@ from multidict import CIMultiDict
 
 from raftkv.api.http.formats import parse_document
 from raftkv.api.http.limits import ApiLimits
-from raftkv.api.rest.operations import Parser
-from raftkv.api.rest.txn import Batch
+from raftkv.api.rest.operations import OperationParser
+from raftkv.api.rest.txn import BatchRequest
 from raftkv.database.batches import BatchPart
 from raftkv.errors import BadRequest, TooLarge
 from tests.support.api.node import LIMITS
@@ -25,8 +25,8 @@ def put(key: Any, value: Any, **more: Any) -> dict[str, Any]:
 
 
 def parse(*documents: dict[str, Any], limits: ApiLimits = SMALL) -> list[BatchPart]:
-    body = parse_document(CIMultiDict(), json.dumps({"ops": documents}).encode(), Batch)
-    return list(Parser(limits).batch(body.ops))
+    body = parse_document(CIMultiDict(), json.dumps({"ops": documents}).encode(), BatchRequest)
+    return list(OperationParser(limits).parse_batch(body.ops))
 
 
 def test_keys_and_values_may_be_as_long_as_their_limits() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.base.packed_headers import unpack
+from raftkv.base.packed_headers import unpack_headers
 from tests.support.api.client import Connection, Reply
 
 PACKED = [("Prefer", "raftkv-packed")]
@@ -12,7 +12,9 @@ STANDARD = {"content-length", "content-type", "date", "server"}
 
 
 def own_headers(reply: Reply) -> dict[str, str]:
-    return {name: value for name, value in unpack(reply.headers).items() if name.startswith("raftkv-")}
+    return {
+        name: value for name, value in unpack_headers(reply.headers).items() if name.startswith("raftkv-")
+    }
 
 
 @pytest.mark.parametrize(

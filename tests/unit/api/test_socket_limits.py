@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from raftkv.api.http.call_socket import MAX_CALLS
-from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, USE_REST
+from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, STATUS_USE_REST
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.call_socket import Socket
 from tests.support.api.client import Connection
@@ -124,8 +124,8 @@ def test_calls_above_the_limits_need_requests(loop: MemoryLoop, monkeypatch: pyt
     with closing(RestNode(loop, limits)) as node, Socket(node) as one, Socket(node) as other:
         held = HeldBarriers(node, monkeypatch)
         *admitted, last = one.begin_many(one.max_calls + 1, "GET", "/v1/kv/k")
-        assert one.answer(last).status == USE_REST
-        assert other.answer(other.begin_many(2, "GET", "/v1/kv/k")[1]).status == USE_REST
+        assert one.answer(last).status == STATUS_USE_REST
+        assert other.answer(other.begin_many(2, "GET", "/v1/kv/k")[1]).status == STATUS_USE_REST
         held.wait_for(limits.max_connections)
         for number in range(limits.max_connections):
             held.release(number)
@@ -159,7 +159,7 @@ def test_one_socket_cant_take_much_memory(loop: MemoryLoop, call: str) -> None:
             numbers = socket.begin_many(100, "GET", "/v1/kv/k")
         loop.skip(1)
         assert 0 < groups.home.budget.used_bytes < 3 << 20
-        assert {socket.answer(number).status for number in numbers} == {200, USE_REST}
+        assert {socket.answer(number).status for number in numbers} == {200, STATUS_USE_REST}
         assert socket.call("GET", "/v1/kv/k").body == VALUE
         assert groups.home.budget.used_bytes == 0
 
@@ -230,7 +230,7 @@ def test_an_idle_socket_makes_room_but_one_in_use_stays(loop: MemoryLoop) -> Non
 
 def test_a_call_that_arrives_just_before_an_idle_socket_is_closed_is_answered(node: RestNode) -> None:
     with Socket(node) as socket:
-        assert node.loop.call(node.connections[0].close_idle)
+        assert node.loop.call(node.connections[0].close_if_idle)
         with Hold(node, node.service, "propose"):
             number = socket.begin("PUT", "/v1/kv/k")
             node.run(asyncio.sleep(1))

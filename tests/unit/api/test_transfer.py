@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.base.text import size_text
+from raftkv.base.text import format_size
 from raftkv.errors import BadRequest, NoSuccessor, Outcome, TimedOut
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -41,7 +41,7 @@ def test_another_body_is_refused(node: RestNode, client: Connection, body: bytes
 def test_a_large_body_is_refused(node: RestNode, client: Connection, length: int) -> None:
     reply = client.request("POST", PATH, body=b" " * length)
     assert (reply.status, reply.json["code"]) == (413, "too_large")
-    assert reply.json["detail"] == f"the body is {size_text(length - 4096)} over the limit of 4.0 KiB"
+    assert reply.json["detail"] == f"the body is {format_size(length - 4096)} over the limit of 4.0 KiB"
     assert client.request("POST", PATH, body=b" " * 4096).status == 200
 
 

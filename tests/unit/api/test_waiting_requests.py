@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.http.connection import Connection as ServerConnection
+from raftkv.api.http.connection import HttpConnection as ServerConnection
 from raftkv.errors import ShuttingDown
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
@@ -129,9 +129,9 @@ def test_pipelined_requests_with_bodies_let_no_more_through(
         stand_still(20 * is_busy)
         return response
 
-    serve = ServerConnection.serve
+    serve = ServerConnection.serve_request
     monkeypatch.setattr(node.service, "propose", slow)
-    monkeypatch.setattr(ServerConnection, "serve", serve_while_busy)
+    monkeypatch.setattr(ServerConnection, "serve_request", serve_while_busy)
     monkeypatch.setattr(
         ServerConnection,
         "data_received",
@@ -178,8 +178,8 @@ def test_a_request_whose_client_has_left_ends_quietly(
         held.wait_for(1)
     held.release(0)
     node.wait_for_no_connections()
-    traffic = node._server.traffic
-    node.wait(lambda: traffic.begun == traffic.ended == 1)
+    traffic = node._server.request_metrics
+    node.wait(lambda: traffic.started_count == traffic.finished_count == 1)
     assert [line for line in log_lines if line["log_level"] != "debug"] == []
     assert caplog.records == [], "the event loop complains"
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.http.documents import Envelope
+from raftkv.api.http.documents import KeyValueItem
 from raftkv.consensus.types import NodeId
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
@@ -331,7 +331,7 @@ def test_a_mistake_cuts_it_off(
     """Where nothing more can be said: never an end that looks like a good one."""
     stream = watch("?key=a")
     stream.event()
-    monkeypatch.setattr("raftkv.api.rest.watch.Envelope", None)
+    monkeypatch.setattr("raftkv.api.rest.watch.KeyValueItem", None)
     transact(node, loop, "a")
     with pytest.raises((ConnectionResetError, ValueError)):
         stream.chunk()
@@ -383,13 +383,13 @@ def test_an_event_is_encoded_once_for_all_watchers(
 ) -> None:
     """For each form and each option; and what waits for several who don't read counts once."""
     made: list[bytes] = []
-    envelope_of = Envelope.of
+    envelope_of = KeyValueItem.from_item
 
-    def counted(key: bytes, item: Item) -> Envelope:
+    def counted(key: bytes, item: Item) -> KeyValueItem:
         made.append(key)
         return envelope_of(key, item)
 
-    monkeypatch.setattr(Envelope, "of", counted)
+    monkeypatch.setattr(KeyValueItem, "from_item", counted)
     streams = [watch("?key=a") for _ in range(5)] + [watch("?prefix=&prev=true") for _ in range(5)]
     for stream in streams:
         stream.event()

@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raftkv.archive.clock import REPORTED, WallClock
-from raftkv.base.moments import as_text, parse_moment
+from raftkv.base.timestamps import format_rfc3339, parse_time_or_age
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
 
@@ -44,12 +44,12 @@ def test_a_clock_that_agrees_is_used_as_it_is() -> None:
 
 def test_moments_are_times_or_ages() -> None:
     nine = datetime(2026, 12, 27, 9, tzinfo=UTC)
-    assert parse_moment("2026-12-27 10:00", ZoneInfo("Europe/Berlin")) == nine
-    assert parse_moment(as_text(int(nine.timestamp() * 1000)), ZoneInfo("Asia/Tokyo")) == nine
-    assert parse_moment("2d") <= datetime.now(UTC) - timedelta(days=2) <= parse_moment("48h")
+    assert parse_time_or_age("2026-12-27 10:00", ZoneInfo("Europe/Berlin")) == nine
+    assert parse_time_or_age(format_rfc3339(int(nine.timestamp() * 1000)), ZoneInfo("Asia/Tokyo")) == nine
+    assert parse_time_or_age("2d") <= datetime.now(UTC) - timedelta(days=2) <= parse_time_or_age("48h")
 
 
 @pytest.mark.parametrize("text", ["", "17", "20261227", "yesterday", "2026-13-01", "999999999d", "-5m"])
 def test_anything_else_is_no_moment(text: str) -> None:
     with pytest.raises(ValueError, match="not a moment"):
-        parse_moment(text)
+        parse_time_or_age(text)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from raftkv.base.durations import limit, milliseconds, seconds
+from raftkv.base.durations import to_milliseconds, to_seconds, to_timeout_s
 from raftkv.cli import main
 from raftkv.config import Config
 
@@ -21,23 +21,23 @@ from raftkv.config import Config
     ],
 )  # fmt: skip
 def test_forms(duration: Any, ms: int) -> None:
-    assert milliseconds(duration) == ms
+    assert to_milliseconds(duration) == ms
 
 
 @pytest.mark.parametrize("wrong", ["", "5 s", "1w", "-1s", b"5s", True, None, float("nan"), 10**400], ids=str)
 def test_anything_else_is_rejected(wrong: Any) -> None:
     with pytest.raises(ValueError, match="not a duration: use seconds, or a number with one unit"):
-        seconds(wrong)
+        to_seconds(wrong)
 
 
 @pytest.mark.parametrize("negative", [-1, timedelta(-1)], ids=str)
 def test_a_negative_one_is_rejected(negative: Any) -> None:
     with pytest.raises(ValueError, match="not a duration: it can't be negative"):
-        seconds(negative)
+        to_seconds(negative)
 
 
 def test_a_deadline_that_has_passed_is_no_error() -> None:
-    assert (limit(-0.5), limit(None), limit("2s")) == (0.0, None, 2.0)
+    assert (to_timeout_s(-0.5), to_timeout_s(None), to_timeout_s("2s")) == (0.0, None, 2.0)
 
 
 @pytest.mark.parametrize(("text", "found_s"), [("30", 30.0), ("500ms", 0.5), ("2m", 120.0), ("5x", None)])

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import patch
 
-from raftkv.base.recent_events import RecentEvents
+from raftkv.base.recent_events import RecentEventLog
 
 
 def test_event_keeps_the_wall_time_at_which_it_happened() -> None:
     async def check() -> None:
-        events = RecentEvents()
+        events = RecentEventLog()
         with patch("time.time", return_value=100.0):
             events.add("candidate", 2)
         with patch("time.time", return_value=200.0):
-            report = events.recent(float("inf"))
+            report = events.get_recent(float("inf"))
         assert report["events"][0]["wall_ms"] == 100_000
         assert report["wall_ms"] == 200_000
 

@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
-from raftkv.base.logs import get_logger, repeats_summed_up
+from raftkv.base.logs import deduplicate_logs, get_logger
 
 logger = get_logger("raftkv.test")
 
 
 async def test_a_lasting_warning_takes_a_line_each_minute(caplog: pytest.LogCaptureFixture) -> None:
-    with repeats_summed_up():
+    with deduplicate_logs():
         await asyncio.sleep(0.5)
         for second in range(150):
             logger.warning("Slow", ms=second)
@@ -28,7 +28,7 @@ async def test_a_lasting_warning_takes_a_line_each_minute(caplog: pytest.LogCapt
 
 
 async def test_a_warning_is_news_again_after_a_quiet_minute(caplog: pytest.LogCaptureFixture) -> None:
-    with repeats_summed_up():
+    with deduplicate_logs():
         for _ in range(5):
             logger.error("Lost")
         await asyncio.sleep(121)
@@ -37,7 +37,7 @@ async def test_a_warning_is_news_again_after_a_quiet_minute(caplog: pytest.LogCa
 
 
 async def test_other_details_and_exceptions_are_news(caplog: pytest.LogCaptureFixture) -> None:
-    with repeats_summed_up():
+    with deduplicate_logs():
         for peer in ["n2"] * 10 + ["n3"]:
             logger.warning("Unreachable", peer=peer)
         for error in [KeyError] * 10 + [OSError]:
@@ -53,7 +53,7 @@ async def test_other_details_and_exceptions_are_news(caplog: pytest.LogCaptureFi
 
 
 async def test_details_that_always_differ_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    with repeats_summed_up():
+    with deduplicate_logs():
         for port in range(1_000):
             logger.warning("Rejected", remote=f"127.0.0.1:{port}")
     assert len(caplog.messages) == 24
@@ -61,7 +61,7 @@ async def test_details_that_always_differ_do_not_fill_the_log(caplog: pytest.Log
 
 
 async def test_information_is_never_held_back(caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level("INFO", "raftkv"), repeats_summed_up():
+    with caplog.at_level("INFO", "raftkv"), deduplicate_logs():
         for _ in range(10):
             logger.info("Snapshot taken")
     assert caplog.messages == ["Snapshot taken"] * 10

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.api.http import activity
+from raftkv.api.http import request_stats
 from raftkv.server.warnings import slow_disk_warning
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import LEADER_STATUS
@@ -21,7 +21,7 @@ def test_a_slow_disk_is_named(node: RestNode, command: str) -> None:
 def test_a_key_cannot_control_the_terminal(
     node: RestNode, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(activity, "SLOW_S", 0)
+    monkeypatch.setattr(request_stats, "SLOW_THRESHOLD_S", 0)
     run(node, "put", "a\nb/k", "v")
     assert "a\\nb/" in run(node, command).stdout
 
@@ -31,7 +31,7 @@ def test_a_key_cannot_control_the_terminal(
 def test_a_key_is_escaped_as_in_a_list(
     node: RestNode, command: str, key: str, shown: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(activity, "SLOW_S", 0)
+    monkeypatch.setattr(request_stats, "SLOW_THRESHOLD_S", 0)
     run(node, "put", key, "v")
     assert shown in run(node, command).stdout
     assert shown in run(node, "list").stdout

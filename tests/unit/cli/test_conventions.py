@@ -16,9 +16,9 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv import node_config
-from raftkv.api.http.parameters import duration_ms
-from raftkv.base.durations import milliseconds
-from raftkv.base.moments import parse_moment
+from raftkv.api.http.parameters import parse_duration_ms
+from raftkv.base.durations import to_milliseconds
+from raftkv.base.timestamps import parse_time_or_age
 from raftkv.cli import main
 from raftkv.errors import BadRequest
 from tests.support.api.node import RestNode
@@ -161,7 +161,7 @@ def noon(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("noon")
 def test_all_moments_take_the_same_forms() -> None:
     today = f"{datetime.now(UTC).astimezone():%Y-%m-%d}"
-    assert parse_moment("09:20") == parse_moment("9:20") == parse_moment(f"{today} 09:20")
+    assert parse_time_or_age("09:20") == parse_time_or_age("9:20") == parse_time_or_age(f"{today} 09:20")
     for text in ("10m", "09:20", "09:20:30", f"{today}T09:20", "2020-01-01 09:20+02:00"):
         assert all(values("MOMENT", text))
 
@@ -179,8 +179,8 @@ def test_a_time_of_today_never_means_yesterday() -> None:
 
 def test_a_time_that_occurs_twice_means_the_first() -> None:
     berlin = ZoneInfo("Europe/Berlin")
-    assert parse_moment("2026-10-25 02:30", berlin) == parse_moment("2026-10-25 00:30Z")
-    assert parse_moment("2026-10-25 02:30+01:00", berlin) == parse_moment("2026-10-25 01:30Z")
+    assert parse_time_or_age("2026-10-25 02:30", berlin) == parse_time_or_age("2026-10-25 00:30Z")
+    assert parse_time_or_age("2026-10-25 02:30+01:00", berlin) == parse_time_or_age("2026-10-25 01:30Z")
 
 
 def test_the_command_line_overrides_an_older_name_in_the_file(tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ def test_a_ttl_and_a_limit_are_not_rounded(node: RestNode, text: str) -> None:
     lease = run(node, "lease", "grant", text).output.strip()
     assert run(node, "lease", "keepalive", lease).output == f"renewed lease {lease} for {text}\n"
     with pytest.raises(BadRequest, match=f"must be at most {text}, got"):
-        duration_ms("1h", "timeout", 1, milliseconds(text))
+        parse_duration_ms("1h", "timeout", 1, to_milliseconds(text))
 
 
 def test_the_reference_lists_every_command() -> None:

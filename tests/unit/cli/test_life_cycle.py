@@ -152,7 +152,7 @@ def test_a_sidecar_stops_without_an_error(
     monkeypatch.setattr("raftkv.cli.coordination.service.HealthCheck", lambda *_: AsyncMock(is_healthy=True))
     news = Mock(get=Mock(side_effect=lambda timeout: loop.run_until(lambda: news.put.called)))
     monkeypatch.setattr("raftkv.cli.coordination.service.SimpleQueue", lambda: news)
-    monkeypatch.setattr("raftkv.cli.coordination.service.in_background", Mock())
+    monkeypatch.setattr("raftkv.cli.coordination.service.run_in_daemon_thread", Mock())
     loop.call_later(1, children.signal_raftkv)
     result = run(node, *COMMANDS["service"], "--check-command", "true")
     assert (result.exit_code, result.output, leases_in(node, WEB)) == (0, "", [])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from raftkv import AsyncClient, Client
-from raftkv.base.text import ranges
+from raftkv.base.text import format_ranges
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import run
 from tests.support.virtual_time import MemoryLoop, advance
@@ -64,4 +64,4 @@ def test_invalid_arguments(node: RestNode) -> None:
 
 
 def test_ranges() -> None:
-    assert [ranges(each) for each in ([], [3], [0, 1, 2, 5, 7, 8])] == ["", "3", "0-2, 5, 7-8"]
+    assert [format_ranges(each) for each in ([], [3], [0, 1, 2, 5, 7, 8])] == ["", "3", "0-2, 5, 7-8"]

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from pydantic_settings import BaseSettings
 
 from raftkv import Item
-from raftkv.base.setting_types import LITERAL, Setting
+from raftkv.base.setting_types import LITERAL_TYPE, StoredSetting
 from raftkv.cli.data.sources import as_yaml, read_source
 from raftkv.cli.output import Failure
 from raftkv.settings import RaftkvSettingsSource
@@ -136,7 +136,7 @@ def test_an_unclear_file_is_refused(tmp_path: Path, name: str, text: str, reason
 def test_only_a_single_line_of_text_loses_its_newline(tmp_path: Path) -> None:
     exact = {"a.pem": b"x\ny\n", "b": b"\xff\n", "c": b"\0\n", "d": b"", "e": b" x ", "f": b"x\n\n"}
     assert read_source(create(tmp_path, exact)) == {
-        name.encode(): Setting(data) for name, data in exact.items()
+        name.encode(): StoredSetting(data) for name, data in exact.items()
     }
 
 
@@ -147,7 +147,7 @@ def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Pat
     (folder / "c").symlink_to("..data/c")
     (folder / ".out").symlink_to(tmp_path)
     (tmp_path / "link").symlink_to(folder)
-    assert read_source(tmp_path / "link") == {b"c": Setting(b"1")}
+    assert read_source(tmp_path / "link") == {b"c": StoredSetting(b"1")}
 
 
 @pytest.mark.parametrize(
@@ -193,15 +193,18 @@ def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
     texts += [f"a{chr(code)}" for code in range(0xA1) if chr(code) != "/"]
     values = {each.encode(): each.encode() for each in texts}
     values |= {b"empty": b"", b"bytes": bytes(range(256)), b"bytes/below": b"\xff", b"again": b"\xff"}
-    assert read(tmp_path, "s.yaml", as_yaml({name: Setting(each) for name, each in values.items()})) == values
+    assert (
+        read(tmp_path, "s.yaml", as_yaml({name: StoredSetting(each) for name, each in values.items()}))
+        == values
+    )
 
     # An edit in the dashboard keeps the type, whatever the new value is.
     edits = [*texts, "", " 1", "1\n", "[1, 2]", '{"a":1}', '"a"', "Infinity", "[NaN]"]
-    edited = {b"%d" % number: Setting(each.encode(), LITERAL) for number, each in enumerate(edits)}
+    edited = {b"%d" % number: StoredSetting(each.encode(), LITERAL_TYPE) for number, each in enumerate(edits)}
     assert read_source(create(tmp_path, {"s.yaml": as_yaml(edited).encode()}) / "s.yaml") == edited
 
 
 @pytest.mark.parametrize("name", [b".a", b"a/.b", b"a//b", b"/a", b"a/", b"\xff"])
 def test_a_name_that_could_not_be_read_is_not_written(name: bytes) -> None:
     with pytest.raises(Failure, match="can't read the name"):
-        as_yaml({b"fine": Setting(b"1"), name: Setting(b"1")})
+        as_yaml({b"fine": StoredSetting(b"1"), name: StoredSetting(b"1")})

@@ -17,7 +17,7 @@ from pydantic_settings import BaseSettings
 from ruamel.yaml import YAML
 
 from raftkv import Item
-from raftkv.base.setting_types import Setting
+from raftkv.base.setting_types import StoredSetting
 from raftkv.cli.data.sources import as_yaml, read_source
 from raftkv.cli.data.sync import _plan
 from raftkv.cli.output import Failure
@@ -61,7 +61,7 @@ def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") 
 
 
 def exported(keys: Keys) -> str:
-    return as_yaml({key[2:]: Setting(each.value, each.content_type) for key, each in keys.items()})
+    return as_yaml({key[2:]: StoredSetting(each.value, each.content_type) for key, each in keys.items()})
 
 
 def load(model: Any, keys: Keys) -> Any:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockLost, RevisionCompacted, Unreachable, WrongCluster
-from raftkv.base.cluster_id import KnownCluster
+from raftkv.base.cluster_id import ClusterIdTracker
 from tests.support.client.stub import HANGS, LOST, Answer, Step, Stream, Stub, problem
 from tests.support.waiting import DEADLINE_S, until
 
@@ -22,17 +22,21 @@ def node(*script: Step, cluster: str = "old", previous: tuple[str, ...] = ()) ->
 
 
 def test_the_first_answer_counts_and_successors_are_followed_for_good() -> None:
-    known = KnownCluster()
-    assert known.hear("")
-    assert known.hear("a")
-    assert not known.hear("b")
-    assert not known.follow("a", {"cluster_id": "b", "previous_cluster_ids": ["x"]})
-    assert known.follow("a", {"cluster_id": "b", "previous_cluster_ids": ["a0", "a"]})
+    known = ClusterIdTracker()
+    assert known.pin_or_verify("")
+    assert known.pin_or_verify("a")
+    assert not known.pin_or_verify("b")
+    assert not known.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["x"]})
+    assert known.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["a0", "a"]})
     assert known.id == "b"
-    assert known.follow("a", {"cluster_id": "b", "previous_cluster_ids": ["a"]}), "asked before it was known"
-    assert not known.follow("b", {"cluster_id": "a", "previous_cluster_ids": []}), "never back"
+    assert known.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["a"]}), (
+        "asked before it was known"
+    )
+    assert not known.try_switch_to_successor("b", {"cluster_id": "a", "previous_cluster_ids": []}), (
+        "never back"
+    )
     for nonsense in ({}, {"cluster_id": 7}, {"cluster_id": "c", "previous_cluster_ids": None}):
-        assert not known.follow("b", nonsense)
+        assert not known.try_switch_to_successor("b", nonsense)
 
 
 async def test_a_node_of_another_cluster_is_never_used() -> None:
@@ -160,7 +164,9 @@ async def test_a_watch_of_the_former_cluster_ends_if_another_request_found_the_n
         waiting = asyncio.ensure_future(anext(together))
         await until(lambda: len(one.requests) == 2)
         async with node(problem(410, "compacted", oldest=3), cluster="new", previous=("old",)) as two:
-            client._caller.cluster.follow("old", {"cluster_id": "new", "previous_cluster_ids": ["old"]})
+            client._caller.cluster.try_switch_to_successor(
+                "old", {"cluster_id": "new", "previous_cluster_ids": ["old"]}
+            )
             client._caller.endpoints.learn([two.url])
             await one.close()
             async with asyncio.timeout(DEADLINE_S):

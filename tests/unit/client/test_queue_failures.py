@@ -179,7 +179,7 @@ async def test_a_rejected_ack_is_an_ordinary_failure(
 async def test_a_worker_leaves_out_what_an_older_node_rejects(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, rejected = routes.Request.document, []
+    read, rejected = routes.Request.parse_body, []
 
     async def document(*arguments: object) -> object:
         body = await read(*arguments)
@@ -189,7 +189,7 @@ async def test_a_worker_leaves_out_what_an_older_node_rejects(
                 raise BadRequest(f"the body is invalid: Object contains unknown field `{name}`")
         return body
 
-    monkeypatch.setattr(routes.Request, "document", document)
+    monkeypatch.setattr(routes.Request, "parse_body", document)
     queue = client.queue("q", max_attempts=1)
     await queue.put("")
     await queue.work(charge, until_empty=True)

@@ -10,7 +10,7 @@ from typing import Any
 import ngh2
 import pytest
 
-from raftkv.api.http.allowance import SMALL_BYTES
+from raftkv.api.http.memory_reservation import SMALL_BYTES
 from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.etcd.api import read_batcher
 from raftkv.etcd.api.status import GrpcError, StatusCode

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftkv.api.http.allowance import Allowance
+from raftkv.api.http.memory_reservation import MemoryReservation
 from raftkv.consensus.types import NodeId
 from raftkv.database.auth import passwords
 from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
@@ -183,14 +183,14 @@ def test_a_watcher_that_does_not_read_is_paused(
 def test_a_paused_watcher_neither_delays_others_nor_ends_for_them(
     loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
 ) -> None:
-    pool = node.budget.for_clients
+    pool = node.budget.client_pool
     with watching(node, gateway, over_grpc) as revisions:
         revision = put(node, MIB)
         node.wait(lambda: pool.reserved_bytes)
-        node.run((large_read := Allowance(node.budget)).wait_and_reserve(pool.limit_bytes))
-        loop.call(node.budget.add, 1 << 30)
+        node.run((large_read := MemoryReservation(node.budget)).wait_and_reserve(pool.limit_bytes))
+        loop.call(node.budget.add_usage, 1 << 30)
         loop.skip(5)
-        loop.call(node.budget.add, -1 << 30)
+        loop.call(node.budget.add_usage, -1 << 30)
         loop.call(large_read.release)
         assert revisions() == [revision]
 

@@ -26,7 +26,7 @@ from raftkv import (
     Version,
     absent,
 )
-from raftkv.api.http.cursors import Cursor
+from raftkv.api.http.cursors import PageCursor
 from raftkv.backup.parts import read_keys
 from raftkv.client.encoding import key_bytes
 from raftkv.client.requests import Request, json_bytes
@@ -199,8 +199,8 @@ async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncCli
         assert {key[1:].partition(b"/")[0] for key in names} == kinds
         assert not (await client.history.diff("", since=before)).changes
         assert not any([(await client.lease(each.lease)).keys for each in await client.leases()])
-        assert keys_of((await client.page(cursor=Cursor(b"\0").encode())).items) == KEYS
-        assert not (await client.page(cursor=Cursor(b"\0z", reverse=True).encode(), reverse=True)).items
+        assert keys_of((await client.page(cursor=PageCursor(b"\0").encode())).items) == KEYS
+        assert not (await client.page(cursor=PageCursor(b"\0z", reverse=True).encode(), reverse=True)).items
         for key in names:
             assert await client.get(key) is None
             assert not (await client.history.versions(key)).versions

@@ -13,7 +13,13 @@ import pytest
 
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.base.certificate_names import NODE_URI
-from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
+from raftkv.base.cluster_id import (
+    CERT_NAME_HEADER,
+    FORWARDED_HEADER,
+    NODE_TOKEN_HEADER,
+    RECEIVER_HEADER,
+    SENDER_HEADER,
+)
 from raftkv.server.secrets import NodeSecrets
 from raftkv.state_machine.store.locks import LOCK, LockId
 from tests.support.certificates import HOST
@@ -59,7 +65,7 @@ async def test_the_root_token_may_come_from_a_pipe(tmp_path: Path) -> None:
         secrets = NodeSecrets(configs(tmp_path, 1, root_token_file=pipe)[0])
         with capture_logs() as lines:
             for _ in range(3):
-                await secrets.files[0].look()
+                await secrets.files[0].reload_if_changed()
     assert (secrets.root_tokens(), lines) == ((OLD,), [])
 
 
@@ -88,13 +94,13 @@ async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> Non
         for content, looks in (("", 3), (NEW[:30], 1), (NEW[:40], 1), (f"{NEW}\nshort", 3)):
             file.write_text(content)
             for _ in range(looks):
-                await tokens.look()
+                await tokens.reload_if_changed()
                 assert secrets.root_tokens() == (OLD,)
     assert [line["event"] for line in lines] == ["Can't load the new root tokens, keeping the old ones"] * 2
     file.write_text(NEW)
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # as after cp -p
-    await tokens.look()
-    await tokens.look()
+    await tokens.reload_if_changed()
+    await tokens.reload_if_changed()
     assert secrets.root_tokens() == (NEW,)
 
 
@@ -126,11 +132,14 @@ async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: 
     ):
         await add_group(other, client)
         groups = {
-            SENDER: str(other._started_runtime.database.sharding.identity),
-            RECEIVER: str(home._started_runtime.database.sharding.identity),
+            SENDER_HEADER: str(other._started_runtime.database.sharding.identity),
+            RECEIVER_HEADER: str(home._started_runtime.database.sharding.identity),
         }
         await watch_until_rotation(
-            home, file, "k", {FORWARDED: HOST, NODE_TOKEN: OLD, CERTIFIED: NODE_URI, **groups}
+            home,
+            file,
+            "k",
+            {FORWARDED_HEADER: HOST, NODE_TOKEN_HEADER: OLD, CERT_NAME_HEADER: NODE_URI, **groups},
         )
 
 

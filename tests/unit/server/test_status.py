@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from raftkv import Node
-from raftkv.api.admin.cluster import Status
+from raftkv.api.admin.cluster import StatusResponse
 from raftkv.database.status import NodeStatus, StatusSummary
 from tests.support.server.embedded import configs
 
@@ -31,7 +31,7 @@ def test_the_released_fields_remain() -> None:
 
 
 def test_the_openapi_document_has_no_other_fields() -> None:
-    assert set(Status.__struct_fields__) <= set(NodeStatus.__annotations__)
+    assert set(StatusResponse.__struct_fields__) <= set(NodeStatus.__annotations__)
 
 
 async def test_a_real_status_has_the_declared_types(tmp_path: Path) -> None:

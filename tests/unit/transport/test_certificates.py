@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.base.certificate_names import common_name, is_node
+from raftkv.base.certificate_names import get_common_name, is_node_certificate
 from raftkv.cli.admin.certificates import Issued, TrialCa
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load
 from raftkv.transport.tls.reloading import Certificates
@@ -60,10 +60,10 @@ def test_host_names_are_always_verified() -> None:
 
 def test_nodes_and_users_are_told_apart() -> None:
     alice = {"subject": ((("organizationName", "x"),), (("commonName", "alice"),))}
-    assert (common_name(alice), is_node(alice)) == ("alice", False)
-    assert is_node({"subjectAltName": (("DNS", "kv1"), ("URI", "urn:raftkv:node"))})
-    assert not is_node({"subjectAltName": (("DNS", "urn:raftkv:node"),)})
-    assert not is_node(None)
+    assert (get_common_name(alice), is_node_certificate(alice)) == ("alice", False)
+    assert is_node_certificate({"subjectAltName": (("DNS", "kv1"), ("URI", "urn:raftkv:node"))})
+    assert not is_node_certificate({"subjectAltName": (("DNS", "urn:raftkv:node"),)})
+    assert not is_node_certificate(None)
 
 
 def replace(files: TlsFiles, issued: Issued) -> None:
@@ -77,7 +77,7 @@ async def test_changed_files_are_loaded(tmp_path: Path) -> None:
     found = Certificates(files, HOST)
     first = found.current
     with capture_logs() as lines:
-        following = asyncio.create_task(found.follow())
+        following = asyncio.create_task(found.watch_files())
 
         async def logged(event: str) -> None:
             await until(lambda: any(line["event"].startswith(event) for line in lines))
@@ -96,8 +96,8 @@ async def test_changed_files_are_loaded(tmp_path: Path) -> None:
 async def test_they_are_loaded_when_asked_for() -> None:
     found = Certificates(files_of(ca().issue_node([HOST])), HOST)
     first = found.current
-    following = asyncio.create_task(found.follow())
-    found.reload()
+    following = asyncio.create_task(found.watch_files())
+    found.request_reload()
     await until(lambda: found.current is not first)
     following.cancel()
 
@@ -119,7 +119,7 @@ async def test_a_warning_comes_in_time(
     now_s = found.current.expires_s - left_days * 86_400
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", SimpleNamespace(time=lambda: now_s))
     with capture_logs() as lines:
-        following = asyncio.create_task(found.follow())
+        following = asyncio.create_task(found.watch_files())
         await asyncio.sleep(0)
         following.cancel()
     assert [line["event"].partition(",")[0].partition(":")[0] for line in lines] == ([event] if event else [])
@@ -139,7 +139,7 @@ async def test_the_expiry_is_the_earliest_in_the_chain(
     found = Certificates(install(tmp_path, chain, cas), HOST)
     assert found.current.expires_s == made[first].expires_s
     with capture_logs() as lines:
-        await found.look()
+        await found.reload_if_changed()
     assert [(line["event"], line["certificate"]) for line in lines] == [
         ("The TLS certificate expires soon: replace its files", first)
     ]
@@ -166,8 +166,8 @@ async def test_files_are_replaced_in_any_order(tmp_path: Path, order: tuple[str,
         for content in (b"", whole[:100], whole):
             assert found.current is first
             getattr(files, name).write_bytes(content)
-            await found.look()
-            await found.look()
+            await found.reload_if_changed()
+            await found.reload_if_changed()
     assert found.current.expires_s == new.expires_s
 
 
@@ -184,9 +184,9 @@ async def test_a_fresh_certificate_waits_for_clocks_that_are_behind(
     found.current = dataclasses.replace(found.current, chain=chain)
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", clock)
     install(tmp_path, [new], [authority])
-    await found.look()
-    await found.look()
+    await found.reload_if_changed()
+    await found.reload_if_changed()
     assert (found.current.expires_s == new.expires_s) is is_used
     now_s += 5
-    await found.look()
+    await found.reload_if_changed()
     assert found.current.expires_s == new.expires_s

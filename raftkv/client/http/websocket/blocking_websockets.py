@@ -12,7 +12,7 @@ from contextlib import suppress
 from math import inf
 from weakref import WeakSet, finalize
 
-from raftkv.base.socket_messages import Call
+from raftkv.base.socket_messages import CallRequest
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.http.connecting import CONNECT_S
 from raftkv.client.http.limits import MAX_CALLS
@@ -84,7 +84,7 @@ class _Socket:
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> None:
         self.result = None
         self._number += 1
-        call = Call(self._number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
+        call = CallRequest(self._number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
         self._connection.send(self.websocket.encode((call,)))
 
     async def wait(self, until: float = inf) -> None:

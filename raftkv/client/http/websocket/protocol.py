@@ -11,7 +11,14 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
-from raftkv.base.socket_messages import CANCELLED, PATH, USE_REST, Answer, Call, Hello
+from raftkv.base.socket_messages import (
+    SOCKET_PATH,
+    STATUS_CANCELLED,
+    STATUS_USE_REST,
+    CallRequest,
+    CallResponse,
+    ServerHello,
+)
 from raftkv.client.http.transport import NoReply, NotSent
 from raftkv.client.http.websocket.socket_calls import Handshake, NeedsRest
 from raftkv.client.requests import Reply
@@ -23,7 +30,7 @@ _SILENT = logging.Logger(__name__, logging.CRITICAL + 1)
 _MAX_OPENING_BYTES = 64 << 10
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[Answer]).decode
+_decode = msgspec.msgpack.Decoder(list[CallResponse]).decode
 
 
 class WebSocket:
@@ -41,13 +48,13 @@ class WebSocket:
         self._endpoint = handshake.endpoint
         self._fragments: list[bytes] = []
         self._opening_bytes = 0
-        uri = parse_uri(f"ws{handshake.endpoint.removeprefix('http')}{PATH}")
+        uri = parse_uri(f"ws{handshake.endpoint.removeprefix('http')}{SOCKET_PATH}")
         self._protocol = ClientProtocol(uri, max_size=None, logger=_SILENT)
         request = self._protocol.connect()
         request.headers.update(handshake.headers)
         self._protocol.send_request(request)
 
-    def encode(self, calls: Sequence[Call | int]) -> bytes:
+    def encode(self, calls: Sequence[CallRequest | int]) -> bytes:
         """Returns the bytes of a message. A number cancels its call."""
         self._protocol.send_binary(_encode(calls))
         return self.unsent()
@@ -56,11 +63,11 @@ class WebSocket:
         """Returns the bytes that must be sent: the handshake, or the answer to a ping."""
         return b"".join(self._protocol.data_to_send())
 
-    def receive(self, data: bytes) -> list[Answer]:
+    def receive(self, data: bytes) -> list[CallResponse]:
         """Returns the answers that ``data`` completes."""
         protocol = self._protocol
         protocol.receive_data(data)
-        answers: list[Answer] = []
+        answers: list[CallResponse] = []
         try:
             for event in protocol.events_received():
                 if isinstance(event, Frame) and (
@@ -77,18 +84,18 @@ class WebSocket:
             self.is_closed |= has_failed or self._opening_bytes > _MAX_OPENING_BYTES
         return answers
 
-    def _answers_in_message(self) -> list[Answer]:
+    def _answers_in_message(self) -> list[CallResponse]:
         message = b"".join(self._fragments)
         self._fragments = []
         if self.max_calls:
             return _decode(message)
-        self.max_calls = msgspec.msgpack.decode(message, type=Hello).max_calls
+        self.max_calls = msgspec.msgpack.decode(message, type=ServerHello).max_calls
         return []
 
-    def result_of(self, answer: Answer) -> Reply | NotSent | NoReply:
-        if answer.status == USE_REST:
+    def result_of(self, answer: CallResponse) -> Reply | NotSent | NoReply:
+        if answer.status == STATUS_USE_REST:
             return NeedsRest()
-        if answer.status == CANCELLED:
+        if answer.status == STATUS_CANCELLED:
             return NoReply("the node has given up the call")
         if "connection" in answer.headers:
             self.is_retired = True

@@ -20,8 +20,8 @@ from collections.abc import Awaitable, Mapping
 from math import inf
 from typing import NamedTuple, Protocol
 
-from raftkv.base.cluster_id import HEADER as CLUSTER
-from raftkv.base.packed_headers import OFFERS_SOCKET
+from raftkv.base.cluster_id import CLUSTER_HEADER as CLUSTER
+from raftkv.base.packed_headers import SOCKET_OFFER_HEADER
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.proxies import proxy_for
@@ -44,7 +44,7 @@ REFUSED_S = 60.0
 # After ``SocketCalls.leave``, no socket is opened for this long.
 _LEFT_S = 1.0
 
-_OFFERS_SOCKET = OFFERS_SOCKET.lower()
+_OFFERS_SOCKET = SOCKET_OFFER_HEADER.lower()
 _URLLIB3 = "opentelemetry.instrumentation.urllib3", "URLLib3Instrumentor"
 _AIOHTTP = "opentelemetry.instrumentation.aiohttp_client", "AioHttpClientInstrumentor"
 

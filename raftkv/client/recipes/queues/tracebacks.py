@@ -7,7 +7,7 @@ import sys
 from itertools import groupby
 from traceback import format_exception, format_stack
 
-from raftkv.base.queues import MAX_TRACEBACK_CHARACTERS, encodable
+from raftkv.base.queues import MAX_TRACEBACK_CHARACTERS, escape_surrogates
 
 # In an exception group, each line has a margin.
 _FRAME = re.compile(r'[ |]+File "')
@@ -26,7 +26,7 @@ def traceback_of(error: BaseException) -> str:
         trace = trace.tb_next
     if trace is None:
         return ""
-    chunks = [encodable(chunk) for chunk in format_exception(type(error), error, trace)]
+    chunks = [escape_surrogates(chunk) for chunk in format_exception(type(error), error, trace)]
     if sum(map(len, chunks)) <= MAX_TRACEBACK_CHARACTERS:
         return "".join(chunks)
 

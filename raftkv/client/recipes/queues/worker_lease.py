@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from math import inf
 
-from raftkv.base.queues import encodable
+from raftkv.base.queues import escape_surrogates
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.calls.queues import QueueCalls
 from raftkv.client.forks import SNAPSHOT_S
@@ -32,7 +32,7 @@ _PAUSE = Pause(CHECK_S, inf, "worker leases")
 
 def worker_name() -> str:
     """Returns ``host:pid`` of this process."""
-    return f"{encodable(socket.gethostname())[:50]}:{os.getpid()}"
+    return f"{escape_surrogates(socket.gethostname())[:50]}:{os.getpid()}"
 
 
 class WorkerLease:

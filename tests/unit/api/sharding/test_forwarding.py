@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.base.packed_headers import unpack
+from raftkv.base.packed_headers import unpack_headers
 from raftkv.errors import TimedOut
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.groups import KEY, Groups
@@ -59,7 +59,7 @@ def test_no_error_becomes_a_part_of_the_value(
 def test_packed_headers_are_those_of_the_node_that_was_asked(groups: Groups, client: Connection) -> None:
     with client:
         reply = client.request("GET", f"/v1/kv/{KEY}", [("Prefer", "raftkv-packed")])
-    found = unpack(reply.headers)
+    found = unpack_headers(reply.headers)
     assert [name for name in reply.headers if name.startswith("raftkv-")] == ["raftkv-packed"]
     assert (found["raftkv-cluster"], found["raftkv-forwarded"]) == (groups.home.service.cluster_id, "g2")
     assert (found["raftkv-revision"], reply.body) == (str(groups.other.store.revision), VALUE)

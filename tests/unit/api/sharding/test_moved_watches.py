@@ -69,7 +69,7 @@ class SlowClients:
 
     def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
         self._node, self._may_write, self._hangs = node, asyncio.Event(), False
-        write = streams._Sender._write
+        write = streams._EventStreamWriter._write_events
 
         async def slowly(sender: Any, events: Any) -> None:
             await write(sender, events)
@@ -77,7 +77,7 @@ class SlowClients:
                 self._hangs = True
                 await self._may_write.wait()
 
-        monkeypatch.setattr(streams._Sender, "_write", slowly)
+        monkeypatch.setattr(streams._EventStreamWriter, "_write_events", slowly)
 
     def fall_behind(self) -> None:
         self._node.wait(lambda: self._hangs)

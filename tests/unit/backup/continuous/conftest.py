@@ -22,5 +22,5 @@ class InlineExecutor(Executor):
 @pytest.fixture(autouse=True)
 def _without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     executor = InlineExecutor()
-    monkeypatch.setattr("raftkv.backup.continuous.copier.in_background", executor.submit)
+    monkeypatch.setattr("raftkv.backup.continuous.copier.run_in_daemon_thread", executor.submit)
     monkeypatch.setattr("raftkv.backup.continuous.objects.ThreadPoolExecutor", lambda workers: executor)

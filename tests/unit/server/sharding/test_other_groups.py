@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from raftkv.base.cluster_id import FORWARDED
+from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.client.http.transport import NoReply, NotSent, Response
 from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
@@ -66,7 +66,7 @@ async def test_requests_name_both_groups_and_only_calls_have_the_rights_of_the_n
         assert "Raftkv-Sender: store/one/first\r\nRaftkv-Receiver: store/two/second\r\n" in head
     assert "Authorization: Bearer of-a-user\r\n" in of_user
     assert f"Authorization: Bearer {ROOT_TOKEN}\r\n" in call
-    assert await group.status_of(PUT._replace(headers={FORWARDED: ""})) == 200
+    assert await group.status_of(PUT._replace(headers={FORWARDED_HEADER: ""})) == 200
     assert "Authorization" not in group.first.asked[-1]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 
 
-def restore_mark(
+def compute_restore_fingerprint(
     source: str, moment: str = "", name: str = "", group: str = "", bump_revision: int | None = None
 ) -> str:
     """Return the 8 hexadecimal digits with which the id of that cluster begins."""

@@ -14,19 +14,19 @@ from raftkv.database import Database
 from raftkv.database.status import NodeStatus
 
 
-def internal_urls(database: Database, status: NodeStatus, host: str) -> dict[str, str]:
+def select_internal_urls(database: Database, status: NodeStatus, host: str) -> dict[str, str]:
     """Return the members' internal URLs by id, or {} if the client needs the advertised ones.
 
     ``status`` is that of this node, and ``host`` is the ``Host`` header of the client's request.
     """
-    if "internal_url" not in status or not _is_inside(host, status["url"], status["internal_url"]):
+    if "internal_url" not in status or not _is_internal_client(host, status["url"], status["internal_url"]):
         return {}
     reports = {peer.node: peer.status or {} for peer in database.node.peers()}
     reports[status["node"]] = status
     return {node: url for node, each in reports.items() if type(url := each.get("internal_url")) is str}
 
 
-def _is_inside(host: str, advertised: str, internal: str) -> bool:
+def _is_internal_client(host: str, advertised: str, internal: str) -> bool:
     try:
         asked = urlsplit(f"//{host}")
         if asked.port != urlsplit(internal).port:

@@ -11,12 +11,12 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import cast
 
-from raftkv.api.http.parameters import choice
+from raftkv.api.http.parameters import choice_param
 from raftkv.api.http.request import Request
 from raftkv.errors import NotReplicated, Outcome, RaftkvError
 
 REPLICATED = replace(
-    choice(
+    choice_param(
         "replicated",
         ("majority", "all"),
         "majority",
@@ -27,11 +27,11 @@ REPLICATED = replace(
 )
 
 # An empty batch from another group only asks for the confirmation of all earlier writes.
-_CONFIRMATION = "POST /v1/batch?replicated=all"
-_APPLIED = "the write was applied, but "
+_CONFIRMATION_ROUTE = "POST /v1/batch?replicated=all"
+_APPLIED_PREFIX = "the write was applied, but "
 
 
-async def confirm(request: Request, revision: int) -> None:
+async def wait_for_replication(request: Request, revision: int) -> None:
     """Wait until this group's members have applied the write, if the request asks for that.
 
     This node has already applied it, at ``revision``. Raises ``NotReplicated``.
@@ -45,11 +45,11 @@ async def confirm(request: Request, revision: int) -> None:
         group = "" if shards is None else f" of group {shards.group}"
         when = "before this node stopped" if service.stopping else "in time"
         reason = f"{names}{group} did not confirm it {when}"
-        raise _not_replicated([reason], missing, [] if shards is None else [shards.group], revision)
+        raise _not_replicated_error([reason], missing, [] if shards is None else [shards.group], revision)
 
 
-async def confirm_in_groups(request: Request, groups: Collection[str], revision: int) -> None:
-    """Like ``confirm``, for a batch that ``groups`` of a sharded store have applied. Asks them in
+async def wait_for_replication_in_groups(request: Request, groups: Collection[str], revision: int) -> None:
+    """Like ``wait_for_replication``, for a batch that ``groups`` of a sharded store have applied. Asks them in
     parallel.
     """
     shards = request.database.sharding.shards
@@ -57,9 +57,9 @@ async def confirm_in_groups(request: Request, groups: Collection[str], revision:
         return
     names = sorted(groups)
     asked = (
-        confirm(request, revision)
+        wait_for_replication(request, revision)
         if name == shards.group
-        else request.context.forwarding.ask(request, name, {"ops": []}, route=_CONFIRMATION)
+        else request.context.forwarder.call_group(request, name, {"ops": []}, route=_CONFIRMATION_ROUTE)
         for name in names
     )
     reasons = list[str]()
@@ -67,7 +67,7 @@ async def confirm_in_groups(request: Request, groups: Collection[str], revision:
     failed = list[str]()
     for name, found in zip(names, await asyncio.gather(*asked, return_exceptions=True), strict=True):
         if isinstance(found, NotReplicated):
-            reasons.append(found.detail.removeprefix(_APPLIED))
+            reasons.append(found.detail.removeprefix(_APPLIED_PREFIX))
             members += cast(list[str], found.extra["members"])
         elif isinstance(found, RaftkvError):
             reasons.append(f"group {name} could not confirm it ({found.title.lower()})")
@@ -77,13 +77,13 @@ async def confirm_in_groups(request: Request, groups: Collection[str], revision:
             continue
         failed.append(name)
     if failed:
-        raise _not_replicated(reasons, members, failed, revision)
+        raise _not_replicated_error(reasons, members, failed, revision)
 
 
-def _not_replicated(
+def _not_replicated_error(
     reasons: Sequence[str], members: Sequence[str], groups: Sequence[str], revision: int
 ) -> NotReplicated:
     extra: dict[str, object] = {"members": list(members), "revision": revision}
     if groups:
         extra["groups"] = list(groups)
-    return NotReplicated(_APPLIED + ", and ".join(reasons), outcome=Outcome.APPLIED, extra=extra)
+    return NotReplicated(_APPLIED_PREFIX + ", and ".join(reasons), outcome=Outcome.APPLIED, extra=extra)

@@ -14,66 +14,66 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 # In an interval, this many warnings that are alike are logged.
-_MAX_ALIKE = 3
+_MAX_SIMILAR_WARNINGS = 3
 
 # In an interval, a text may have this many kinds of details. Further kinds count as one, because details
 # such as a client's address have no limit.
-_MAX_KINDS = 20
+_MAX_VARIANTS = 20
 
 
-class Message(NamedTuple):
+class LogMessage(NamedTuple):
     logger: str
     level: str
     text: str
 
 
 @dataclass(slots=True)
-class Summary:
+class SuppressionSummary:
     """Warnings that weren't logged. ``fields`` are those of the last one."""
 
-    message: Message
+    message: LogMessage
     fields: Mapping[str, Any]
     count: int
 
 
 @dataclass(slots=True)
-class _Kind:
+class _SuppressionState:
     # This many more are logged in this interval.
-    allowed: int
-    summary: Summary | None = None
+    remaining_quota: int
+    summary: SuppressionSummary | None = None
 
 
-class Repeats:
+class LogDeduplicator:
     """Thread-safe."""
 
     def __init__(self) -> None:
         # A finalizer may log while its thread holds the lock.
         self._lock = threading.RLock()
-        self._kinds: dict[tuple[Message, tuple[str, ...]], _Kind] = {}
-        self._kinds_of = Counter[Message]()
+        self._variants: dict[tuple[LogMessage, tuple[str, ...]], _SuppressionState] = {}
+        self._variant_counts = Counter[LogMessage]()
 
-    def admits(self, message: Message, fields: Mapping[str, Any]) -> bool:
+    def should_log(self, message: LogMessage, fields: Mapping[str, Any]) -> bool:
         """Whether to log this warning. Otherwise it is counted."""
         details = tuple(str(value) for value in fields.values() if not isinstance(value, int | float))
         with self._lock:
             key = message, details
-            if key not in self._kinds and self._kinds_of[message] >= _MAX_KINDS:
+            if key not in self._variants and self._variant_counts[message] >= _MAX_VARIANTS:
                 key = message, ()
-            if key not in self._kinds:
-                self._kinds[key] = _Kind(_MAX_ALIKE)
-                self._kinds_of[message] += 1
-            kind = self._kinds[key]
-            if kind.allowed:
-                kind.allowed -= 1
+            if key not in self._variants:
+                self._variants[key] = _SuppressionState(_MAX_SIMILAR_WARNINGS)
+                self._variant_counts[message] += 1
+            kind = self._variants[key]
+            if kind.remaining_quota:
+                kind.remaining_quota -= 1
                 return True
             count = kind.summary.count if kind.summary else 0
-            kind.summary = Summary(message, fields, count + 1)
+            kind.summary = SuppressionSummary(message, fields, count + 1)
             return False
 
-    def end_interval(self) -> list[Summary]:
+    def flush_summaries(self) -> list[SuppressionSummary]:
         """Return what wasn't logged in this interval, and begin the next one."""
         with self._lock:
-            summaries = {key: kind.summary for key, kind in self._kinds.items() if kind.summary}
-            self._kinds = {key: _Kind(allowed=0) for key in summaries}
-            self._kinds_of = Counter(message for message, _ in summaries)
+            summaries = {key: kind.summary for key, kind in self._variants.items() if kind.summary}
+            self._variants = {key: _SuppressionState(remaining_quota=0) for key in summaries}
+            self._variant_counts = Counter(message for message, _ in summaries)
         return list(summaries.values())
