@@ -212,7 +212,7 @@ class TooLarge(RaftkvError):
     title = "Too large"
 
 
-class TooCostly(RaftkvError):
+class WorkBudgetExceeded(RaftkvError):
     """The request would take every node too long. See docs/guide/transactions.md for the limits."""
 
     status = 413
@@ -240,7 +240,7 @@ class WrongCluster(RaftkvError):
     title = "This node belongs to another cluster"
 
 
-class TokenReused(RaftkvError):
+class IdempotencyKeyReused(RaftkvError):
     """The idempotency key was already used for a different request. This request wasn't applied."""
 
     status = 422
@@ -248,7 +248,7 @@ class TokenReused(RaftkvError):
     title = "Idempotency key was used for another request"
 
 
-class KeyReleased(RaftkvError):
+class IdempotencyKeyReleased(RaftkvError):
     """The request is a delayed copy of one that its client has already completed or given up."""
 
     status = 409
@@ -256,7 +256,7 @@ class KeyReleased(RaftkvError):
     title = "Request is already completed"
 
 
-class TooManyKeys(RaftkvError):
+class TooManyIdempotencyKeys(RaftkvError):
     """Idempotency keys are never forgotten early, so new ones are rejected when there is no room."""
 
     status = 429
@@ -280,7 +280,7 @@ class TooManyRequests(RaftkvError):
     title = "Too many pending requests"
 
 
-class UserLimit(RaftkvError):
+class UserLimitExceeded(RaftkvError):
     """The user has used up its requests per second, connections or watches on this node."""
 
     status = 429
@@ -317,7 +317,7 @@ class ShardMoved(RaftkvError):
     shard: int | None = None
 
 
-class NotInStore(RaftkvError):
+class GroupNotInStore(RaftkvError):
     """The node's group doesn't serve the sharded store. See docs/operations/sharding.md.
 
     ``extra["group_status"]`` says whether the group is waiting, removed or replaced.
@@ -336,7 +336,7 @@ class TooStale(RaftkvError):
     title = "Data may be older than requested"
 
 
-class NotReached(RaftkvError):
+class RevisionNotReached(RaftkvError):
     """The node didn't reach ``min_revision`` before the deadline."""
 
     status = 503
@@ -360,7 +360,7 @@ class ChangeRefused(RaftkvError):
     title = "Membership change rejected"
 
 
-class WrongStep(RaftkvError):
+class InvalidMoveStep(RaftkvError):
     """A step of a shard's move came too late, or twice."""
 
     status = 409
@@ -368,7 +368,7 @@ class WrongStep(RaftkvError):
     title = "Step of a move isn't possible"
 
 
-class Importing(RaftkvError):
+class ImportConflict(RaftkvError):
     """The cluster accepts no writes during an import from etcd, or the import itself isn't possible."""
 
     status = 409
@@ -503,12 +503,12 @@ class NotInstalled(ImportError):
     """A part of raftkv needs an extra, or another platform. The message says what to do."""
 
 
-def install_advice(extra: str) -> str:
+def format_install_hint(extra: str) -> str:
     """Return the sentence that says how to install an extra. No package index has raftkv."""
     return f"In a checkout of raftkv, run: pip install '.[{extra}]'"
 
 
-class StartError(Exception):
+class FatalNodeError(Exception):
     """The node can't start or continue. The message is one line with the reason and what to do."""
 
     def __init__(self, message: str, exit_code: int) -> None:
@@ -524,6 +524,6 @@ class StartError(Exception):
         self.exit_code = exit_code
 
 
-def one_line(error: object, max_chars: int | None = None) -> str:
+def format_one_line(error: object, max_chars: int | None = None) -> str:
     """The text of ``error`` without line breaks, or the name of its class if it has none."""
     return " ".join(str(error).split())[:max_chars] or type(error).__name__

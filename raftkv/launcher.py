@@ -31,9 +31,9 @@ PEER_PORT_OFFSET = 1_000
 STOP_DEADLINE_S = 15.0
 # These ports are below the range that systems use for outgoing connections. Such a connection could otherwise
 # occupy the port of a node that is down.
-_PORTS = range(20_000, 32_000)
+_PORT_RANGE = range(20_000, 32_000)
 # One process reserves at most this many ports, and gives up the oldest first.
-_MAX_CLAIMS = 100
+_MAX_RESERVED_PORTS = 100
 _LOG_TAIL_BYTES = 16_384
 _POLL_S = 0.02
 
@@ -92,7 +92,7 @@ class NodeProcess:
         Returns:
             The nodes ``n1``, ``n2`` and so on.
         """
-        first = first_port or free_ports(count)[0]
+        first = first_port or reserve_ports(count)[0]
         ports = {f"n{i + 1}": first + i for i in range(count)}
         cluster = ",".join(f"{name}={HOST}:{port + PEER_PORT_OFFSET}" for name, port in ports.items())
         return [
@@ -263,7 +263,7 @@ def kill_all(nodes: Sequence[NodeProcess]) -> None:
         node.wait()
 
 
-def is_free(port: int) -> bool:
+def is_port_free(port: int) -> bool:
     """Whether nothing listens on this port of this machine."""
     with socket.socket() as probe:
         # Servers set this option, too, so lingering connections of an earlier process don't count.
@@ -275,7 +275,7 @@ def is_free(port: int) -> bool:
     return True
 
 
-def free_ports(count: int) -> list[int]:
+def reserve_ports(count: int) -> list[int]:
     """Choose ``count`` consecutive ports. Nothing listens on them, nor on those 1000 above.
 
     Between the choice of a port and its use, another process could choose it as well. So each choice is noted
@@ -288,30 +288,32 @@ def free_ports(count: int) -> list[int]:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
         claims = [(int(pid), int(port)) for pid, port in map(str.split, file)]
-        own = [claim for claim in claims if claim[0] == os.getpid()][-_MAX_CLAIMS:]
-        others = [claim for claim in claims if claim[0] != os.getpid() and _is_alive(claim[0])]
+        own = [claim for claim in claims if claim[0] == os.getpid()][-_MAX_RESERVED_PORTS:]
+        others = [claim for claim in claims if claim[0] != os.getpid() and _is_process_alive(claim[0])]
         taken = {port for _, port in (*own, *others)}
-        ports = _choose(count, taken)
+        ports = _choose_free_ports(count, taken)
         file.truncate(0)
         own += [(os.getpid(), port) for port in ports]
         file.writelines(f"{pid} {port}\n" for pid, port in (*others, *own))
     return ports
 
 
-def _choose(count: int, taken: set[int]) -> list[int]:
+def _choose_free_ports(count: int, taken: set[int]) -> list[int]:
     # Don't use the global generator, because tests seed it.
     chance = random.SystemRandom()
     for _ in range(10_000):
         # Blocks of 1000 alternate between clients' ports and peers' ports.
-        first = chance.randrange(_PORTS.start, _PORTS.stop, 2 * PEER_PORT_OFFSET)
+        first = chance.randrange(_PORT_RANGE.start, _PORT_RANGE.stop, 2 * PEER_PORT_OFFSET)
         first += chance.randrange(PEER_PORT_OFFSET - count)
         ports = list(range(first, first + count))
-        if taken.isdisjoint(ports) and all(is_free(p) and is_free(p + PEER_PORT_OFFSET) for p in ports):
+        if taken.isdisjoint(ports) and all(
+            is_port_free(p) and is_port_free(p + PEER_PORT_OFFSET) for p in ports
+        ):
             return ports
     raise RuntimeError("no free ports between 20000 and 32000")
 
 
-def _is_alive(pid: int) -> bool:
+def _is_process_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -35,7 +35,7 @@ from raftkv.backup.progress import Progress
 from raftkv.base.cluster_id import SNAPSHOT_GROUP_HEADER
 from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.requests import Consistency
-from raftkv.errors import RaftkvError, StartError, Unauthenticated
+from raftkv.errors import FatalNodeError, RaftkvError, Unauthenticated
 
 # At most this many attempts are made to get parts that together have all shards of a store.
 ATTEMPTS = 10
@@ -165,7 +165,7 @@ def _save_snapshot(
         checked = check_snapshot(path, CopiedDownload(download, sink.write), download.keys, progress)
     except Unreachable as error:
         raise BackupError(f"{error}. No backup was made. Try again") from error
-    except StartError as error:
+    except FatalNodeError as error:
         raise BackupError(f"{download.endpoint} sent an incomplete backup: {error}") from error
     if checked.group is not None:
         raise BackupError(
@@ -212,7 +212,7 @@ class _Store:
                 parts = [BackupPart(path / name, name, file, 0, file.tell()) for name, file in files.items()]
                 try:
                     done = describe_store([check_part(part, progress) for part in parts])
-                except StartError as error:
+                except FatalNodeError as error:
                     raise BackupError(f"a group sent an incomplete backup: {error}") from error
                 except Incomplete as error:
                     problem = str(error)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 
 _ARGUMENTS = {"--cluster": "cluster", "--id": "node_id", "--data-dir": "data_dir"}
 _OPTION = re.compile(rf"(?<!\S)({'|'.join(_ARGUMENTS)})\b")
@@ -43,8 +43,8 @@ def os_errors_translated(subject: object) -> Iterator[None]:
 
 @contextmanager
 def start_errors_translated() -> Iterator[None]:
-    """Turn a ``StartError`` of the storage or the configuration into a ``BackupError``."""
+    """Turn a ``FatalNodeError`` of the storage or the configuration into a ``BackupError``."""
     try:
         yield
-    except StartError as error:
+    except FatalNodeError as error:
         raise (BadArgument if _OPTION.search(str(error)) else BackupError)(str(error)) from error

@@ -91,7 +91,7 @@ def restore(
 
 
 def bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
-    """Return as much of a node's configuration as its data directory needs. Raises ``StartError``."""
+    """Return as much of a node's configuration as its data directory needs. Raises ``FatalNodeError``."""
     # ``Config`` requires addresses, but a restore doesn't use them.
     nowhere = Address("127.0.0.1", 1)
     if not (members := parse_cluster(cluster)):
@@ -118,7 +118,7 @@ def first_revision(known: int, bump_revision: int | None) -> int:
 
 @contextmanager
 def locked(data_dir: Path) -> Iterator[None]:
-    """Lock a data directory, so that no node can use it within the block. Raises ``StartError``."""
+    """Lock a data directory, so that no node can use it within the block. Raises ``FatalNodeError``."""
     lock = lock_data_dir(OsFileSystem(), data_dir)
     try:
         yield
@@ -138,7 +138,7 @@ def prepare_from_backup(
     """Fill the empty data directory, and return the checksum of the data that the node starts with.
 
     With ``by_clock``, the first ``revision`` differs from member to member, so it isn't part of that data.
-    The initial members agree on a revision when they create the cluster. Raises ``StartError``.
+    The initial members agree on a revision when they create the cluster. Raises ``FatalNodeError``.
     """
     files = OsFileSystem()
     with step(progress, "bytes written", summary.size_bytes) as advance, locked(config.data_dir):

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from raftkv import Client, ShardTable, SnapshotDownload, Unreachable
 from raftkv.client.calls.backups import LogExcerpt
-from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, RevisionCompacted
 
@@ -24,7 +24,7 @@ class GroupReader:
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
         """Try ``urls`` first, and then ``client``'s endpoints, in case advertised URLs are unreachable."""
-        self._client = client.with_endpoints(Endpoints(client.endpoints).starting_with(urls).all)
+        self._client = client.with_endpoints(EndpointPool(client.endpoints).with_preferred(urls).all)
         self._cluster_id = cluster_id
         self._foreign_nodes: list[str] = []
 

@@ -78,7 +78,7 @@ def is_continuous(source: str | Path) -> bool:
 def opened_backup(
     source: str | Path, moment: datetime | None, progress: Progress | None
 ) -> Iterator[OpenBackup]:
-    """Open a file or a continuous backup. Raises ``BackupError``, also for a ``StartError`` in the block."""
+    """Open a file or a continuous backup. Raises ``BackupError``, also for a ``FatalNodeError`` in the block."""
     source = os.fspath(source)
     if moment is not None and moment.utcoffset() is None:
         raise BackupError(f"the moment {moment} has no time zone: give one, such as tzinfo=datetime.UTC")

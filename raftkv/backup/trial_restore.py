@@ -67,7 +67,7 @@ def restore_to_temporary_cluster(
 ) -> dict[str, Any]:
     """Restore a part to a temporary cluster, and return what was compared, as JSON.
 
-    ``summary`` is the result of checking ``part``. Raises ``BackupError``, ``StartError`` and
+    ``summary`` is the result of checking ``part``. Raises ``BackupError``, ``FatalNodeError`` and
     ``RaftkvError``.
     """
     expected = _content(part.path, part.open())

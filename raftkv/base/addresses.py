@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 
 EXIT_CONFIG = 78  # sysexits EX_CONFIG
 _URL = re.compile(r"https?://[^\s/,]+")
@@ -20,7 +20,7 @@ _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://(\[[0-9a-f:.]+\]|[^\s:/*\[\]]+)(:[
 _HOST_PORT = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+):([0-9]{1,5})")
 
 
-class BadConfig(StartError):
+class BadConfig(FatalNodeError):
     """An option has an invalid value."""
 
     def __init__(self, message: str) -> None:
@@ -67,7 +67,7 @@ class Address:
             The address.
 
         Raises:
-            StartError: The text isn't an address.
+            FatalNodeError: The text isn't an address.
         """
         match = _HOST_PORT.fullmatch(text)
         if match is None or not 0 < int(match[2]) < 65536:

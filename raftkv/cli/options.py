@@ -20,9 +20,9 @@ from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
 from raftkv.cli.units import parse_duration
 from raftkv.client import encoding
-from raftkv.client.encoding import key_text, moment_text
+from raftkv.client.encoding import decode_key, encode_point_in_time
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
-from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
+from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, EndpointPool
 
 # Commands report their own errors. Those that run for long also show the client's log (``client_log.py``).
 logging.getLogger("raftkv.client").addHandler(logging.NullHandler())
@@ -77,14 +77,14 @@ def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | N
         return None
     if not round((found_s := parse_duration(value)) * 1000):
         raise click.BadParameter(f"{value!r} must be at least 1ms")
-    return encoding.duration_text(found_s)
+    return encoding.encode_duration(found_s)
 
 
 def endpoint_list(ctx: click.Context, parameter: click.Parameter, value: Any) -> tuple[str, ...]:
     """Parse URLs that are separated by commas, or a list from a TOML file. Duplicates are removed."""
     parts = value if isinstance(value, list | tuple) else str(value).split(",")
     try:
-        return Endpoints([str(part) for part in parts]).all
+        return EndpointPool([str(part) for part in parts]).all
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -102,7 +102,7 @@ def raw_key(ctx: click.Context, parameter: click.Parameter, value: str) -> bytes
 
 def nonempty_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     """Parse the name of a lock, an election or a service. Bytes that aren't UTF-8 are preserved."""
-    return key_text(raw_key(ctx, parameter, value))
+    return decode_key(raw_key(ctx, parameter, value))
 
 
 def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> None:
@@ -197,7 +197,7 @@ def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -
         return None
     try:
         reject_future_time_of_day(value)
-        return moment_text(value)
+        return encode_point_in_time(value)
     except ValueError as error:
         raise click.BadParameter(
             str(error).replace(TIME_FORMATS_HELP, f"a revision, {TIME_FORMATS_HELP}")
@@ -227,7 +227,7 @@ def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = Fa
     By default, the client generates no idempotency keys, because nodes would keep a key for each command. So
     a write that may have been applied is retried only if the user has given a key.
 
-    The client uses no WebSocket. Its library would slow down the start of each command, and a worker spends
+    The client uses no WebSocketProtocol. Its library would slow down the start of each command, and a worker spends
     far more time on starting its programs than on its calls.
     """
     return raftkv.Client(

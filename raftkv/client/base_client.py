@@ -10,19 +10,19 @@ from typing import Any, Self
 
 from raftkv.base.cluster_id import ClusterIdTracker
 from raftkv.client.http.availability import ConnectionState
-from raftkv.client.http.caller import Caller
+from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.recipes.life_cycle import LifeCycle
 from raftkv.client.requests import Request
-from raftkv.client.setbacks import Setbacks
+from raftkv.client.retry_state import RetryState
 from raftkv.errors import RaftkvError
 
 
 class BaseClient:
     """The base of both clients: everything that they offer without sending a request."""
 
-    def __init__(self, caller: Caller, life: LifeCycle) -> None:
-        self._caller = caller
-        self._life = life
+    def __init__(self, caller: RequestExecutor, life: LifeCycle) -> None:
+        self._executor = caller
+        self._lifecycle = life
 
     def stop(self) -> None:
         """Begin an orderly stop of this client's workers, schedules, campaigns and other endless loops.
@@ -32,55 +32,58 @@ class BaseClient:
 
         This returns at once, so any thread or signal handler may call it.
         """
-        self._life.stop()
+        self._lifecycle.stop()
 
     @property
     def _known_cluster(self) -> ClusterIdTracker:
-        return self._caller.cluster
+        return self._executor.cluster
 
-    def _setbacks_of(self, what: str) -> Setbacks:
-        return self._caller.setbacks_of(what)
+    def _new_retry_state(self, what: str) -> RetryState:
+        return self._executor.new_retry_state(what)
 
-    def _group_of(self, lease: int) -> str:
+    def _get_lease_group(self, lease: int) -> str:
         """Returns a name for the group of nodes that has the lease, as far as this client knows it."""
-        return self._caller.discovery.endpoints_for(Request("GET", f"/v1/leases/{lease}")).all[0]
+        return self._executor.discovery.endpoints_for(Request("GET", f"/v1/leases/{lease}")).all[0]
 
-    def _releasing(self) -> AbstractAsyncContextManager[None]:
-        return self._life.releases.limited()
+    def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
+        return self._lifecycle.releases.limited()
 
     @property
     def stopping(self) -> bool:
         """Whether an orderly stop has begun. A long function can then return early."""
-        return self._life.is_stopping
+        return self._lifecycle.is_stopping
 
     @property
     def cluster_id(self) -> str:
         """The id of the cluster, or "" before its first response. A restore or a recovery changes it."""
-        return self._caller.cluster.id
+        return self._executor.cluster.id
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """All known endpoints, the given ones first."""
-        return self._caller.endpoints.all
+        return self._executor.endpoints.all
 
     @property
     def timeout_s(self) -> float:
         """The time limit of each call, in seconds."""
-        return self._caller.timeout_s
+        return self._executor.timeout_s
 
     @property
     def state(self) -> ConnectionState:
         """Whether the cluster answers, according to the latest calls, including those in the background."""
-        return self._caller.availability.state
+        return self._executor.availability.state
 
     @property
-    def setbacks(self) -> dict[str, RaftkvError]:
+    def background_errors(self) -> dict[str, RaftkvError]:
         """What keeps trying after an error, such as a view or a worker, each with its latest error.
 
         The keys are descriptions for people, such as ``"the watch of 'config/'"``. A view or a worker may be
         listed under the name of the watch that it uses. The dict is empty if everything works.
         """
-        return {each.what: error for each, error in self._caller.availability.setbacks.copy().items()}
+        return {
+            each.description: error
+            for each, error in self._executor.availability.background_errors.copy().items()
+        }
 
     def on_state_change(
         self, listener: Callable[[ConnectionState], object]
@@ -101,7 +104,7 @@ class BaseClient:
         """
         if inspect.iscoroutinefunction(listener):
             raise TypeError("a listener can't be a coroutine function: let it create a task instead")
-        self._caller.availability.listeners.append(listener)
+        self._executor.availability.listeners.append(listener)
         return listener
 
     def with_endpoints(self, endpoints: str | Sequence[str]) -> Self:
@@ -118,7 +121,7 @@ class BaseClient:
         """
         client = self.__reduce__()[0](endpoints=endpoints)
         # The credentials are shared, because they remember the former tokens of a replaced file.
-        client._caller.sender.credentials = self._caller.credentials
+        client._executor.sender.credentials = self._executor.credentials
         return client
 
     def __repr__(self) -> str:
@@ -126,16 +129,16 @@ class BaseClient:
 
     def __reduce__(self) -> tuple[Callable[..., Self], tuple[()]]:
         """A pickled or copied client is a new client with the same settings."""
-        caller = self._caller
+        caller = self._executor
         settings: dict[str, Any] = {
-            "endpoints": caller.endpoints.given,
+            "endpoints": caller.endpoints.configured,
             "timeout": caller.timeout_s,
             "idempotent": caller.idempotent,
-            "learn": caller.discovery.is_on,
-            "websocket": caller.sockets.is_on,
+            "learn": caller.discovery.enabled,
+            "websocket": caller.sockets.enabled,
             "ca": caller.tls.ca,
             "cert": caller.tls.cert,
             "key": caller.tls.key,
-            **caller.credentials.given,
+            **caller.credentials.init_kwargs,
         }
         return partial(type(self), **settings), ()

@@ -9,17 +9,19 @@ from typing import Any
 
 from raftkv.errors import LeaseLost, Outcome, RaftkvError, TooManyRequests, WrongCluster
 
-_KNOWN = frozenset({"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"})
+_STANDARD_FIELDS = frozenset(
+    {"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"}
+)
 
 
-MAYBE_DONE = "The write may have happened, or may still happen"
+UNKNOWN_OUTCOME_MESSAGE = "The write may have happened, or may still happen"
 """Part of the error message if the outcome is unknown."""
 
-UNFIT_STATUSES = frozenset({400, 413, 414, 431})
+INVALID_REQUEST_STATUSES = frozenset({400, 413, 414, 431})
 """With these statuses, a server says that a request is malformed or too large."""
 
 # By their definitions (RFC 9110 and 6585), these statuses turn a request away before it is passed on.
-_TURNED_AWAY = UNFIT_STATUSES | {401, 407, 408, 429}
+_NOT_FORWARDED_STATUSES = INVALID_REQUEST_STATUSES | {401, 407, 408, 429}
 
 
 class Unreachable(RaftkvError):
@@ -33,7 +35,7 @@ class StaleConnection(Unreachable):
     """A connection that had been idle was closed without a response, so the node is probably fine."""
 
 
-class BadAnswer(RaftkvError):
+class InvalidResponse(RaftkvError):
     """The response isn't from a raftkv node, or from a version that this client doesn't know."""
 
     code = "bad_answer"
@@ -85,10 +87,10 @@ class ResultsNotKept(RaftkvError):
     title = "Done, but the results are lost"
 
 
-def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvError:
+def parse_problem_details(document: Mapping[str, Any], status: int, sender: str) -> RaftkvError:
     """Returns the error that a problem document (RFC 9457) describes. The document may be incomplete."""
     code = str(document.get("code", ""))
-    made = _classes().get(code, RaftkvError)
+    made = _error_classes_by_code().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
     fallback = f"{sender} answered with HTTP status {status}"
     leader = document.get("leader")
@@ -102,14 +104,14 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
         outcome=Outcome(outcome) if outcome in tuple(Outcome) else Outcome.UNKNOWN,
         leader=leader if isinstance(leader, str) else None,
         retry_after_ms=retry_after_ms if isinstance(retry_after_ms, int) else None,
-        extra={name: value for name, value in document.items() if name not in _KNOWN},
+        extra={name: value for name, value in document.items() if name not in _STANDARD_FIELDS},
     )
     if made is RaftkvError:
         error.status, error.code = status, code or "bad_answer"
     return error
 
 
-def foreign_answer(endpoint: str, status: int) -> BadAnswer:
+def make_non_node_error(endpoint: str, status: int) -> InvalidResponse:
     """Returns the error for a response that isn't from a node.
 
     A proxy may have passed the request on, and then replaced the node's response or asked another server. So
@@ -123,7 +125,7 @@ def foreign_answer(endpoint: str, status: int) -> BadAnswer:
         advice = "A proxy may have answered for it: check that the proxy reaches the nodes, and its timeouts"
     elif status == 400:
         advice = f"A key or a header may be far too long. {advice}"
-    elif status in UNFIT_STATUSES:
+    elif status in INVALID_REQUEST_STATUSES:
         advice = "The request may be too large for a proxy: check the proxy's limits"
     elif 300 <= status < 400:
         advice = (
@@ -133,13 +135,13 @@ def foreign_answer(endpoint: str, status: int) -> BadAnswer:
         advice = "A proxy may have refused it: check its access rules, and that it passes on Raftkv- headers"
     elif status == 407:
         advice = "A proxy wants credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
-    outcome = Outcome.NOT_APPLIED if status in _TURNED_AWAY else Outcome.UNKNOWN
-    error = BadAnswer(f"{endpoint} answered with HTTP status {status}. {advice}", outcome=outcome)
+    outcome = Outcome.NOT_APPLIED if status in _NOT_FORWARDED_STATUSES else Outcome.UNKNOWN
+    error = InvalidResponse(f"{endpoint} answered with HTTP status {status}. {advice}", outcome=outcome)
     error.status = status
     return error
 
 
-def other_cluster(endpoint: str, known: str, error: RaftkvError) -> RaftkvError:
+def make_wrong_cluster_error(endpoint: str, known: str, error: RaftkvError) -> RaftkvError:
     """Returns the error for a request that reached a node outside of the cluster ``known``."""
     theirs = error.extra.get("cluster_id", "another")
     return WrongCluster(
@@ -149,7 +151,7 @@ def other_cluster(endpoint: str, known: str, error: RaftkvError) -> RaftkvError:
     )
 
 
-def _classes() -> dict[str, type[RaftkvError]]:
+def _error_classes_by_code() -> dict[str, type[RaftkvError]]:
     found: dict[str, type[RaftkvError]] = {}
     waiting = RaftkvError.__subclasses__()
     while waiting:
@@ -163,4 +165,4 @@ def is_outage(error: RaftkvError) -> bool:
     """Whether the same request may succeed later: the cluster is unavailable or overloaded, or another server
     has answered.
     """
-    return error.status >= TooManyRequests.status or isinstance(error, BadAnswer)
+    return error.status >= TooManyRequests.status or isinstance(error, InvalidResponse)

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from raftkv.client.atomic import AtomicCounter
-from raftkv.client.native import native
+from raftkv.client.native import get_unpatched
 
 # A fork is delayed for at most this long, because a callback may block, or wait for the forking thread.
-_LONGEST_DELAY_S = 1.0
+_MAX_FORK_DELAY_S = 1.0
 _POLL_S = 0.001
 
 
@@ -32,16 +32,16 @@ class ForkGate:
         self._active_forks = AtomicCounter()
 
     @contextmanager
-    def busy(self) -> Iterator[None]:
-        """Marks a background thread as busy. Forks wait for the block, except during ``call_idle``."""
+    def block_forks(self) -> Iterator[None]:
+        """Marks a background thread as busy. Forks wait for the block, except during ``call_allowing_forks``."""
         thread = threading.get_native_id()
-        self._become_busy(thread)
+        self._mark_busy(thread)
         try:
             yield
         finally:
             self._busy_threads.discard(thread)
 
-    def call_idle(self, wait: Callable[..., object], *arguments: object) -> None:
+    def call_allowing_forks(self, wait: Callable[..., object], *arguments: object) -> None:
         """Calls a function in which this thread only waits. Forks don't wait for it."""
         thread = threading.get_native_id()
         was_busy = thread in self._busy_threads
@@ -50,21 +50,21 @@ class ForkGate:
             wait(*arguments)
         finally:
             if was_busy:
-                self._become_busy(thread)
+                self._mark_busy(thread)
 
-    def _become_busy(self, thread: int) -> None:
+    def _mark_busy(self, thread: int) -> None:
         self._busy_threads.add(thread)
         while self._active_forks.value:
             self._busy_threads.discard(thread)
-            _pause()
+            _sleep_briefly()
             self._busy_threads.add(thread)
 
     def begin_fork(self) -> None:
         """Waits until all other threads are idle, and keeps them idle until ``end_fork``."""
         self._active_forks.increment()
-        deadline = time.monotonic() + _LONGEST_DELAY_S
+        deadline = time.monotonic() + _MAX_FORK_DELAY_S
         while self._busy_threads - {threading.get_native_id()} and time.monotonic() < deadline:
-            _pause()
+            _sleep_briefly()
 
     def end_fork(self) -> None:
         """Lets the threads of the parent process go on."""
@@ -77,6 +77,6 @@ class ForkGate:
         self._active_forks.reset()
 
 
-def _pause() -> None:
+def _sleep_briefly() -> None:
     """Sleeps briefly, without switching to another greenlet."""
-    native("time", "sleep")(_POLL_S)
+    get_unpatched("time", "sleep")(_POLL_S)

@@ -36,10 +36,10 @@ class CommandExecutor(Protocol):
         Raises:
 
         - ``ShardMoved`` or ``CrossShard`` unless all of the command is for one shard of this group;
-        - ``TooCostly`` if it deletes more keys than one request can;
+        - ``WorkBudgetExceeded`` if it deletes more keys than one request can;
         - ``QuotaExceeded``, ``DiskFull`` or ``Overloaded`` if there is no room for it;
         - ``TooManyLeases`` if its keys with a TTL would need the reserved leases;
-        - ``TokenReused`` if ``idempotency_key`` belongs to another request;
+        - ``IdempotencyKeyReused`` if ``idempotency_key`` belongs to another request;
         - as ``NodeInterface.propose``, which includes what the state machine rejects (``rejections``).
         """
         ...

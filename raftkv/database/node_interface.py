@@ -86,7 +86,7 @@ class UnprivilegedNode(Protocol):
     def wait_for_revision(self, revision: int, deadline: float) -> Awaitable[None]:
         """Return once this node has applied ``revision``.
 
-        Raises ``NotReached``, ``TooManyRequests`` or ``ShuttingDown``; ``ShardMoved`` if any shard comes or
+        Raises ``RevisionNotReached``, ``TooManyRequests`` or ``ShuttingDown``; ``ShardMoved`` if any shard comes or
         leaves meanwhile.
         """
         ...

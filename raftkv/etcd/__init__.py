@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 
-from raftkv.errors import NotInstalled, install_advice
+from raftkv.errors import NotInstalled, format_install_hint
 
 if find_spec("google") is None or find_spec("google.protobuf") is None or find_spec("aiohttp") is None:
-    raise NotInstalled(f"This needs raftkv's support for etcd. {install_advice('etcd')}")
+    raise NotInstalled(f"This needs raftkv's support for etcd. {format_install_hint('etcd')}")

@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from typing import Protocol
 
-from raftkv.launcher import HOST, NodeProcess, free_ports
+from raftkv.launcher import HOST, NodeProcess, reserve_ports
 
 
 class Endpoint(Protocol):
@@ -134,7 +134,7 @@ class Relay:
 def make_relays(nodes: Sequence[NodeProcess]) -> list[Relay]:
     """Returns a relay for each ordered pair, and sets the nodes to use them. The caller opens them."""
     pairs = [(source, target) for source in nodes for target in nodes if source is not target]
-    ports = free_ports(len(pairs))
+    ports = reserve_ports(len(pairs))
     relays = [Relay(source, target, port) for (source, target), port in zip(pairs, ports, strict=True)]
     for node in nodes:
         addresses = {relay.target.name: relay.port for relay in relays if relay.source is node}

@@ -9,11 +9,11 @@ from importlib.util import find_spec
 import google_crc32c
 
 from raftkv.base.platforms import require_unix
-from raftkv.errors import NotInstalled, install_advice
+from raftkv.errors import NotInstalled, format_install_hint
 
 require_unix("A raftkv node")
 if find_spec("structlog") is None:
-    raise NotInstalled(f"This needs raftkv's server, which isn't installed. {install_advice('server')}")
+    raise NotInstalled(f"This needs raftkv's server, which isn't installed. {format_install_hint('server')}")
 
 # The Python implementation is fast enough only for backups.
 if google_crc32c.implementation != "c":

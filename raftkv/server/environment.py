@@ -97,7 +97,7 @@ class FrontEnd(Protocol):
     """Accepts clients' requests."""
 
     async def open(self) -> None:
-        """Begin to accept clients. Raises ``StartError``."""
+        """Begin to accept clients. Raises ``FatalNodeError``."""
         ...
 
     async def close(self) -> None:

@@ -7,7 +7,7 @@ import logging
 import math
 import os
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.state_machine.engine.custom_machine import CustomMachineError
 from raftkv.state_machine.engine.machine import KvMachine
 
@@ -20,11 +20,11 @@ def log_machine_error(message: str, error: CustomMachineError) -> None:
     logging.getLogger(__name__).error("%s", message, exc_info=error.__cause__)
 
 
-def report_fatal_machine_error(node_id: str, error: CustomMachineError) -> StartError:
+def report_fatal_machine_error(node_id: str, error: CustomMachineError) -> FatalNodeError:
     """Log that ``error`` stops the node. Return the error to raise, chained to the original exception."""
     message = f"node {node_id} stopped: {error}. The stored data is intact: fix the code and restart"
     log_machine_error(message, error)
-    failure = StartError(message, os.EX_SOFTWARE)
+    failure = FatalNodeError(message, os.EX_SOFTWARE)
     failure.__cause__ = error.__cause__
     return failure
 

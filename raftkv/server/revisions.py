@@ -9,7 +9,7 @@ import heapq
 from collections.abc import Callable
 from itertools import count
 
-from raftkv.errors import NotReached, RaftkvError, ShardMoved, ShuttingDown, TooManyRequests
+from raftkv.errors import RaftkvError, RevisionNotReached, ShardMoved, ShuttingDown, TooManyRequests
 
 # Further reads get 429.
 MAX_WAITING = 20_000
@@ -34,7 +34,7 @@ class RevisionWaiters:
         return len(self._waiting) - self._abandoned_count
 
     async def wait_for_revision(self, revision: int, deadline: float) -> None:
-        """Wait for ``revision``. Raises ``NotReached``, ``ShardMoved``, ``TooManyRequests`` or
+        """Wait for ``revision``. Raises ``RevisionNotReached``, ``ShardMoved``, ``TooManyRequests`` or
         ``ShuttingDown``.
         """
         if self._revision() >= revision:
@@ -49,7 +49,7 @@ class RevisionWaiters:
             async with asyncio.timeout_at(deadline):
                 await waiter
         except TimeoutError:
-            raise NotReached(
+            raise RevisionNotReached(
                 f"this node is at revision {self._revision()} and did not get to {revision} in time; it is "
                 "behind or cut off, or no such revision has been acknowledged",
                 retry_after_ms=1000,

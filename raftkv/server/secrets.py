@@ -11,7 +11,7 @@ from raftkv.base.logs import get_logger
 from raftkv.base.secret_files import ReloadableSecret
 from raftkv.base.tokens import read_tokens
 from raftkv.config import EXIT_CONFIG, Config
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.transport.tls.certificates import NotYetValid, TlsFiles
 from raftkv.transport.tls.reloading import Certificates
 
@@ -43,7 +43,7 @@ class NodeSecrets:
     @classmethod
     async def load(cls, config: Config) -> Self:
         """Load the secrets, and wait up to a minute for a certificate that isn't valid yet. Raises
-        ``StartError`` (78).
+        ``FatalNodeError`` (78).
         """
         retries = 0
         while True:
@@ -51,7 +51,7 @@ class NodeSecrets:
                 return cls(config)
             except ValueError as error:
                 if not isinstance(error, NotYetValid) or retries == _MAX_RETRIES:
-                    raise StartError(str(error), EXIT_CONFIG) from None
+                    raise FatalNodeError(str(error), EXIT_CONFIG) from None
                 if not retries:
                     logger.warning("Waiting for the certificate to become valid", reason=str(error))
             retries += 1

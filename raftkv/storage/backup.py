@@ -11,7 +11,7 @@ from pathlib import Path
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import SnapshotMeta
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.files import ReadableFile
 from raftkv.storage.segment import EXIT_CORRUPT, FileOwner, newer_format_error
@@ -21,7 +21,7 @@ _COMPRESSION_MAGICS = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  #
 _BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 
 
-class CorruptBackupError(StartError):
+class CorruptBackupError(FatalNodeError):
     """The file is not a complete backup; ``what`` is wrong at byte ``offset``."""
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
@@ -29,7 +29,7 @@ class CorruptBackupError(StartError):
         self.offset = offset
 
 
-class NotABackupError(StartError):
+class NotABackupError(FatalNodeError):
     """The file has another format. ``head`` has its first bytes, from which a hint is derived."""
 
     def __init__(self, path: Path, head: bytes) -> None:
@@ -58,7 +58,7 @@ class BackupSummary:
 
 def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) -> BackupSummary:
     """Read and close ``file``, and pass each chunk to ``feed``. A ValueError from ``feed`` counts as damage.
-    ``path`` is only used in messages. Raises ``CorruptBackupError``, ``NotABackupError``, or ``StartError`` with exit code
+    ``path`` is only used in messages. Raises ``CorruptBackupError``, ``NotABackupError``, or ``FatalNodeError`` with exit code
     74 if the disk fails, 78 for a newer format.
     """
     hashed = _HashingReader(file)

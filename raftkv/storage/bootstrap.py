@@ -30,7 +30,7 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.datadir import LOCK_NAME
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import (
@@ -80,7 +80,7 @@ class InitialClusterState:
 
 def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId) -> NodeIdentity:
     """The identity of ``directory``, which the caller must have locked. Creates a new one, durably, if there
-    is none. Raises ``StartError``: 65 for damage or an incomplete restore, 73 or 74 if the disk fails, 78 if
+    is none. Raises ``FatalNodeError``: 65 for damage or an incomplete restore, 73 or 74 if the disk fails, 78 if
     the directory belongs to another node or was written by a release without this file.
     """
     identity = read_checked_identity(files, directory, node_id)
@@ -89,7 +89,7 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
     elif identity.node_id == node_id:
         return identity
     elif identity.cluster_id:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: this data directory belongs to node {identity.node_id!r}, and this is node "
             f"{node_id!r}; give each node its own --data-dir",
             EXIT_CONFIG,
@@ -110,7 +110,7 @@ def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -
     manifest, _ = try_read_manifest(files, directory, None)
     # The creation of the log counts as the first start.
     if manifest is not None and manifest.incarnation > 1:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: a member has used this directory, but its {IDENTITY_NAME} file is missing or an "
             f"older copy. Nothing was changed. {replace_member_advice(node_id)}",
             EXIT_CORRUPT,
@@ -121,12 +121,12 @@ def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -
 def _check_directory_unused(files: FileSystem, directory: Path) -> None:
     names = _list_directory(files, directory)
     if SEED_DATA_NAME in names:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: raftkv restore did not finish. Empty the directory and run it again",
             EXIT_CORRUPT,
         )
     if segment_paths(directory, names) or SnapshotStore(files, directory, None).list_paths():
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: there is a log, but no {IDENTITY_NAME} file. If an older release wrote it, start "
             "that release, take a backup with raftkv backup, and restore it with this release",
             EXIT_CONFIG,
@@ -134,10 +134,10 @@ def _check_directory_unused(files: FileSystem, directory: Path) -> None:
 
 
 def check_directory_empty(files: FileSystem, directory: Path) -> None:
-    """Raises ``StartError`` (73) unless ``directory``, which must exist, is empty."""
+    """Raises ``FatalNodeError`` (73) unless ``directory``, which must exist, is empty."""
     names = [name for name in _list_directory(files, directory) if name not in _IGNORED_NAMES]
     if names:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: the directory isn't empty (it has {names[0]!r}). A new cluster needs an empty "
             "directory. Nothing was changed",
             EXIT_UNUSABLE,
@@ -156,7 +156,7 @@ def write_seed_data(
 ) -> NodeIdentity:
     """Write the starting data of an initial member to ``directory``, which must be empty and locked: the
     snapshot ``chunks``, which end at ``last``, of a cluster that had ``cluster_ids``. Everything is durable
-    on return. Raises ``StartError`` (73, 74) if the disk fails, and any error of ``chunks``.
+    on return. Raises ``FatalNodeError`` (73, 74) if the disk fails, and any error of ``chunks``.
     """
     inner = directory / SEED_DATA_NAME
     with translate_disk_errors(inner, "creating the directory"):
@@ -184,7 +184,7 @@ def initialize_log(
 ) -> NodeIdentity:
     """Make the node of this ``directory`` a member of the new cluster, and return its new identity.
     Everything is durable on return. Starting data is copied through ``convert``, which may take long.
-    Raises ``StartError`` (73, 74) if the disk fails.
+    Raises ``FatalNodeError`` (73, 74) if the disk fails.
     """
     assert not identity.cluster_id, "a directory can't change its cluster"
     member = replace(
@@ -216,7 +216,7 @@ def has_empty_log(
     files: FileSystem, directory: Path, identity: NodeIdentity, *, any_term: bool = False
 ) -> bool:
     """Whether the node knows its cluster, but has never had an entry of it. Unless ``any_term`` is true, it
-    must not know a term either. Raises ``StartError``.
+    must not know a term either. Raises ``FatalNodeError``.
     """
     names = _list_directory(files, directory)
     if len(parse_segment_names(names)) != 1 or SnapshotStore(files, directory, identity.owner).list_paths():
@@ -233,7 +233,7 @@ def has_empty_log(
 
 def leave_cluster(files: FileSystem, directory: Path, identity: NodeIdentity) -> NodeIdentity:
     """Give a directory with an empty log a new identity without a cluster, durably, and return it. Raises
-    ``StartError`` (73, 74) if the disk fails.
+    ``FatalNodeError`` (73, 74) if the disk fails.
     """
     # NB: the manifest goes first, because next to such an identity, its count of starts would mean damage.
     if MANIFEST_NAME in _list_directory(files, directory):

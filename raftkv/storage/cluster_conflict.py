@@ -8,14 +8,14 @@ from __future__ import annotations
 from contextlib import closing, suppress
 from pathlib import Path
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
 from raftkv.storage.segment import EXIT_CORRUPT, translate_disk_errors
 
 CONFLICT_NAME = "CLUSTER_CONFLICT"
 
 
-def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> StartError:
+def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> FatalNodeError:
     """Write the marker durably, and return the error (65) with which the node must stop.
 
     ``other_cluster`` is a description in one line. A disk failure isn't raised, but added to the error.
@@ -29,18 +29,20 @@ def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> S
             file.sync()
     except OSError as error:
         message += f". Writing that file failed ({error}), so a restart may serve the new cluster again"
-    return StartError(message, EXIT_CORRUPT)
+    return FatalNodeError(message, EXIT_CORRUPT)
 
 
 def check_no_conflict(files: FileSystem, directory: Path) -> None:
-    """Raise ``StartError``: 65 if ``directory`` has the marker, or 73 or 74 if it can't be listed."""
+    """Raise ``FatalNodeError``: 65 if ``directory`` has the marker, or 73 or 74 if it can't be listed."""
     with translate_disk_errors(directory, "listing the directory"):
         if CONFLICT_NAME not in files.list_directory(directory):
             return
     other_cluster = ""
     with suppress(OSError):
         other_cluster = files.read(directory / CONFLICT_NAME).decode(errors="replace").strip()
-    raise StartError(_format_conflict_message(directory, other_cluster or "another cluster"), EXIT_CORRUPT)
+    raise FatalNodeError(
+        _format_conflict_message(directory, other_cluster or "another cluster"), EXIT_CORRUPT
+    )
 
 
 def _format_conflict_message(directory: Path, other_cluster: str) -> str:

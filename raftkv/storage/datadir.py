@@ -9,7 +9,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileLock, FileSystem, LockHeldError, is_out_of_space
 from raftkv.storage.segment import EXIT_UNUSABLE, disk_failure_error
 
@@ -80,7 +80,7 @@ LOCK_NAME = "LOCK"
 
 
 def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
-    """Create ``path`` if it doesn't exist, and lock it. Raises ``StartError`` (73)."""
+    """Create ``path`` if it doesn't exist, and lock it. Raises ``FatalNodeError`` (73)."""
     try:
         files.make_directory(path)
         # Fail now if the directory can't be listed. Otherwise it would look empty.
@@ -91,7 +91,7 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
     except LockHeldError as held:
         raise _directory_in_use_error(path, held) from None
     except PermissionError as error:
-        raise StartError(
+        raise FatalNodeError(
             f"{error.filename or path}: permission denied for user {os.geteuid()}; the data directory "
             f"{path} and its files must belong to the user that runs the node",
             EXIT_UNUSABLE,
@@ -101,14 +101,14 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
             raise disk_failure_error(
                 path, "creating the data directory", error, "the node doesn't start"
             ) from error
-        raise StartError(
+        raise FatalNodeError(
             f"{path}: can't be used as data directory: {error.strerror or error}", EXIT_UNUSABLE
         ) from error
 
 
 def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
     """Renew the lock on the data directory ``path``, whose ``LOCK`` may have been deleted. Raises
-    ``StartError`` (73) if another process was faster, or ``OSError``.
+    ``FatalNodeError`` (73) if another process was faster, or ``OSError``.
     """
     try:
         lock.renew()
@@ -116,9 +116,9 @@ def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
         raise _directory_in_use_error(path, held) from None
 
 
-def _directory_in_use_error(path: Path, held: LockHeldError) -> StartError:
+def _directory_in_use_error(path: Path, held: LockHeldError) -> FatalNodeError:
     owner = f"process {held.owner}" if held.owner else "another process"
-    return StartError(
+    return FatalNodeError(
         f"{path}: this data directory is in use by {owner}; stop it first, or give this node its own "
         f"--data-dir. Deleting {LOCK_NAME} doesn't help: a lock ends with its process",
         EXIT_UNUSABLE,

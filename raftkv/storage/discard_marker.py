@@ -24,7 +24,7 @@ class DiscardedLogError(CorruptionError):
 
 
 class DiscardMarker:
-    """The file ``DISCARDING`` of a directory. All methods raise ``StartError`` (73, 74) if the disk fails."""
+    """The file ``DISCARDING`` of a directory. All methods raise ``FatalNodeError`` (73, 74) if the disk fails."""
 
     def __init__(self, files: FileSystem, directory: Path) -> None:
         self._files = files

@@ -89,7 +89,7 @@ class WalWriterThread:
         """Starts the disk's thread.
 
         ``post`` (such as ``loop.call_soon_threadsafe``) runs a call on the caller's thread. ``on_failure`` is
-        posted at most once, with a ``StartError`` if the disk failed.
+        posted at most once, with a ``FatalNodeError`` if the disk failed.
 
         Three callbacks run on the disk's thread and must be quick: ``on_fsync`` with the seconds of each
         fsync, ``on_slow_fsync`` with the milliseconds of an fsync beyond ``slow_fsync_ms``, and

@@ -19,7 +19,7 @@ import google_crc32c
 
 from raftkv.consensus.incarnations import prune_incarnations
 from raftkv.consensus.types import NodeId, Run, SnapshotMeta
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.segment import (
@@ -92,12 +92,12 @@ def record_incarnation(
     """Records a start durably, and returns the new identity.
 
     ``number`` is the start's number according to the log, and ``registered`` is the last start in the
-    membership. Raises ``StartError`` (65) if the log has fewer starts than this file: the log is then an
+    membership. Raises ``FatalNodeError`` (65) if the log has fewer starts than this file: the log is then an
     older copy.
     """
     last = identity.incarnation.number
     if number <= last:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: the log is an older copy: it has {number - 1} starts, but {IDENTITY_NAME} has "
             f"{last}. The node must not use it. {replace_member_advice(identity.node_id)}",
             EXIT_CORRUPT,
@@ -119,7 +119,7 @@ def replace_member_advice(node: str) -> str:
 def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
     """Reads the identity file. Returns None if there is no such file.
 
-    Raises ``StartError``: 65 for damage, 73 if the file can't be read, or 78 for a newer release.
+    Raises ``FatalNodeError``: 65 for damage, 73 if the file can't be read, or 78 for a newer release.
     """
     path = directory / IDENTITY_NAME
     try:
@@ -129,7 +129,7 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
         fields = document["identity"]
         checksum = document["crc32c"]
     except OSError as error:
-        raise StartError(f"{path}: can't be read: {error.strerror or error}", EXIT_UNUSABLE) from error
+        raise FatalNodeError(f"{path}: can't be read: {error.strerror or error}", EXIT_UNUSABLE) from error
     except (ValueError, KeyError, TypeError):
         raise corruption_error(path, 0, "not a node identity file") from None
     if checksum != google_crc32c.value(_canonical_json(fields)):
@@ -143,7 +143,7 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
 
 
 def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> None:
-    """Replaces the identity file, which is durable on return. Raises ``StartError`` (73)."""
+    """Replaces the identity file, which is durable on return. Raises ``FatalNodeError`` (73)."""
     fields = {"version": _VERSION, **asdict(identity)}
     fields["runs"] = list(identity.runs.items())
     # The checksum must cover the fields as they will be read: with lists, not tuples.
@@ -166,7 +166,7 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
             if DiskSpaceReserve(files, directory).release():
                 return write_identity(files, directory, identity)
             raise disk_failure_error(path, "writing", error, "the file is unchanged") from error
-        raise StartError(f"{path}: can't be written: {error.strerror or error}", EXIT_UNUSABLE) from error
+        raise FatalNodeError(f"{path}: can't be written: {error.strerror or error}", EXIT_UNUSABLE) from error
 
 
 def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.consensus.types import NO_SNAPSHOT, SnapshotMeta
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.bootstrap import read_checked_identity
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import FileSystem
@@ -59,7 +59,7 @@ class WalDumpRow:
 
 
 def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDumpRow]:
-    """Every record of every committed batch, in order. Raises ``StartError`` at the first damage."""
+    """Every record of every committed batch, in order. Raises ``FatalNodeError`` at the first damage."""
     files = files or OsFileSystem()
     last: SegmentScan | None = None
     incarnation = 0
@@ -148,14 +148,14 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
             used = choose_snapshot(SnapshotStore(files, directory, owner), recovery).snapshot
             if owner is not None:
                 read_checked_identity(files, directory, owner.node_id)
-    except StartError as error:
+    except FatalNodeError as error:
         damage, is_shortened = str(error), isinstance(error, TruncatedLogError)
         if isinstance(error, CorruptionError) and _can_be_repaired(files, directory):
             repairable = error.finding
     snapshots = SnapshotStore(files, directory, owner)
     try:
         paths = snapshots.list_paths()
-    except StartError:
+    except FatalNodeError:
         # The directory can't be read, which is already in the report.
         paths = []
     return {
@@ -184,7 +184,7 @@ def _can_be_repaired(files: FileSystem, directory: Path) -> bool:
         if identity is None or not identity.cluster_id:
             return False
         plan_repair(files, directory, identity)
-    except (NotRepairable, StartError):
+    except (NotRepairable, FatalNodeError):
         return False
     return True
 
@@ -219,7 +219,7 @@ def _describe_snapshot(snapshots: SnapshotStore, path: Path, used: SnapshotMeta 
                     chunks += 1
             finally:
                 size_bytes = reader.offset
-    except StartError as error:
+    except FatalNodeError as error:
         # The advice is left out, because the node may not need this file.
         damage = error.finding if isinstance(error, CorruptionError) else str(error)
     return {

@@ -73,7 +73,7 @@ class TruncatedLogError(CorruptionError):
 def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -> Manifest:
     """Reads the manifest, which must belong to ``owner`` unless that is None.
 
-    Raises ``CorruptionError`` if the file is damaged or missing, and ``StartError``: 73, 74, or 78 for the file
+    Raises ``CorruptionError`` if the file is damaged or missing, and ``FatalNodeError``: 73, 74, or 78 for the file
     of another node or a newer release.
     """
     path = directory / MANIFEST_NAME
@@ -90,7 +90,7 @@ def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -
 def try_read_manifest(
     files: FileSystem, directory: Path, owner: FileOwner | None
 ) -> tuple[Manifest | None, str]:
-    """Returns the manifest and "", or None and what is wrong with it. Raises ``StartError`` (73, 74, 78)."""
+    """Returns the manifest and "", or None and what is wrong with it. Raises ``FatalNodeError`` (73, 74, 78)."""
     try:
         return read_manifest(files, directory, owner), ""
     except CorruptionError as error:

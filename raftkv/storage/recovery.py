@@ -2,7 +2,7 @@
 
 Segments and batches have consecutive numbers. Every entry follows the previous one, or replaces it and all
 later ones (section 5.3), and terms never decrease. The oldest segments may have been removed: the first
-remaining one has the position of the log. Any violation raises ``StartError`` (65) with file and offset;
+remaining one has the position of the log. Any violation raises ``FatalNodeError`` (65) with file and offset;
 nothing is guessed.
 """
 
@@ -237,7 +237,7 @@ class WalRecovery:
             raise corruption_error(scan.path, 0, what)
 
     def apply_record(self, path: Path, record: WalRecord) -> None:
-        """Applies an intact record. Raises ``StartError`` if it contradicts the previous records."""
+        """Applies an intact record. Raises ``FatalNodeError`` if it contradicts the previous records."""
         try:
             if record.type == RecordType.ENTRY:
                 self._apply_entry(path, record, decode_entry(record))
@@ -315,7 +315,7 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
 
 
 def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecovery:
-    """Read all segments. Raises ``StartError``: 65 for damage, 73, 74, or 78 for another node's files."""
+    """Read all segments. Raises ``FatalNodeError``: 65 for damage, 73, 74, or 78 for another node's files."""
     recovery = WalRecovery()
     collects_garbage = gc.isenabled()
     # Recovery creates no reference cycles, and looking for them would take a fifth of the time.

@@ -35,7 +35,7 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity
@@ -85,7 +85,7 @@ class RepairPlan:
 def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> RepairPlan:
     """Decides what the new log will contain, without changing anything.
 
-    Raises ``NotRepairable``, and ``StartError``: 73, 74, or 78 for another node's files.
+    Raises ``NotRepairable``, and ``FatalNodeError``: 73, 74, or 78 for another node's files.
     """
     with translate_disk_errors(directory, "reading the log"):
         pieces = read_log_fragments(files, directory, identity.owner)
@@ -170,7 +170,7 @@ def execute_repair(
     repair: RepairPlan,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
-    """Write the new log, and rename the old segments. Raises ``StartError`` (73, 74)."""
+    """Write the new log, and rename the old segments. Raises ``FatalNodeError`` (73, 74)."""
     writes = [StorageWrite(None, entries) for entries in _split_into_batches(repair.entries)]
     # A snapshot that a crash has interrupted may have taken all space.
     SnapshotStore(files, directory, owner).remove_temporary()
@@ -207,12 +207,12 @@ def execute_repair(
 
 
 def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
-    """Raises ``StartError`` (73) unless the new log fits. A part of it would only take the remaining space,
+    """Raises ``FatalNodeError`` (73) unless the new log fits. A part of it would only take the remaining space,
     and each further attempt would add another part.
     """
     room_bytes = files.disk_usage(directory).free_bytes + sum(DiskSpaceReserve(files, directory).file_sizes())
     if room_bytes < needed_bytes:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: repairing the log needs {format_size(needed_bytes - room_bytes)} more disk space. "
             f"Nothing was changed. {NO_SPACE_ADVICE}",
             EXIT_UNUSABLE,
@@ -221,7 +221,7 @@ def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
 
 def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner) -> None:
     """After a ``DiscardedLogError``, remove what is left of the discarded files, because the repair needs
-    their space. Raises ``StartError`` (73, 74).
+    their space. Raises ``FatalNodeError`` (73, 74).
     """
     snapshots = SnapshotStore(files, directory, owner)
     snapshots.remove_all()
@@ -241,7 +241,7 @@ def _split_into_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
 
 
 def remove_replaced_segments(files: FileSystem, directory: Path) -> None:
-    """Remove the old segments, once the repair is complete. Raises ``StartError`` (73, 74)."""
+    """Remove the old segments, once the repair is complete. Raises ``FatalNodeError`` (73, 74)."""
     with translate_disk_errors(directory, "removing damaged segments"):
         aside = [name for name in files.list_directory(directory) if name.endswith(QUARANTINE_SUFFIX)]
         for _, name in parse_segment_names([each.removesuffix(QUARANTINE_SUFFIX) for each in aside]):

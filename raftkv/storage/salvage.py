@@ -107,7 +107,7 @@ class LogFragment:
 
 def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
     """The pieces in order; at least one, which may be empty. Raises ``NotRepairable``, ``OSError``, and
-    ``StartError`` (78) for files of another node or a newer version.
+    ``FatalNodeError`` (78) for files of another node or a newer version.
     """
     pieces = [LogFragment()]
     try:

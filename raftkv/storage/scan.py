@@ -79,7 +79,7 @@ class SegmentScan:
         return len(self.data) - self.valid_bytes < ALIGNMENT_BYTES
 
     def batches(self) -> Iterator[RecordBatch]:
-        """The complete batches in order. Raises ``StartError`` for damage, and stops at a torn batch."""
+        """The complete batches in order. Raises ``FatalNodeError`` for damage, and stops at a torn batch."""
         data = self.data
         salt = self.header.salt
         size = len(self.data)
@@ -125,7 +125,7 @@ class SegmentScan:
     def _is_torn_write(self, bad: BadRecordError) -> bool:
         """Applies the rules in the module's docstring.
 
-        Raises ``StartError`` if a later batch proves damage.
+        Raises ``FatalNodeError`` if a later batch proves damage.
         """
         start = self.valid_bytes
         batch = self.next_batch

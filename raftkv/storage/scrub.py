@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.manifest import MANIFEST_NAME, read_manifest, try_read_manifest
@@ -44,7 +44,7 @@ def scrub(
 ) -> Iterator[int | CorruptFile]:
     """Checks all files. Yields the number of bytes of each step, and each ``CorruptFile``.
 
-    ``durable`` is ``Wal.durable_position``: later data may be incomplete, and isn't checked. Raises ``StartError`` if
+    ``durable`` is ``Wal.durable_position``: later data may be incomplete, and isn't checked. Raises ``FatalNodeError`` if
     a file can't be read for a reason other than bad data.
     """
     last, last_bytes = durable
@@ -66,7 +66,7 @@ def scrub(
                 yield from check()
         except CorruptionError as error:
             yield CorruptFile(path, error.finding)
-        except StartError as error:
+        except FatalNodeError as error:
             cause = error.__cause__
             if isinstance(cause, OSError) and cause.errno in _MEDIA_ERRNOS:
                 yield CorruptFile(path, f"{path}: can't be read: {cause.strerror}")
@@ -103,7 +103,7 @@ def _check_full_segment(files: FileSystem, path: Path, following: Path) -> Itera
             next_batch = decode_header(file.read(HEADER_BYTES), following).first_batch
         finally:
             file.close()
-    except (OSError, StartError):
+    except (OSError, FatalNodeError):
         # The check of the following file reports this.
         return
     if next_batch != scan.next_batch:

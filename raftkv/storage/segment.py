@@ -21,7 +21,7 @@ from pathlib import Path
 import google_crc32c
 
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.files import is_out_of_space
 
 HEADER_BYTES = 512
@@ -84,7 +84,7 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 
 def decode_header(data: bytes, path: Path) -> SegmentHeader:
-    """Decode the header of the file ``path`` from its beginning, ``data``. Raises ``StartError``."""
+    """Decode the header of the file ``path`` from its beginning, ``data``. Raises ``FatalNodeError``."""
     owner, numbers = decode_file_header(_FIELDS, _MAGIC, data, path, corruption_error)
     header = SegmentHeader(owner, *numbers)
     if header.name != path.name:
@@ -112,11 +112,11 @@ def decode_file_header(
     magic: bytes,
     data: bytes,
     path: Path,
-    error: Callable[[Path, int, str], StartError],
+    error: Callable[[Path, int, str], FatalNodeError],
 ) -> tuple[FileOwner, tuple[int, ...]]:
     """The inverse of ``encode_file_header``.
 
-    Raises ``error`` for damage, and ``StartError`` (78) for an older or newer format.
+    Raises ``error`` for damage, and ``FatalNodeError`` (78) for an older or newer format.
     """
     if len(data) < HEADER_BYTES:
         raise error(path, len(data), "the file ends within its header")
@@ -126,7 +126,7 @@ def decode_file_header(
     if found != magic:
         raise error(path, 0, f"the file doesn't begin with {magic.decode()}")
     if version < FORMAT_VERSION:
-        raise StartError(
+        raise FatalNodeError(
             f"{path}: format version {version} was written by an older build of raftkv, and this one reads "
             f"only version {FORMAT_VERSION}. Nothing was changed. Run the older build on this data, and copy "
             "its keys to a new cluster",
@@ -144,15 +144,15 @@ def decode_file_header(
 
 
 def check_owner(path: Path, found: FileOwner, wanted: FileOwner) -> None:
-    """Raises ``StartError`` (78) if the file belongs to another node or cluster."""
+    """Raises ``FatalNodeError`` (78) if the file belongs to another node or cluster."""
     if found.node_id != wanted.node_id:
-        raise StartError(
+        raise FatalNodeError(
             f"{path.parent}: this data directory belongs to node {found.node_id!r}, but this is node "
             f"{wanted.node_id!r}; give each node its own --data-dir",
             EXIT_CONFIG,
         )
     if found.cluster_id != wanted.cluster_id:
-        raise StartError(
+        raise FatalNodeError(
             f"{path.parent}: this data directory belongs to cluster {found.cluster_id}, but this node is "
             f"configured for cluster {wanted.cluster_id}; check --cluster and --data-dir",
             EXIT_CONFIG,
@@ -165,7 +165,7 @@ def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
 
 
 def segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
-    """The segments among ``names``, in order. Raises ``StartError`` if one is missing or duplicated."""
+    """The segments among ``names``, in order. Raises ``FatalNodeError`` if one is missing or duplicated."""
     found = parse_segment_names(names)
     # The oldest segments may have been removed. ``start`` checks that a snapshot covers them.
     for expected, (number, name) in enumerate(found, start=found[0][0] if found else 1):
@@ -180,7 +180,7 @@ def temporary_segment_names(names: Sequence[str]) -> list[str]:
     return [n for n in names if _NAME.fullmatch(n.removesuffix(TEMPORARY_SUFFIX)) and not _NAME.fullmatch(n)]
 
 
-class CorruptionError(StartError):
+class CorruptionError(FatalNodeError):
     """A file isn't as it was written (65). ``finding`` says where and how, without advice."""
 
     advice = (
@@ -204,8 +204,8 @@ def corruption_error(path: Path, offset: int, what: str) -> CorruptionError:
     return CorruptionError(path, offset, what)
 
 
-def newer_format_error(path: Path, offset: int, what: str) -> StartError:
-    return StartError(
+def newer_format_error(path: Path, offset: int, what: str) -> FatalNodeError:
+    return FatalNodeError(
         f"{path}: byte {offset}: {what} was written by a newer version of raftkv; use that version",
         EXIT_CONFIG,
     )
@@ -220,18 +220,18 @@ _RESOURCE_ERRNOS = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
 
 def disk_failure_error(
     path: Path, doing: str, error: OSError, then: str = _DEFAULT_CONSEQUENCE
-) -> StartError:
+) -> FatalNodeError:
     """Returns the error for a failed call: 73 if another start can succeed with the same disk, else 74."""
     message = f"{path}: {doing} failed: {error.strerror or error}; {then}"
     if is_out_of_space(error):
-        return StartError(f"{message}. {NO_SPACE_ADVICE}", EXIT_UNUSABLE)
+        return FatalNodeError(f"{message}. {NO_SPACE_ADVICE}", EXIT_UNUSABLE)
     is_intact = isinstance(error, PermissionError) or error.errno in _RESOURCE_ERRNOS
-    return StartError(message, EXIT_UNUSABLE if is_intact else EXIT_DISK)
+    return FatalNodeError(message, EXIT_UNUSABLE if is_intact else EXIT_DISK)
 
 
 @contextmanager
 def translate_disk_errors(path: Path, doing: str, then: str = _DEFAULT_CONSEQUENCE) -> Iterator[None]:
-    """Within the block, an ``OSError`` becomes a ``StartError`` (73, 74)."""
+    """Within the block, an ``OSError`` becomes a ``FatalNodeError`` (73, 74)."""
     try:
         yield
     except OSError as error:

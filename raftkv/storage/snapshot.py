@@ -117,7 +117,7 @@ class SnapshotWriter:
     def __init__(
         self, files: FileSystem, owner: FileOwner, temporary: Path, meta: SnapshotMeta, extra: bytes
     ) -> None:
-        """Creates the file at ``temporary``, until ``finish`` renames it. Raises ``StartError`` (73, 74)."""
+        """Creates the file at ``temporary``, until ``finish`` renames it. Raises ``FatalNodeError`` (73, 74)."""
         self._files = files
         self._reserve = DiskSpaceReserve(files, temporary.parent)
         self._path = temporary.with_name(snapshot_name(meta))
@@ -141,7 +141,7 @@ class SnapshotWriter:
         return self._encoder.size_bytes
 
     def append(self, chunk: bytes) -> None:
-        """Add a chunk. Waits for the disk after every few MiB. Raises ``StartError`` (73, 74)."""
+        """Add a chunk. Waits for the disk after every few MiB. Raises ``FatalNodeError`` (73, 74)."""
         file = self._require_open_file()
         with self._translate_disk_errors():
             self._append(self._encoder.encode_chunk(chunk))
@@ -150,7 +150,7 @@ class SnapshotWriter:
                 self._synced_bytes = self.size_bytes
 
     def finish(self) -> Path:
-        """Make the file durable, and rename it. Raises ``StartError`` (73, 74) if the disk fails."""
+        """Make the file durable, and rename it. Raises ``FatalNodeError`` (73, 74) if the disk fails."""
         file = self._require_open_file()
         with self._translate_disk_errors():
             self._append(self._encoder.encode_trailer())
@@ -206,7 +206,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
     """Reads a snapshot file: ``meta``, ``extra``, and its chunks by a single iteration.
 
     The iteration only ends normally if the whole file is intact. It raises ``CorruptSnapshotError`` at the
-    first damage, and ``StartError`` with 74 if the disk fails, or 78 for a newer format or another node's
+    first damage, and ``FatalNodeError`` with 74 if the disk fails, or 78 for a newer format or another node's
     file. Close the reader, or use it as a context manager.
     """
 

@@ -24,7 +24,7 @@ _TEMPORARY_NAME = re.compile(rf"{_NAME.pattern}\.\d+{re.escape(TEMPORARY_SUFFIX)
 
 
 class SnapshotStore:
-    """The snapshot files in a directory. All methods raise ``StartError`` (73, 74) if the disk fails.
+    """The snapshot files in a directory. All methods raise ``FatalNodeError`` (73, 74) if the disk fails.
 
     If ``owner`` is None, the files of any node can be read, but none can be written.
     """

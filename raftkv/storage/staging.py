@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv.base.logs import get_logger
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.segment import translate_disk_errors
@@ -35,7 +35,7 @@ _NODE_FILE = re.compile(
 
 def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
     """Let the staged data replace that of ``directory``, if it belongs to a cluster. The caller must have
-    locked ``directory``. Returns whether it did. Raises ``StartError``.
+    locked ``directory``. Returns whether it did. Raises ``FatalNodeError``.
     """
     staging = directory / STAGING_NAME
     installing = directory / _INSTALLING_NAME
@@ -56,7 +56,7 @@ def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
 
 
 def discard_staged(directory: Path) -> None:
-    """Remove the staged data of ``directory``, if there is any. Raises ``StartError``."""
+    """Remove the staged data of ``directory``, if there is any. Raises ``FatalNodeError``."""
     staging = directory / STAGING_NAME
     with translate_disk_errors(staging, "removing the directory"):
         if staging.is_dir():
@@ -69,7 +69,7 @@ def replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
     """Return the ids of the clusters whose data was moved aside in ``directory``, and can still be read."""
     found = []
     for replaced in directory.glob(f"{_REPLACED_PREFIX}*"):
-        with suppress(StartError):
+        with suppress(FatalNodeError):
             if identity := read_identity(files, replaced):
                 found.append(identity.cluster_id)
     return found
@@ -81,7 +81,7 @@ def recent_cluster_ids(files: FileSystem, directory: Path, limit: int) -> tuple[
     """
     cluster_ids: list[str] = []
     folder = directory
-    with suppress(StartError):
+    with suppress(FatalNodeError):
         while len(cluster_ids) < limit and (identity := read_identity(files, folder)) and identity.cluster_id:
             cluster_ids.append(identity.cluster_id)
             folder = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"

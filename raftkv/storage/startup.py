@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.consensus.types import HardState, NodeId, SnapshotMeta, StorageWrite
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.discard_marker import DiscardedLogError
 from raftkv.storage.files import FileSystem, is_out_of_space
@@ -68,7 +68,7 @@ def open_storage(
 ) -> OpenedStorage:
     """Recover the state in ``directory``, which must exist and be locked by the caller, and continue from it.
 
-    On return, everything in the result and the incarnation itself are durable. Raises ``StartError``: 65 for
+    On return, everything in the result and the incarnation itself are durable. Raises ``FatalNodeError``: 65 for
     damage, 73 or 74 if the disk fails, 78 if the directory belongs to another node. ``repeats_state``: see
     ``wal.py``.
     """
@@ -82,7 +82,7 @@ def open_storage(
         try:
             wal = Wal.resume(files, directory, owner, recovery, segment_bytes, repeats_state=repeats_state)
             break
-        except StartError as error:
+        except FatalNodeError as error:
             if not (is_out_of_space(error) and _reclaim_space(files, directory, snapshots, choice)):
                 raise
     if choice.snapshot is not None:
@@ -115,7 +115,7 @@ def _reclaim_space(
 
 
 def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> SnapshotChoice:
-    """The newest intact snapshot, if the log continues it. Raises ``StartError`` if one is missing."""
+    """The newest intact snapshot, if the log continues it. Raises ``FatalNodeError`` if one is missing."""
     paths = snapshots.list_paths()
     log = recovery.log
     if paths and not recovery.segments:

@@ -24,7 +24,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, StorageWrite, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.files import AppendFile, FileSystem, is_out_of_space
 from raftkv.storage.identity import replace_member_advice
 from raftkv.storage.manifest import MANIFEST_NAME, Manifest, write_manifest
@@ -127,7 +127,7 @@ class Wal:
         """Continue from the result of ``recover``. The caller must have locked ``directory``.
 
         On return, everything in ``recovery`` and this start itself are durable. ``first_segment`` is the
-        number of the segment that is created if ``recovery`` has none. Raises ``StartError`` (73 or 74) if
+        number of the segment that is created if ``recovery`` has none. Raises ``FatalNodeError`` (73 or 74) if
         the disk fails.
         """
         try:
@@ -160,7 +160,7 @@ class Wal:
         self._retired_path = path
 
     def check_files_not_replaced(self) -> None:
-        """Raises ``StartError`` (65) if the directory or the last segment was deleted, moved or replaced, and
+        """Raises ``FatalNodeError`` (65) if the directory or the last segment was deleted, moved or replaced, and
         ``OSError`` if that is unknown. Any thread may call this.
         """
         opened = self._open_file_identity
@@ -171,8 +171,8 @@ class Wal:
         if self._files.file_id(path) != file_id and self._open_file_identity is opened:
             raise self._file_lost_error(path, "the current log file")
 
-    def _file_lost_error(self, path: Path, what: str) -> StartError:
-        return StartError(
+    def _file_lost_error(self, path: Path, what: str) -> FatalNodeError:
+        return FatalNodeError(
             f"{path}: {what} was deleted, moved or replaced while the node ran. The node stops, and may "
             "have lost writes that it has acknowledged. If it was moved, move it back. If not, it is lost. "
             f"{replace_member_advice(self._owner.node_id)}. If this is the only member, restore a backup instead",
@@ -187,7 +187,7 @@ class Wal:
     def append(self, writes: Sequence[StorageWrite]) -> int:
         """Write ``writes`` as one batch. Returns its size in bytes, or 0 if there was nothing to write.
 
-        NB: nothing is durable before ``sync``. Raises ``StartError``: 70 for entries that leave a gap or
+        NB: nothing is durable before ``sync``. Raises ``FatalNodeError``: 70 for entries that leave a gap or
         replace final ones (then nothing of the batch is written), 73 or 74 if the disk fails, and 65 as
         ``check_files_not_replaced``. All are final.
         """
@@ -210,7 +210,7 @@ class Wal:
         return len(batch)
 
     def sync(self) -> None:
-        """Make everything that was appended durable. Raises ``StartError`` (73, 74), which is final."""
+        """Make everything that was appended durable. Raises ``FatalNodeError`` (73, 74), which is final."""
         file = self._require_open_file()
         try:
             file.sync()
@@ -225,7 +225,7 @@ class Wal:
 
         Entries up to ``index`` are final from now on. NB: a snapshot that covers them must be durable, and so
         must an older one in case the newest is damaged. So pass the position of the *older* kept snapshot,
-        minus a margin for slow followers. Raises ``StartError`` (73, 74), which is final.
+        minus a margin for slow followers. Raises ``FatalNodeError`` (73, 74), which is final.
         """
         self._require_open_file()
         if self._is_dirty:
@@ -274,7 +274,7 @@ class Wal:
                 return False
             self._write_manifest(is_open=False)
             file.resize(self._size_bytes)
-        except (StartError, OSError):
+        except (FatalNodeError, OSError):
             return False
         finally:
             self.close()
@@ -288,7 +288,7 @@ class Wal:
 
     def _require_open_file(self) -> AppendFile:
         if self._file is None:
-            raise StartError(f"{self._path}: the log is closed or has failed", EXIT_INVARIANT)
+            raise FatalNodeError(f"{self._path}: the log is closed or has failed", EXIT_INVARIANT)
         return self._file
 
     def _validate_writes(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
@@ -316,8 +316,8 @@ class Wal:
             checked.append(replace(write, boundary=None) if was_there else write)
         return checked
 
-    def _invariant_error(self, what: str) -> StartError:
-        return StartError(
+    def _invariant_error(self, what: str) -> FatalNodeError:
+        return FatalNodeError(
             f"{self._path}: broken invariant: {what} would follow entry {self._summary.last_position.index}; "
             "nothing of its batch was written",
             EXIT_INVARIANT,
@@ -428,7 +428,7 @@ class Wal:
             # Once there is a new segment, no check would notice the loss of this one.
             with suppress(OSError):
                 self.check_files_not_replaced()
-        except StartError:
+        except FatalNodeError:
             self.close_cleanly()
             raise
         # Free the unused space. Without any zeros at its end, the segment would look shortened.
@@ -468,7 +468,7 @@ class Wal:
         )
         try:
             self._write_segment_atomically(valid + boot)
-        except StartError as error:
+        except FatalNodeError as error:
             if not is_out_of_space(error):
                 raise
             self._rewrite_in_place(valid, last.torn_bytes, boot)

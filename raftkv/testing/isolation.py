@@ -33,7 +33,7 @@ def isolated(endpoints: str | None, inherited: Mapping[str, str]) -> Iterator[No
     """
     allowed_before = allowed_endpoints.current
     hidden = [name for name in _HIDDEN if name in inherited and os.environ.get(name) == inherited[name]]
-    changed = (*hidden, ENDPOINTS_VARIABLE, allowed_endpoints.VARIABLE)
+    changed = (*hidden, ENDPOINTS_VARIABLE, allowed_endpoints.ENV_VARIABLE)
     before = {name: os.environ.pop(name, None) for name in changed}
     _allow_own()
     if endpoints is not None:
@@ -55,7 +55,7 @@ def not_isolated() -> Iterator[None]:
     """Within the block, clients may use any endpoint. The environment still leads to the test's cluster."""
     was_isolated = allowed_endpoints.current is not None
     allowed_endpoints.current = None
-    os.environ.pop(allowed_endpoints.VARIABLE, None)
+    os.environ.pop(allowed_endpoints.ENV_VARIABLE, None)
     try:
         yield
     finally:
@@ -79,4 +79,4 @@ def _refresh() -> None:
 
 
 def _allow_own() -> None:
-    allowed_endpoints.current = os.environ[allowed_endpoints.VARIABLE] = ",".join(_own)
+    allowed_endpoints.current = os.environ[allowed_endpoints.ENV_VARIABLE] = ",".join(_own)

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from raftkv.base.certificate_names import NODE_URI, get_common_name, is_node_certificate
 from raftkv.base.logs import SILENT_LOGGER, get_logger
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import OnArchiveQuestion, OnQuestion
 from raftkv.transport.peers import Route
@@ -65,7 +65,7 @@ async def _reject_users(request: web.Request, handler: Handler) -> web.StreamRes
 async def _reject_others(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Rejects browsers, and tells clients that have the wrong port where to go.
 
-    Browsers send ``Origin`` with every POST and WebSocket handshake, and peers never do. Browsers also send
+    Browsers send ``Origin`` with every POST and WebSocketProtocol handshake, and peers never do. Browsers also send
     ``Sec-Fetch-*`` with requests to this machine or over TLS (Fetch Metadata, section 2).
     """
     if any(name.lower() == "origin" or name.lower().startswith("sec-fetch-") for name in request.headers):
@@ -111,7 +111,7 @@ class PeerPort:
         self._unidentified: dict[asyncio.Transport, None] = {}
 
     async def open(self, host: str, port: int, *, shutdown_timeout_s: float) -> int:
-        """Bind and serve. Returns the port, which the kernel chooses for 0. Raises ``StartError`` (73)."""
+        """Bind and serve. Returns the port, which the kernel chooses for 0. Raises ``FatalNodeError`` (73)."""
         runner = web.AppRunner(
             self._app,
             access_log=None,
@@ -129,7 +129,7 @@ class PeerPort:
         except OSError as exc:
             await runner.cleanup()
             reason = exc.strerror or str(exc)
-            raise StartError(f"can't listen for peers on {host}:{port}: {reason}", 73) from exc
+            raise FatalNodeError(f"can't listen for peers on {host}:{port}: {reason}", 73) from exc
         self._runner = runner
         return self._acceptor.port
 

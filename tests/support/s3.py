@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.waiting import block_until
 
 BUCKET = "s3://backups"
@@ -25,7 +25,7 @@ def s3_server(directory: Path) -> Iterator[None]:
     if (program := shutil.which("minio")) is None:
         pytest.skip("minio isn't installed (conda-forge: minio-server)")
     (directory / "data" / "backups").mkdir(parents=True)
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+    address = f"127.0.0.1:{reserve_ports(1)[0]}"
     settings = {"MINIO_ROOT_USER": _USER, "MINIO_ROOT_PASSWORD": _PASSWORD, "MINIO_BROWSER": "off"}
     command = [
         program,

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv import Client, RaftkvError
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.pages import ROOT, blocks, read, section
 from tools.bench.common.harness import finish, make_directory, make_parser, run_main, say
 
@@ -333,7 +333,7 @@ def _minio(shell: Shell) -> Iterator[str]:
     """Run MinIO where the pods reach it, with the bucket "backups", and write ``s3.env``. Yield its host."""
     with socket.socket(type=socket.SOCK_DGRAM) as route:
         route.connect((shell.json("kubectl get pod raftkv-0")["status"]["podIP"], 8000))
-        host, (port,) = route.getsockname()[0], free_ports(1)
+        host, (port,) = route.getsockname()[0], reserve_ports(1)
     bucket, password = shell.directory / "minio" / "backups", secrets.token_hex(16)
     bucket.mkdir(parents=True)
     (shell.directory / "s3.env").write_text(

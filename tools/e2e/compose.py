@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftkv import Client, NoQuorum, RaftkvError
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tools.bench.common.harness import finish, run_main, say
 
 ROOT = Path(__file__).parents[2]
@@ -60,7 +60,7 @@ class Project:
     def __init__(self, text: str, directory: Path) -> None:
         self.text = text
         self._file = directory / "docker-compose.yml"
-        self._ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
+        self._ports = dict(zip(PORTS, reserve_ports(len(PORTS)), strict=True))
 
     def compose(self, *arguments: str) -> str:
         text = re.sub("|".join(map(str, PORTS)), lambda port: str(self._ports[int(port[0])]), self.text)

@@ -14,7 +14,7 @@ from contextlib import suppress
 
 import aiohttp
 
-from raftkv.launcher import HOST, free_ports
+from raftkv.launcher import HOST, reserve_ports
 from tests.support.waiting import until
 from tools.bench.common.etcd import etcd_call, text64
 from tools.bench.common.harness import (
@@ -65,7 +65,7 @@ def resolve(port: int, name: str) -> str:
 
 
 async def coredns(cluster: Cluster, programs: Programs) -> str:
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     urls = " ".join(node.url for node in cluster.nodes)
     programs.write("Corefile", f"example.org:{port} {{\nbind {HOST}\netcd {{\nendpoint {urls}\n}}\n}}\n")
     programs.start("coredns", "coredns")
@@ -81,7 +81,7 @@ async def coredns(cluster: Cluster, programs: Programs) -> str:
 
 
 async def traefik(cluster: Cluster, programs: Programs) -> str:
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     options = (
         f"--providers.etcd.endpoints={','.join(f'{node.host}:{node.port}' for node in cluster.nodes)} "
         f"--entrypoints.web.address={HOST}:{port} --ping.manualrouting --global.checknewversion=false"

@@ -20,7 +20,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.launcher import HOST, free_ports
+from raftkv.launcher import HOST, reserve_ports
 from tests.support.certificates import node_files, user_files
 from tests.support.waiting import until
 from tools.bench.common.harness import (
@@ -47,7 +47,7 @@ METADATA = {"Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v
 
 class ApiServer:
     def __init__(self, cluster: Cluster, programs: Programs) -> None:
-        (port,), token, (ca, certificate, key) = free_ports(1), secrets.token_hex(), user_files()
+        (port,), token, (ca, certificate, key) = reserve_ports(1), secrets.token_hex(), user_files()
         programs.write("tokens.csv", f"{token},admin,1,system:masters\n")
         programs.run("openssl", "genrsa", "-out", "accounts.key", "2048")
         self._programs = programs

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 import aiohttp
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.cluster.harness import Node
 from tools.bench.common.harness import (
     Cluster,
@@ -115,7 +115,7 @@ async def check_data(cluster: Cluster, writers: Writers) -> list[str]:
 
 async def replace(cluster: Cluster, lost: Node, contact: Node) -> Node:
     """Replace ``lost`` by a new node, through ``contact``. Return the new node once it is a voter."""
-    port, peer_port = free_ports(2)
+    port, peer_port = reserve_ports(2)
     directory = cluster.directory / "n4"
     node = StandaloneNode("n4", port, peer_port, directory, options=OPTIONS, join=contact.url)
     cluster.nodes.remove(lost)

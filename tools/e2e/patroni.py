@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
-from raftkv.launcher import HOST, free_ports
+from raftkv.launcher import HOST, reserve_ports
 from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
@@ -82,7 +82,7 @@ class Server:
 
     def __init__(self, name: str, cluster: Cluster, programs: Programs) -> None:
         self.name, self._programs = name, programs
-        self.port, self._api_port = free_ports(2)
+        self.port, self._api_port = reserve_ports(2)
         self.is_primary = False  # according to its last answer
         self.promotions = 0
         self.acknowledged: list[int] = []

@@ -7,7 +7,7 @@ import shutil
 import signal
 from pathlib import Path
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.waiting import DEADLINE_S, block_until
 from tools.bench.common.harness import RunError
 from tools.e2e.programs import Program, Programs
@@ -28,7 +28,7 @@ class Postgres:
 
     def __init__(self, programs: Programs) -> None:
         self._programs, self._bin = programs, postgres_directory()
-        self.port = free_ports(1)[0]
+        self.port = reserve_ports(1)[0]
         (data := programs.directory / "postgres").mkdir()
         if ACCOUNT:
             programs.directory.chmod(0o755)

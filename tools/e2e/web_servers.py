@@ -7,7 +7,7 @@ between the workers and the nodes. There are three of them:
 - nginx with ``examples/nginx.conf``. It offers the nodes under a path, and passes on the upgrade.
 - Traefik with only the necessary settings. It tidies paths, and passes on the upgrade.
 
-The nodes' metrics must show that the calls use WebSockets wherever the upgrade is passed on, and only there.
+The nodes' metrics must show that the calls use WebSocketPool wherever the upgrade is passed on, and only there.
 A further check lets nginx close idle sockets.
 """
 
@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import aiohttp
 
 from raftkv import AsyncClient, Client
-from raftkv.launcher import HOST, free_ports
+from raftkv.launcher import HOST, reserve_ports
 from scripts.release import REPOSITORY
 from tests.support.examples.programs import DJANGO_APP, NGINX_MAIN, PATH, patient
 from tests.support.metrics import metric_in
@@ -222,7 +222,7 @@ async def metric(cluster: Cluster, name: str, **labels: str) -> float:
 
 
 async def start_sites(cluster: Cluster, programs: Programs, proxy: Proxy) -> list[Visitors]:
-    ports = iter(free_ports(1 + 2 * len(SERVERS)))
+    ports = iter(reserve_ports(1 + 2 * len(SERVERS)))
     store_port = next(ports)
     sites = {name: (next(ports), f"{HOST}:{next(ports)}") for name in SERVERS}
     upstreams = {port: [address] for port, address in sites.values()}
@@ -270,7 +270,7 @@ async def check_carrier(cluster: Cluster, proxy: Proxy) -> None:
 
 
 async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_sockets: bool) -> int:
-    """Return the number of reports. ``has_sockets`` says that the site's client tries to use WebSockets."""
+    """Return the number of reports. ``has_sockets`` says that the site's client tries to use WebSocketPool."""
 
     async def was_refused() -> bool:
         return await metric(cluster, "raftkv_request_seconds_count", route="/v1/socket") > 0
@@ -309,7 +309,7 @@ async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_socke
 
 async def check_idle_sockets(cluster: Cluster, programs: Programs) -> None:
     """Let nginx close the idle sockets of both clients. No call may fail, and none may be applied twice."""
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     url = f"http://{HOST}:{port}{EXAMPLE.prefix}"
     start_nginx(programs, "proxy_read_timeout 1s;", example_server(upstream_of(cluster, port)))
     await until_served(cluster.session, f"{url}/readyz")

@@ -1,4 +1,4 @@
-"""Mutants of calls that share a WebSocket, for ``table.py``. Shared clients notice them."""
+"""Mutants of calls that share a WebSocketProtocol, for ``table.py``. Shared clients notice them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from raftkv.api.http.admission import AdmissionController
 from raftkv.api.http.call_socket import SocketCallExchange, WebSocketSession
 from raftkv.base.socket_messages import CallRequest
 from raftkv.client.http.websocket import loop_websockets
-from raftkv.client.http.websocket.loop_websockets import LoopWebSockets
-from raftkv.client.http.websocket.socket_calls import IDEMPOTENCY_KEY, TICK_S, NeedsRest
+from raftkv.client.http.websocket.dispatcher import IDEMPOTENCY_KEY_HEADER, TICK_S, RestFallbackRequired
+from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
 from raftkv.client.requests import Request
 from raftkv.database.authorized import UserDatabase
 from tools.mutants.mutant import Mutant, Patch
@@ -22,13 +22,13 @@ from tools.shared_client.run import play
 
 
 def _key_left_out() -> Patch:
-    original = LoopWebSockets.send
+    original = AsyncWebSocketPool.send
 
-    def send(self: LoopWebSockets, request: Request, target: str, headers: Mapping[str, str]) -> object:
-        kept = {name: value for name, value in headers.items() if name != IDEMPOTENCY_KEY}
+    def send(self: AsyncWebSocketPool, request: Request, target: str, headers: Mapping[str, str]) -> object:
+        kept = {name: value for name, value in headers.items() if name != IDEMPOTENCY_KEY_HEADER}
         return original(self, request, target, kept)
 
-    return LoopWebSockets, "send", send
+    return AsyncWebSocketPool, "send", send
 
 
 def _answers_mixed_up() -> Patch:
@@ -47,7 +47,11 @@ def _answers_mixed_up() -> Patch:
 
 
 def _never_left() -> Patch:
-    return loop_websockets._LoopCall, "has_left", property(lambda self: False, lambda self, value: None)
+    return (
+        loop_websockets._AsyncWebSocketCall,
+        "was_sent",
+        property(lambda self: False, lambda self, value: None),
+    )
 
 
 # -- a socket gives no more rights than a request ------------------------------------------------------------
@@ -81,16 +85,18 @@ def _permissions_skipped() -> Patch:
 
 def _no_overflow_to_rest() -> Patch:
     """A call waits for room on a full socket, instead of using REST."""
-    original = loop_websockets._Socket.add
+    original = loop_websockets._AsyncWebSocket.enqueue_call
 
     def add(self: Any, request: Request, target: str, headers: Mapping[str, str]) -> object:
-        waiting = loop_websockets._LoopCall(self, CallRequest(0, "GET", target, {}, b""), polls=request.polls)
+        waiting = loop_websockets._AsyncWebSocketCall(
+            self, CallRequest(0, "GET", target, {}, b""), is_long_poll=request.is_long_poll
+        )
 
         def check() -> None:
             if waiting.result is None:
-                is_full = self.transport is not None and self._unanswered >= self._websocket.max_calls
+                is_full = self.transport is not None and self._inflight_count >= self._websocket.max_calls
                 if not is_full:
-                    waiting.end(NeedsRest())
+                    waiting.wake_waiter(RestFallbackRequired())
                 self.loop.call_later(TICK_S, check)
 
         if (sent := original(self, request, target, headers)) is not None:
@@ -98,7 +104,7 @@ def _no_overflow_to_rest() -> Patch:
         self.loop.call_later(TICK_S, check)
         return waiting
 
-    return loop_websockets._Socket, "add", add
+    return loop_websockets._AsyncWebSocket, "enqueue_call", add
 
 
 _PATCHES: dict[str, tuple[Patch, ...]] = {

@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import NoReturn
 
 from raftkv import AsyncClient, PermissionDenied, RaftkvError, Unauthenticated
-from raftkv.client import setbacks
-from raftkv.client.setbacks import Setbacks, is_temporary
+from raftkv.client import retry_state
+from raftkv.client.retry_state import RetryState, is_transient
 from raftkv.sim.report import Report
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tools.mutants.mutant import Mutant, Patch
@@ -125,13 +125,17 @@ def all_are_refused(seed: int) -> Report:
 
 
 def _refusals_are_final() -> Patch:
-    return setbacks, "is_final", lambda error: not is_temporary(error)
+    return retry_state, "is_permanent", lambda error: not is_transient(error)
 
 
 def _refusals_freeze() -> Patch:
     """After a refusal, there is no error, but no further attempt either."""
-    original = Setbacks.note
-    return Setbacks, "note", lambda self, error: original(self, error) if is_temporary(error) else _YEAR_S
+    original = RetryState.record_failure
+    return (
+        RetryState,
+        "record_failure",
+        lambda self, error: original(self, error) if is_transient(error) else _YEAR_S,
+    )
 
 
 ALL = (

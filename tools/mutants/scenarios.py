@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
-from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
+from raftkv.errors import NoSuccessor, RevisionCompacted, TooManyIdempotencyKeys, WorkBudgetExceeded
 from raftkv.server.environment import Intervals
 from raftkv.sim.node.bootstrap import DIRECTORY
 from raftkv.sim.node.server import SimServer
@@ -93,7 +93,7 @@ def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
     with patch.object(idempotency_keys, "MAX_BYTES", 2_000):
         first = cluster.put(cluster.leader, b"once", "first")
         accepted = 0
-        with suppress(TooManyKeys):
+        with suppress(TooManyIdempotencyKeys):
             while accepted < 20:
                 cluster.put(cluster.leader, b"other", f"other-{accepted}")
                 accepted += 1
@@ -118,7 +118,7 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
         command = Txn((), [Put(b"%d" % key, b"", lease=lease) for key in keys], ())
         cluster.call(leader, lambda db, deadline: db.execute(command, deadline=deadline))
 
-    with suppress(TooCostly):
+    with suppress(WorkBudgetExceeded):
         for first in range(0, 2 * most, step):
             attach(range(first, first + step))
     revoked = cluster.call(leader, lambda db, deadline: db.execute(Revoke(lease), deadline=deadline))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 
 
 @dataclass(slots=True, eq=False)
@@ -28,5 +28,5 @@ class Host:
 
 def make_hosts(directory: Path, count: int) -> list[Host]:
     """h1, h2, ..., on free ports, with their disks in ``directory``."""
-    ports = free_ports(2 * count)
+    ports = reserve_ports(2 * count)
     return [Host(f"h{i + 1}", ports[i], ports[count + i], directory) for i in range(count)]

@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Protocol
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from raftkv.playground.relays import Relay
 from tools.nemesis.hosts import Host
 from tools.nemesis.plan import Capability
@@ -77,7 +77,7 @@ class RelayNetwork:
 
     async def open(self) -> None:
         """Also sets the hosts' peer addresses."""
-        ports = free_ports(len(self._hosts))
+        ports = reserve_ports(len(self._hosts))
         for (source_ip, host), port in zip(self._sources.items(), ports, strict=True):
             self._entrances.append(await asyncio.start_server(partial(self._accept, host), host.ip, port))
             host.peer_address = f"{host.ip}:{port}"

@@ -1,4 +1,4 @@
-"""Real clients that record, as probes, what becomes of the calls on their WebSockets."""
+"""Real clients that record, as probes, what becomes of the calls on their WebSocketPool."""
 
 from __future__ import annotations
 
@@ -8,11 +8,16 @@ from http import HTTPStatus
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.client.http.loop_transport import LoopTransport
-from raftkv.client.http.transport import NoReply, NotSent
-from raftkv.client.http.websocket.loop_websockets import LoopWebSockets
-from raftkv.client.http.websocket.socket_calls import ClientTransport, Handshake, NeedsRest, SentCall
-from raftkv.client.requests import Reply, Request
+from raftkv.client.http.loop_transport import PerLoopTransport
+from raftkv.client.http.transport import NoResponse, RequestNotSent
+from raftkv.client.http.websocket.dispatcher import (
+    ClientTransport,
+    HandshakeParams,
+    RestFallbackRequired,
+    WebSocketCall,
+)
+from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
+from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.interface import Runtime
 
@@ -26,21 +31,21 @@ class SimClient(AsyncClient):
         self._probes = probes
         super().__init__(endpoints, **options)
 
-    def _io(self) -> tuple[Runtime, ClientTransport]:
+    def _create_runtime_and_transport(self) -> tuple[Runtime, ClientTransport]:
         return EventLoopRuntime(), _ObservedTransport(self._probes)
 
 
-class _ObservedTransport(LoopTransport):
+class _ObservedTransport(PerLoopTransport):
     def __init__(self, probes: Counter[str]) -> None:
         super().__init__()
         self._probes = probes
 
-    def websockets(self, handshake: Handshake) -> LoopWebSockets:
+    def create_websocket_pool(self, handshake: HandshakeParams) -> AsyncWebSocketPool:
         return _ObservedWebSockets(handshake, self._probes)
 
 
-class _ObservedWebSockets(LoopWebSockets):
-    def __init__(self, handshake: Handshake, probes: Counter[str]) -> None:
+class _ObservedWebSockets(AsyncWebSocketPool):
+    def __init__(self, handshake: HandshakeParams, probes: Counter[str]) -> None:
         super().__init__(handshake)
         self._probes = probes
 
@@ -50,9 +55,9 @@ class _ObservedWebSockets(LoopWebSockets):
 
 
 class _ObservedCall:
-    """A ``SentCall`` that counts its fate when it is first closed."""
+    """A ``WebSocketCall`` that counts its fate when it is first closed."""
 
-    def __init__(self, call: SentCall, request: Request, probes: Counter[str]) -> None:
+    def __init__(self, call: WebSocketCall, request: Request, probes: Counter[str]) -> None:
         self._call, self._request, self._probes = call, request, probes
         self._is_closed = False
 
@@ -66,13 +71,13 @@ class _ObservedCall:
         self._call.close()
 
 
-def _probes_of(request: Request, result: Reply | NotSent | NoReply | None) -> list[str]:
-    kind = "lock wait" if request.polls else "write" if request.is_write else "read"
+def _probes_of(request: Request, result: BufferedResponse | RequestNotSent | NoResponse | None) -> list[str]:
+    kind = "lock wait" if request.is_long_poll else "write" if request.is_write else "read"
     if result is None:
         return [f"{kind} cancelled on a WebSocket"]
-    if isinstance(result, NeedsRest):
+    if isinstance(result, RestFallbackRequired):
         return ["call handed back to REST"]
-    if not isinstance(result, Reply):
+    if not isinstance(result, BufferedResponse):
         return [f"{kind} lost with its WebSocket"]
     found = [ANSWERED, f"{kind} answered on a WebSocket"]
     if result.status == HTTPStatus.UNAUTHORIZED:

@@ -29,7 +29,13 @@ Action = history.Put | history.Delete | history.Get
 # A call may fail with these errors during faults. Any other error is a bug, such as ``ResultsNotKept``.
 UNAVAILABLE = (
     *(Unreachable, errors.NoQuorum, errors.TimedOut, errors.ShuttingDown, errors.ShardMoved),
-    *(errors.Overloaded, errors.TooManyRequests, errors.DiskFull, errors.NotInStore, errors.WrongCluster),
+    *(
+        errors.Overloaded,
+        errors.TooManyRequests,
+        errors.DiskFull,
+        errors.GroupNotInStore,
+        errors.WrongCluster,
+    ),
 )
 # Transactions read this value up to twice. A node keeps such a result for a retry, but not much more.
 _VALUE_TO_READ = b"v" * (MAX_STORED_RESULT_BYTES // 3)

@@ -12,7 +12,7 @@ from raftkv.api.http.request import BodySpec, Request
 from raftkv.api.http.response import Response
 from raftkv.api.http.routes import RouteTable, response_spec
 from raftkv.base.text import format_over_limit
-from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly, TooLarge
+from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooLarge, WorkBudgetExceeded
 from raftkv.state_machine.commands.commands import decode_import
 from raftkv.state_machine.commands.etcd import ImportChanges, ImportLeases
 from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
@@ -35,7 +35,7 @@ class ImportPartResponse(ApiDocument):
     TIMEOUT,
     body=BodySpec({MSGPACK: {}}),
     returns=response_spec("The part was applied. If `more` is true, send it again", ImportPartResponse),
-    errors=(*WRITE_ERRORS, DiskFull, QuotaExceeded, TooCostly, TooLarge),
+    errors=(*WRITE_ERRORS, DiskFull, QuotaExceeded, WorkBudgetExceeded, TooLarge),
 )
 async def import_part(request: Request) -> Response:
     """Apply one part of an import from etcd.

@@ -17,7 +17,7 @@ from raftkv.api.http.response import Response, json_response
 from raftkv.api.http.routes import RouteTable, body_spec, json_response_spec
 from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, MembershipChange, Move, Promote, Remove
-from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, StartError
+from raftkv.errors import BadRequest, ChangeRefused, FatalNodeError, NoQuorum
 
 routes = RouteTable("members", served_by="own_cluster")
 
@@ -150,7 +150,7 @@ def parse_peer_address(value: str) -> str:
     """Check and normalize a peer address, which is HOST:PORT. Raises ``BadRequest``."""
     try:
         address = Address.parse(value, "address")
-    except StartError:
+    except FatalNodeError:
         raise BadRequest("address must be the node's peer address, as HOST:PORT") from None
     if address.is_anywhere:
         raise BadRequest(

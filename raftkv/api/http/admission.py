@@ -90,7 +90,7 @@ class AdmissionController:
 
         Raises the errors of ``RequestCredentials.authenticate``, ``AccountStore.catch_up`` and
         ``AccountSyncBarrier.catch_up``, ``NoQuorum``, ``PermissionDenied`` for a user without any role, and
-        ``UserLimit``.
+        ``UserLimitExceeded``.
         """
         accounts = self._accounts
         deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
@@ -149,7 +149,7 @@ class AdmissionController:
             raise NoQuorum(detail, leader=error.leader, retry_after_ms=1000) from error
 
     def acquire_request_slot(self, user: str) -> None:
-        """Count a request of ``user`` as in progress, until ``release_request_slot``. Raises ``UserLimit``."""
+        """Count a request of ``user`` as in progress, until ``release_request_slot``. Raises ``UserLimitExceeded``."""
         if user != NO_USER:
             what = "requests in progress (--max-connections)"
             check_fair_share(self._in_progress, user, self._max_connections, what)
@@ -160,7 +160,7 @@ class AdmissionController:
 
 
 def count_request(usage: UsageLimiter, connection: UserConnection) -> None:
-    """Count a request towards its user's limits. Raises ``UserLimit``.
+    """Count a request towards its user's limits. Raises ``UserLimitExceeded``.
 
     A connection belongs to the user who sent the last request on it.
     """

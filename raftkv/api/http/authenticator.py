@@ -241,7 +241,7 @@ class HttpCredentials:
         return looks_like_token(token.strip()) if scheme.lower() == "bearer" else self.needs_account_lookup()
 
     async def authenticate(self, deadline: float) -> UserDatabase:
-        """Raises the errors of ``RequestAuthenticator.authenticate``, and ``NotInStore``."""
+        """Raises the errors of ``RequestAuthenticator.authenticate``, and ``GroupNotInStore``."""
         logins = self._authenticator
         http = self._http
         database = await logins.authenticate(http)

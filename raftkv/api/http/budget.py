@@ -62,7 +62,7 @@ class ByteBudget:
         self.is_exhausted = self.used_bytes >= self._limit_bytes
 
     def charge_user(self, user: str, size_bytes: int) -> None:
-        """Count bytes of a request of ``user``, until ``release``. Raises ``Overloaded``, ``UserLimit``."""
+        """Count bytes of a request of ``user``, until ``release``. Raises ``Overloaded``, ``UserLimitExceeded``."""
         self.check_capacity()
         check_fair_share(self._shares, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)")
         self._shares.add(user, size_bytes)

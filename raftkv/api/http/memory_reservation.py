@@ -25,7 +25,7 @@ from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import NO_USER
 
 SMALL_BYTES = 128 << 10
-# A call on a WebSocket reserves a larger answer than this, because one socket has many calls.
+# A call on a WebSocketProtocol reserves a larger answer than this, because one socket has many calls.
 TINY_BYTES = 4 << 10
 # A page of a list has this much of keys and values.
 PAGE_BYTES = 4 << 20
@@ -80,7 +80,7 @@ class MemoryReservation:
     def charge_bytes(self, size_bytes: int, user: str = NO_USER) -> None:
         """Count ``size_bytes`` more towards the byte budget and ``user``'s share of it, if both have room.
 
-        Raises ``Overloaded`` if the budget is used up, and ``UserLimit`` if the user's share is.
+        Raises ``Overloaded`` if the budget is used up, and ``UserLimitExceeded`` if the user's share is.
         """
         self.budget.charge_user(user, size_bytes)
         self._charged_user = user

@@ -32,7 +32,7 @@ from raftkv.api.http.response import Headers, Response
 from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, RECEIVER_HEADER, SENDER_HEADER
 from raftkv.dashboard import extract_origins
 from raftkv.database import Database, NodeDatabase
-from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
+from raftkv.errors import BadRequest, CrossSite, GroupNotInStore, NoQuorum, UnknownHost, WrongCluster
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 WILDCARD = "*"
@@ -117,7 +117,7 @@ class OriginCheck:
         if FORWARDED_HEADER in headers and not (path == "/v1/activity" and sender.matches(own)):
             try:
                 self._sharding.check_sender(sender)
-            except NotInStore:
+            except GroupNotInStore:
                 self._require_shard_table()
                 raise
 

@@ -36,8 +36,8 @@ from raftkv.errors import (
     DiskFull,
     NoSuchLease,
     QuotaExceeded,
-    TooCostly,
     TooManyLeases,
+    WorkBudgetExceeded,
 )
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import DeleteResult, PutResult
@@ -175,7 +175,7 @@ async def list_instances(request: Request) -> AnyResponse:
     *WRITE_PARAMS,
     body=body_spec(RegisterInstanceRequest),
     returns=response_spec("Registered", RegisterInstanceResponse, status=201),
-    errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly, ConditionFailed),
+    errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, WorkBudgetExceeded, ConditionFailed),
 )
 async def register_instance(request: Request) -> Response:
     """Register an instance, or replace the one with the same id."""

@@ -5,7 +5,7 @@ Importing this package raises ``NotInstalled`` if raftkv was installed without t
 
 from importlib.util import find_spec
 
-from raftkv.errors import NotInstalled, install_advice
+from raftkv.errors import NotInstalled, format_install_hint
 
 if find_spec("obstore") is None or find_spec("prometheus_client") is None:
-    raise NotInstalled(f"Continuous backups need an extra. {install_advice('backup')}")
+    raise NotInstalled(f"Continuous backups need an extra. {format_install_hint('backup')}")

@@ -23,7 +23,7 @@ from raftkv.backup.errors import BackupError, DestinationUnavailable, Full, star
 from raftkv.backup.group_reader import GroupReader
 from raftkv.base.text import format_duration
 from raftkv.base.threads import run_in_daemon_thread
-from raftkv.client.setbacks import is_temporary
+from raftkv.client.retry_state import is_transient
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED
 from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
@@ -251,7 +251,7 @@ class Follower:
             try:
                 result = step()
             except (DestinationUnavailable, Full, RaftkvError) as error:
-                if isinstance(error, RaftkvError) and not is_temporary(error):
+                if isinstance(error, RaftkvError) and not is_transient(error):
                     raise
                 self._warn(f"the backup can't start: {str(error).rstrip('.')}. Trying again")
                 self._sleep(POLL_S)

@@ -83,7 +83,7 @@ def backup_at(
     """Yield a temporary backup file for ``moment``, and that moment as text.
 
     If ``moment`` is None, each group is restored as far as the backup has it. Raises ``BackupError`` and
-    ``StartError``.
+    ``FatalNodeError``.
     """
     moment_ms = None if moment is None else (moment - _EPOCH) // timedelta(milliseconds=1)
     with ExitStack() as files:
@@ -320,7 +320,7 @@ class _Replay:
         return part
 
     def _load(self, chain: Chain, snapshot: Snapshot) -> tuple[KvMachine, SnapshotReader]:
-        """Return a snapshot's state, and a reader with its header. Raises ``Unusable`` and ``StartError``."""
+        """Return a snapshot's state, and a reader with its header. Raises ``Unusable`` and ``FatalNodeError``."""
         with tempfile.TemporaryFile() as file:
             with step(self._progress, PIECES, snapshot.pieces) as advance:
                 for piece in read_snapshot(self._bucket, chain, snapshot):

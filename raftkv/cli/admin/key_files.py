@@ -16,7 +16,7 @@ from raftkv.base.text_files import decode_text
 from raftkv.cli.options import with_client
 from raftkv.cli.output import Failure, printable, reported, show
 from raftkv.cli.progress import bar
-from raftkv.client.requests import json_bytes
+from raftkv.client.requests import encode_json
 
 _BATCH_KEYS = 1_000
 _BATCH_BYTES = 512 << 10
@@ -174,7 +174,7 @@ def _batches(entries: Sequence[Entry]) -> Iterator[list[Put]]:
     puts: list[Put] = []
     size_bytes = 0
     for key, value, content_type, _ in entries:
-        more_bytes = len(json_bytes((put := Put(key, value, content_type)).document()))
+        more_bytes = len(encode_json((put := Put(key, value, content_type)).document()))
         if puts and (len(puts) == _BATCH_KEYS or size_bytes + more_bytes > _BATCH_BYTES):
             yield puts
             puts = []

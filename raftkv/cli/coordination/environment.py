@@ -20,7 +20,7 @@ from raftkv.cli.data.changes import is_message
 from raftkv.cli.options import ParentCommand, read_options, wait_time
 from raftkv.cli.output import Failure
 from raftkv.cli.prefixes import warn_of_star
-from raftkv.client.encoding import folder_prefix
+from raftkv.client.encoding import to_directory_prefix
 
 # Linux starts no program with a longer environment variable.
 _MAX_VARIABLE_BYTES = 128 << 10
@@ -77,7 +77,8 @@ def run_with_keys(
 
     with ExitStack() as stack:
         folders = [
-            _Folder(each, stack.enter_context(client.view(each))) for each in map(folder_prefix, prefixes)
+            _Folder(each, stack.enter_context(client.view(each)))
+            for each in map(to_directory_prefix, prefixes)
         ]
         stack.enter_context(warnings_shown())
         wanted = _Variables(folders, settle_s)

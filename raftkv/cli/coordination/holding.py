@@ -30,9 +30,9 @@ from raftkv.cli.coordination.supervision import (
 from raftkv.cli.options import combined, ttl_option, wait_time
 from raftkv.cli.output import Failure, print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm
-from raftkv.client.encoding import key_bytes
+from raftkv.client.encoding import encode_key
 from raftkv.client.results import Holder, LockInfo
-from raftkv.client.setbacks import Setbacks
+from raftkv.client.retry_state import RetryState
 from raftkv.client.sync.calls import Elections, Locks
 from raftkv.client.sync.locks import KeptLease
 
@@ -62,7 +62,7 @@ class LockTarget:
         return self.calls.acquire(self.name, lease, value=value, wait=limit_s, limit=self.limit)
 
     def __str__(self) -> str:
-        return f"the {self.what} {printable(key_bytes(self.name))}"
+        return f"the {self.what} {printable(encode_key(self.name))}"
 
 
 def show_holder(target: LockTarget, found: LockInfo, title: str, output: str) -> None:
@@ -182,12 +182,12 @@ class _Waiter:
         self._target = target
         self._value = value
         self._wait_s = wait_s
-        self._setbacks = Setbacks(str(target), time.monotonic, {})
+        self._setbacks = RetryState(str(target), time.monotonic, {})
         self._setbacks.deadline = time.monotonic() + wait_s
 
     def acquire_while_alive(self, lease: KeptLease) -> Holder:
         """Wait for the lock, and say so on a terminal. Raises ``LockLost`` as soon as the lease is lost."""
-        self._setbacks.waits_at_start = True
+        self._setbacks.retries_at_startup = True
         if self._wait_s and sys.stderr.isatty():
             with suppress(LockHeld):
                 return self._target.acquire(lease.id, self._value, 0)
@@ -209,5 +209,5 @@ class _Waiter:
         if isinstance(error, LockLost | NoSuchLease):
             self._setbacks.has_started = True
         with warnings_shown():
-            pause_s = self._setbacks.outlast(error)
+            pause_s = self._setbacks.backoff_or_raise(error)
         time.sleep(pause_s)

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from raftkv import DeadLetter, DeadLetterGroup, JobInfo
 from raftkv.cli.output import plain_columns, printable
-from raftkv.client.encoding import field
+from raftkv.client.encoding import encode_field
 
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
 LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
@@ -31,7 +31,7 @@ def job_document(job: JobInfo | DeadLetter) -> dict[str, object]:
         name: each.isoformat() if isinstance(each, datetime) else each
         for name, each in asdict(job).items()
         if name != "value"
-    } | field("value", job.value)
+    } | encode_field("value", job.value)
 
 
 def job_row(job: JobInfo) -> list[str]:

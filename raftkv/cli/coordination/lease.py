@@ -8,7 +8,7 @@ from raftkv import Client
 from raftkv.base.text import format_count, format_duration, format_exact_duration
 from raftkv.cli.options import duration_text, raw_bytes, read_options, write_options
 from raftkv.cli.output import printable, show, show_rows
-from raftkv.client.encoding import key_bytes
+from raftkv.client.encoding import encode_key
 from raftkv.client.results import LeaseInfo
 
 lease_argument = click.argument("lease_id", metavar="LEASE", type=click.IntRange(min=1))
@@ -65,7 +65,7 @@ def revoke(lease_id: int, client: Client, output: str) -> None:
 def get(lease_id: int, client: Client, output: str) -> None:
     """Show the remaining time of LEASE, and its keys."""
     found = client.lease(lease_id)
-    keys = (printable(key_bytes(key)) for key in found.keys)
+    keys = (printable(encode_key(key)) for key in found.keys)
     lines = (f"lease {lease_id}: {_left(found)} of {_ttl(found.ttl_s)} left", *keys)
     show(found.document, output, "\n".join(lines))
 

@@ -15,7 +15,7 @@ from raftkv.cli.client_log import warnings_shown
 from raftkv.cli.options import limit_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, print_json, print_rows, printable, show_rows
 from raftkv.cli.signals import until_stopped
-from raftkv.client.encoding import field
+from raftkv.client.encoding import encode_field
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.results import Holder
@@ -100,7 +100,7 @@ def _document(table: PartitionTable) -> dict[str, Any]:
     owners = table.owners
     return {
         "workers": [
-            {"lease": int(worker), **field("value", value)} for worker, value in table.workers.items()
+            {"lease": int(worker), **encode_field("value", value)} for worker, value in table.workers.items()
         ],
         "partitions": [_entry(number, owners.get(number)) for number in range(len(table.assigned))],
     }
@@ -109,7 +109,7 @@ def _document(table: PartitionTable) -> dict[str, Any]:
 def _entry(number: int, owner: Holder | None) -> dict[str, Any]:
     if owner is None:
         return {"partition": number, "owner": None}
-    shown = {"lease": owner.lease, "fencing_token": owner.fencing_token, **field("value", owner.value)}
+    shown = {"lease": owner.lease, "fencing_token": owner.fencing_token, **encode_field("value", owner.value)}
     return {"partition": number, "owner": shown}
 
 

@@ -14,7 +14,7 @@ from itertools import dropwhile, islice, takewhile
 from typing import Any
 
 from raftkv import Client, Difference, GetRange, Item, KeyVersion, Txn
-from raftkv.client.encoding import field, key_bytes
+from raftkv.client.encoding import encode_field, encode_key
 from raftkv.errors import CrossShard, PermissionDenied
 
 MESSAGE_TYPE = "text/x-sync-message"
@@ -48,8 +48,8 @@ class Change:
 
     @property
     def document(self) -> dict[str, Any]:
-        message = {"message": None} if self.message is None else field("message", self.message)
-        return {**field("key", key_bytes(self.key)), **self.version.document, **message}
+        message = {"message": None} if self.message is None else encode_field("message", self.message)
+        return {**encode_field("key", encode_key(self.key)), **self.version.document, **message}
 
 
 class Changes:

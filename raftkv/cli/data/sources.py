@@ -30,7 +30,7 @@ from ruamel.yaml.representer import SafeRepresenter
 from raftkv.base.setting_types import BYTES_TYPE, LITERAL_TYPE, TEXT_TYPE, StoredSetting
 from raftkv.base.text_files import decode_text
 from raftkv.cli.output import Failure, printable
-from raftkv.client.encoding import data_bytes, key_text
+from raftkv.client.encoding import decode_key, encode_value
 
 _DECIMAL = re.compile(r"[-+]?[0-9]*\.?[0-9]+([eE][-+]?[0-9]+)?")
 _ALIAS_OR_TAG = re.compile(r"""(alias|tag|tag handle) ['"].*""")
@@ -100,7 +100,7 @@ def _files(folder: Path, above: bytes, visiting: tuple[Path, ...]) -> Iterator[t
 
 def _file_value(data: bytes) -> bytes:
     """Return a single line of text without what editors add to it, and anything else as it is."""
-    line = _ONE_LINE.fullmatch(key_text(data))
+    line = _ONE_LINE.fullmatch(decode_key(data))
     return data if line is None else line[1].encode()
 
 
@@ -200,10 +200,10 @@ def _value(value: Any) -> StoredSetting:
         case bytes():
             return StoredSetting(value, BYTES_TYPE if isinstance(_text_or_bytes(value), str) else None)
         case str():
-            return StoredSetting(data_bytes(value), TEXT_TYPE if _is_json_container(value) else None)
+            return StoredSetting(encode_value(value), TEXT_TYPE if _is_json_container(value) else None)
     plain = _plain(value)
     return StoredSetting(
-        data_bytes(plain if isinstance(plain, str | list | dict) else json.dumps(plain)), LITERAL_TYPE
+        encode_value(plain if isinstance(plain, str | list | dict) else json.dumps(plain)), LITERAL_TYPE
     )
 
 

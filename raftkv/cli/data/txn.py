@@ -11,7 +11,7 @@ from raftkv import Client, ResultsNotKept
 from raftkv.cli.options import once_option, replicated_option, write_options
 from raftkv.cli.output import ExitCode, print_json, printable
 from raftkv.cli.text_input import read_text
-from raftkv.client.encoding import read_field
+from raftkv.client.encoding import decode_field
 from raftkv.client.results import Result
 
 
@@ -80,8 +80,8 @@ def _print_results(done: Mapping[str, Any], indent: str = "") -> None:
         for name, result in each.items():
             click.echo(indent + _line(name, result))
             for item in _items(result):
-                key = read_field(item, "key")
-                value = read_field(item, "value")
+                key = decode_field(item, "key")
+                value = decode_field(item, "value")
                 click.echo(f"{indent}  {printable(key)}\t{printable(value)}")
             if name == "txn":
                 _print_results(result, indent + "  ")

@@ -11,7 +11,7 @@ from raftkv.cli.options import moment_option, raw_bytes, read_options
 from raftkv.cli.output import printable, show_rows
 from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.progress import bar
-from raftkv.client.encoding import field, key_bytes
+from raftkv.client.encoding import encode_field, encode_key
 
 
 @click.command("du", cls=PrefixCommand)
@@ -47,7 +47,7 @@ def usage(
     sizes = Counter[bytes]()
     with bar("keys", None, output) as advance:
         for item in client.scan(prefix, at=at):
-            key = key_bytes(item.key)
+            key = encode_key(item.key)
             below = key[len(prefix) :].split(delimiter, depth)[-1]
             folder = key[: len(key) - len(below)]
             keys[folder] += 1
@@ -55,7 +55,9 @@ def usage(
             advance(1)
     found = [(folder, keys[folder], size_bytes) for folder, size_bytes in sizes.most_common()]
     document = {
-        "prefixes": [{**field("prefix", name), "keys": count, "bytes": size} for name, count, size in found],
+        "prefixes": [
+            {**encode_field("prefix", name), "keys": count, "bytes": size} for name, count, size in found
+        ],
         "keys": keys.total(),
         "bytes": sizes.total(),
     }

@@ -14,7 +14,7 @@ from raftkv.cli.options import limit_option, moment_option, raw_bytes, read_opti
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
 from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.signals import until_stopped
-from raftkv.client.encoding import key_bytes
+from raftkv.client.encoding import encode_key
 from raftkv.errors import RevisionCompacted
 
 COLOURS = {"put": "green", "delete": "red"}
@@ -90,7 +90,7 @@ def _print(event: Event, output: str) -> None:
         print_json(event.document)
         return
     kind = click.style(event.kind, fg=COLOURS.get(event.kind))
-    fields = [str(event.revision), kind, printable(key_bytes(event.key))]
+    fields = [str(event.revision), kind, printable(encode_key(event.key))]
     if event.item is not None:
         fields.append(printable(event.item.value))
     click.echo("\t".join(fields))

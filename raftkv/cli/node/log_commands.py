@@ -7,7 +7,7 @@ from typing import Any
 
 from raftkv.base.text import format_count
 from raftkv.cli.output import printable
-from raftkv.client.encoding import field, read_field
+from raftkv.client.encoding import decode_field, encode_field
 from raftkv.consensus.membership import decode_membership, encode_membership
 from raftkv.state_machine.commands.commands import decode, decode_batch
 
@@ -80,7 +80,7 @@ def _with_text(described: Mapping[str, Any]) -> dict[str, Any]:
     shown: dict[str, Any] = {}
     for name, value in described.items():
         if isinstance(value, bytes):
-            shown |= field(name, value)
+            shown |= encode_field(name, value)
         elif isinstance(value, list):
             shown[name] = [_with_text(each) if isinstance(each, dict) else each for each in value]
         else:
@@ -109,9 +109,9 @@ def _words(command: Mapping[str, Any]) -> Iterator[str]:
     yield op.replace("_", " ")
     for name in ("key", "start", "end"):
         if name in command or f"{name}_base64" in command:
-            yield ("to " if name == "end" else "") + printable(read_field(command, name))
+            yield ("to " if name == "end" else "") + printable(decode_field(command, name))
     if op == "put":
-        yield f"({len(read_field(command, 'value'))} B)"
+        yield f"({len(decode_field(command, 'value'))} B)"
     if condition := command.get("condition"):
         yield f"if {condition['kind']} {','.join(map(str, condition['revisions']))}".rstrip()
     if "part" in command:

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from raftkv.base.cluster_id import CLUSTER_HEADER, SNAPSHOT_GROUP_HEADER
 from raftkv.base.durations import Duration
-from raftkv.client.http.caller import Calls, Download
-from raftkv.client.requests import Consistency, Request, query_of
+from raftkv.client.http.executor import ApiNamespace, StreamingDownload
+from raftkv.client.requests import Consistency, Request, build_query
 
 # During a download, a node may send nothing for this long.
-_STALL_S = 30.0
+_STALL_TIMEOUT_S = 30.0
 
 
 class AsyncSnapshotDownload:
@@ -23,8 +23,8 @@ class AsyncSnapshotDownload:
         keys: The number of keys that the node has announced, or None.
     """
 
-    def __init__(self, download: Download) -> None:
-        self.endpoint, self._response, self._data = download
+    def __init__(self, download: StreamingDownload) -> None:
+        self.endpoint, self._response, self._buffer = download
         headers = self._response.headers
         self.cluster_id = headers.get(CLUSTER_HEADER.lower(), "")
         self.group = headers.get(SNAPSHOT_GROUP_HEADER.lower())
@@ -43,13 +43,13 @@ class AsyncSnapshotDownload:
         Raises:
             Unreachable: The connection broke, or was silent for 30 seconds. The snapshot is incomplete.
         """
-        pieces = [self._data]
-        left_bytes = size_bytes - len(self._data)
-        while left_bytes > 0 and (piece := await anext(self._response.pieces, None)) is not None:
+        pieces = [self._buffer]
+        left_bytes = size_bytes - len(self._buffer)
+        while left_bytes > 0 and (piece := await anext(self._response.chunks, None)) is not None:
             pieces.append(piece)
             left_bytes -= len(piece)
         data = b"".join(pieces)
-        self._data = data[size_bytes:]
+        self._buffer = data[size_bytes:]
         return data[:size_bytes]
 
     async def close(self) -> None:
@@ -72,7 +72,7 @@ class LogExcerpt:
     cluster_id: str
 
 
-class AsyncSnapshots(Calls):
+class AsyncSnapshots(ApiNamespace):
     """``client.snapshots``: downloads of snapshots and of the log. They need the permission ``admin``."""
 
     async def download(
@@ -91,8 +91,10 @@ class AsyncSnapshots(Calls):
             NoQuorum: The cluster had no leader in time.
             TooManyRequests: All nodes are busy with other backups.
         """
-        request = Request("GET", "/v1/snapshot", query_of(consistency=consistency))
-        return AsyncSnapshotDownload(await self._caller.download(request, stall_s=_STALL_S, timeout=timeout))
+        request = Request("GET", "/v1/snapshot", build_query(consistency=consistency))
+        return AsyncSnapshotDownload(
+            await self._executor.download(request, stall_s=_STALL_TIMEOUT_S, timeout=timeout)
+        )
 
     async def read_log(self, after: int, *, timeout: Duration | None = None) -> LogExcerpt:
         """Read the log entries that follow a snapshot, as ``raftkv backup --follow`` does.
@@ -108,5 +110,5 @@ class AsyncSnapshots(Calls):
             RevisionCompacted: The node that responded no longer has these entries.
             NoQuorum: The cluster had no leader in time.
         """
-        reply = await self._caller.call(Request("GET", "/v1/log", query_of(after=after)), timeout)
+        reply = await self._executor.call(Request("GET", "/v1/log", build_query(after=after)), timeout)
         return LogExcerpt(reply.body, reply.endpoint, reply.headers.get(CLUSTER_HEADER.lower(), ""))

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from raftkv.base.durations import Duration
 from raftkv.client.errors import Unreachable
-from raftkv.client.http.caller import Calls
+from raftkv.client.http.executor import ApiNamespace
 from raftkv.client.requests import Request
-from raftkv.client.results import Result, read
+from raftkv.client.results import Result, parse_dataclass
 from raftkv.errors import BadRequest, NoQuorum, Outcome, RaftkvError
 
-_MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/json"}
+_MSGPACK_HEADERS = {"Content-Type": "application/msgpack", "Accept": "application/json"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class ImportProgress(Result):
     more: bool
 
 
-class AsyncImports(Calls):
+class AsyncImportApi(ApiNamespace):
     """``client.imports``: the steps of an import from etcd. They need the permission ``admin``."""
 
     async def send(self, part: bytes, *, timeout: Duration | None = None) -> ImportProgress:
@@ -43,8 +43,8 @@ class AsyncImports(Calls):
         Raises:
             Importing: The cluster has keys, or another import is running.
         """
-        request = Request("POST", "/v1/import", headers=_MSGPACK, body=part)
-        return read(ImportProgress, await self._caller.json(request, timeout))
+        request = Request("POST", "/v1/import", headers=_MSGPACK_HEADERS, body=part)
+        return parse_dataclass(ImportProgress, await self._executor.call_json(request, timeout))
 
     async def requires_credentials(self, *, timeout: Duration | None = None) -> bool:
         """Ask whether the cluster requires credentials, as a client of etcd would.
@@ -58,8 +58,8 @@ class AsyncImports(Calls):
         Raises:
             Unreachable: No node responded in time.
         """
-        request = Request("POST", "/v3/auth/status", body=b"{}", timed=False)
-        return bool((await self._caller.json(request, timeout)).get("enabled"))
+        request = Request("POST", "/v3/auth/status", body=b"{}", accepts_timeout=False)
+        return bool((await self._executor.call_json(request, timeout)).get("enabled"))
 
     async def change_account(
         self, method: str, body: bytes, *, may_exist: bool = False, timeout: Duration | None = None
@@ -77,7 +77,9 @@ class AsyncImports(Calls):
             Unreachable: No node has made the change or rejected it.
         """
         try:
-            await self._caller.call(Request("POST", f"/v3/auth/{method}", body=body, timed=False), timeout)
+            await self._executor.call(
+                Request("POST", f"/v3/auth/{method}", body=body, accepts_timeout=False), timeout
+            )
         except RaftkvError as error:
             failure = str(error.extra.get("message", error.detail))
 

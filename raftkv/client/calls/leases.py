@@ -16,21 +16,21 @@ from raftkv.client.encoding import Key
 from raftkv.client.errors import Unreachable
 from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
+from raftkv.client.retry_state import RetryState, is_transient
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Pause, Runtime, Signal, cut_short
 from raftkv.client.runtime.suspends import CHECK_S, Instant, sleep_with_suspends, timeout_with_suspends
-from raftkv.client.setbacks import Setbacks, is_temporary
 from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
 
 T = TypeVar("T")
 
 # A lease is renewed this many times per TTL.
-_RENEWALS = 3
-_MIN_PAUSE_S = 0.05
+_RENEWALS_PER_TTL = 3
+_MIN_RETRY_DELAY_S = 0.05
 _CLUSTER_SWITCHED = "the cluster was restored from a backup or recovered"
 
 
-class LeaseCalls(Protocol):
+class LeaseClient(Protocol):
     """The methods of the client that a kept lease needs."""
 
     @property
@@ -44,11 +44,11 @@ class LeaseCalls(Protocol):
 
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult: ...
 
-    def _releasing(self) -> AbstractAsyncContextManager[None]: ...
+    def _limit_release_time(self) -> AbstractAsyncContextManager[None]: ...
 
-    def _setbacks_of(self, what: str) -> Setbacks: ...
+    def _new_retry_state(self, what: str) -> RetryState: ...
 
-    def _group_of(self, lease: int) -> str: ...
+    def _get_lease_group(self, lease: int) -> str: ...
 
 
 class AsyncKeptLease(Background):
@@ -66,30 +66,30 @@ class AsyncKeptLease(Background):
     def __init__(
         self,
         runtime: Runtime,
-        calls: LeaseCalls,
+        calls: LeaseClient,
         ttl: Duration,
         key: Key | None = None,
         *,
         survives_outages: bool = False,
         # ``why_give_up`` is called before each renewal. It returns a reason to give up, or "" to renew.
-        why_give_up: Callable[[], str] = lambda: "",
+        get_abandon_reason: Callable[[], str] = lambda: "",
     ) -> None:
         super().__init__(runtime)
-        self._calls = calls
+        self._client = calls
         self._key = key
         self._survives_outages = survives_outages
-        self._why_give_up = why_give_up
+        self._get_abandon_reason = get_abandon_reason
         self.ttl_s = to_seconds(ttl)
         self._lease: int | None = None
         # The id of the cluster that granted the lease.
         self._cluster_id = ""
         # This is when the grant or the last confirmed renewal was sent.
-        self._renewed: Instant | None = None
+        self._renewed_at: Instant | None = None
         self._has_ended = False
         self._changed = Signal(self._runtime)
-        self._why_lost = ""
+        self._loss_reason = ""
         # If the previous renewal was refused, that explains a loss better than the end of the time does.
-        self._refusal: RaftkvError | None = None
+        self._last_rejection: RaftkvError | None = None
         self._tracked_tokens: frozenset[int] = frozenset()
         # Called with the response to each renewal that was sent after it was set.
         self._on_renewal: Callable[[LeaseInfo], Awaitable[None]] | None = None
@@ -116,18 +116,18 @@ class AsyncKeptLease(Background):
     @property
     def renewed_until(self) -> float:
         """The ``time.monotonic()`` at which the last confirmed renewal ends, even if the lease is lost."""
-        return 0.0 if self._renewed is None else self._renewed.monotonic_s + self.ttl_s
+        return 0.0 if self._renewed_at is None else self._renewed_at.monotonic_s + self.ttl_s
 
     @property
     def why_lost(self) -> str:
         """If the lease is lost, a text that says when and why."""
-        if not self._why_lost and self._has_switched_cluster:
+        if not self._loss_reason and self._has_switched_cluster:
             return _CLUSTER_SWITCHED
-        return self._why_lost or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
+        return self._loss_reason or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
 
     @property
     def _has_switched_cluster(self) -> bool:
-        return bool(self._cluster_id) and self._calls._known_cluster.id not in ("", self._cluster_id)
+        return bool(self._cluster_id) and self._client._known_cluster.id not in ("", self._cluster_id)
 
     def check(self) -> None:
         """Make sure that the lease is still alive. This sends no request.
@@ -182,7 +182,7 @@ class AsyncKeptLease(Background):
         self._tracked_tokens = frozenset()
 
         # If the client switches clusters during the request, either one may have granted the lease.
-        cluster = self._calls._known_cluster
+        cluster = self._client._known_cluster
         while True:
             cluster_id = cluster.id
             lease, sent = await self._grant(timeout)
@@ -196,20 +196,20 @@ class AsyncKeptLease(Background):
         if sent.age_s > self.ttl_s / 2:
             now = Instant()
             with suppress(RaftkvError):
-                await self._calls.keep_alive(self._lease, timeout=timeout or self.ttl_s)
+                await self._client.keep_alive(self._lease, timeout=timeout or self.ttl_s)
                 sent = now
-        self._renewed = sent
-        self._keep(self._lease)
+        self._renewed_at = sent
+        self._start_renewals(self._lease)
 
     async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
         """Get a new lease. Returns its id, and the time at which the request was sent."""
         sent = Instant()
-        granted = await self._calls.grant(self.ttl_s, key=self._key, timeout=timeout)
+        granted = await self._client.grant(self.ttl_s, key=self._key, timeout=timeout)
         self.ttl_s = granted.ttl_s
         return granted.lease, sent
 
     async def _revoke(self, lease: int, timeout: Duration) -> None:
-        await self._calls.revoke(lease, timeout=timeout)
+        await self._client.revoke(lease, timeout=timeout)
 
     async def stop(self, *, timeout: Duration | None = None) -> None:
         """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL.
@@ -229,42 +229,42 @@ class AsyncKeptLease(Background):
         Raises:
             RaftkvError: The lease may not be revoked. In that case, it ends after its TTL.
         """
-        await self._runtime.shield(self._end(timeout))
+        await self._runtime.shield(self._stop_and_revoke(timeout))
 
-    async def _end(self, timeout: Duration) -> None:
+    async def _stop_and_revoke(self, timeout: Duration) -> None:
         await super().stop()
         if self._lease is not None and not self._has_ended:
-            self._note_end()
+            self._mark_ended()
 
             # An earlier attempt may have revoked the lease already.
             with suppress(NoSuchLease):
-                async with self._calls._releasing():
+                async with self._client._limit_release_time():
                     await self._revoke(self._lease, timeout)
 
-    def _note_end(self) -> None:
+    def _mark_ended(self) -> None:
         self._has_ended = True
         self._changed.notify()
 
-    def _lose(self, reason: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         if self._has_ended:
             return
-        self._why_lost = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
+        self._loss_reason = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
         purpose = "" if self._key is None else f" for {self._key!r}"
         logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, purpose, reason)
-        self._note_end()
+        self._mark_ended()
 
-    def _keep(self, lease: int) -> None:
-        setbacks = self._calls._setbacks_of(f"the renewal of lease {lease}")
+    def _start_renewals(self, lease: int) -> None:
+        setbacks = self._client._new_retry_state(f"the renewal of lease {lease}")
         renew = partial(self._renew, lease, setbacks)
-        self._refusal = None
-        task = self._runtime.repeat(renew, self._next_pause())
+        self._last_rejection = None
+        task = self._runtime.repeat(renew, self._next_renewal_delay())
         self._task = task
-        listeners = self._calls._known_cluster.switch_listeners
+        listeners = self._client._known_cluster.switch_listeners
 
         def check_cluster() -> None:
             # Waiters in another event loop or in the parent process can't be woken from here.
             if self._has_switched_cluster and self._runtime.owns(task):
-                self._lose(_CLUSTER_SWITCHED)
+                self._mark_lost(_CLUSTER_SWITCHED)
 
         def clean_up(_: object) -> None:
             listeners.pop(check_cluster, None)
@@ -274,22 +274,22 @@ class AsyncKeptLease(Background):
         task.add_done_callback(clean_up)
         check_cluster()
 
-    def _next_pause(self, delay_s: float | None = None) -> Pause:
+    def _next_renewal_delay(self, delay_s: float | None = None) -> Pause:
         """Returns the pause before the next renewal. Without ``delay_s``, that is the regular one."""
         now = time.monotonic()
         if delay_s is None:
             # NB: times count from the request, not from its response. Otherwise the delays of two renewals
             # would add up.
-            delay_s = self.renewed_until - self.ttl_s + self.ttl_s / _RENEWALS - now
+            delay_s = self.renewed_until - self.ttl_s + self.ttl_s / _RENEWALS_PER_TTL - now
         left_s = self.valid_until - now
 
         # A renewal only waits behind those with a similar TTL, which leave a silent node just as early.
-        lane = self._calls._group_of(self.id), int(self.ttl_s).bit_length()
+        lane = self._client._get_lease_group(self.id), int(self.ttl_s).bit_length()
         return Pause(max(0.0, min(delay_s, left_s)), left_s, lane)
 
-    async def _renew(self, lease: int, setbacks: Setbacks) -> Pause | None:
+    async def _renew(self, lease: int, setbacks: RetryState) -> Pause | None:
         """Tries one renewal. Returns the pause before the next one, or None if the lease is lost."""
-        reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._why_give_up()
+        reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._get_abandon_reason()
         if not reason:
             sent = Instant()
 
@@ -302,8 +302,8 @@ class AsyncKeptLease(Background):
                 reason = "the lease has expired or was revoked, or an earlier backup was restored"
             except RaftkvError as error:
                 if not self.lost:
-                    return self._pause_after(error, setbacks)
-                cause = self._refusal or error
+                    return self._handle_renewal_error(error, setbacks)
+                cause = self._last_rejection or error
                 reason = f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}"
             except RuntimeError as error:
                 # The client was closed.
@@ -314,22 +314,22 @@ class AsyncKeptLease(Background):
                 elif renewal.fencing_tokens is not None and tracked_tokens.difference(renewal.fencing_tokens):
                     reason = "its entry was removed by a forced release or resignation"
                 else:
-                    setbacks.succeeded()
-                    self._renewed, self._refusal = sent, None
+                    setbacks.record_success()
+                    self._renewed_at, self._last_rejection = sent, None
                     if on_renewal is not None:
                         await on_renewal(renewal)
-                    return self._next_pause()
-        self._lose(reason)
+                    return self._next_renewal_delay()
+        self._mark_lost(reason)
         return None
 
-    def _pause_after(self, error: RaftkvError, setbacks: Setbacks) -> Pause:
-        self._refusal = None if is_temporary(error) else error
-        if self._refusal is None:
-            return self._next_pause(_MIN_PAUSE_S)
+    def _handle_renewal_error(self, error: RaftkvError, setbacks: RetryState) -> Pause:
+        self._last_rejection = None if is_transient(error) else error
+        if self._last_rejection is None:
+            return self._next_renewal_delay(_MIN_RETRY_DELAY_S)
 
         # A refusal gets a longer pause, because a person must correct it.
-        setbacks.note(error)
-        return self._next_pause(max(_MIN_PAUSE_S, self.ttl_s / 10))
+        setbacks.record_failure(error)
+        return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / 10))
 
     async def _renew_once(self, lease: int) -> LeaseInfo:
         left_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
@@ -337,7 +337,7 @@ class AsyncKeptLease(Background):
             # Without a suspend, the call's own timeout comes first, whose error says more.
             with suppress(TimeoutError):
                 async with timeout_with_suspends(self._runtime, left_s + CHECK_S):
-                    return await self._calls.keep_alive(lease, timeout=left_s)
+                    return await self._client.keep_alive(lease, timeout=left_s)
         raise Unreachable("no renewal was answered in time")
 
     async def __aexit__(
@@ -350,7 +350,7 @@ class AsyncKeptLease(Background):
             raise LeaseLost(f"lease {self._lease} was lost before its block ended: {self.why_lost}")
 
 
-async def unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
+async def run_unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
     """Run ``call`` in this task, and return its result. Returns None as soon as ``lease`` is lost."""
     with suppress(TimeoutError):
         async with lease._runtime.timeout(None) as timeout:
@@ -364,7 +364,7 @@ async def unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -
 
 
 @asynccontextmanager
-async def starting(lease: AsyncKeptLease, timeout: Duration | None = None) -> AsyncIterator[None]:
+async def start_with_rollback(lease: AsyncKeptLease, timeout: Duration | None = None) -> AsyncIterator[None]:
     """Start ``lease``, for a block that attaches something to it. It is stopped only if the block fails."""
     await lease.start(timeout=timeout)
     try:

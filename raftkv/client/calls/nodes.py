@@ -6,12 +6,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raftkv.base.durations import Duration
-from raftkv.client.encoding import json_object
-from raftkv.client.http.caller import Calls
-from raftkv.client.http.endpoints import Endpoints, parse_endpoint
-from raftkv.client.http.retries import above_zero
-from raftkv.client.http.transport import NoReply, NotSent, TlsFailed
-from raftkv.client.requests import Request, read_error
+from raftkv.client.encoding import parse_json_object
+from raftkv.client.http.endpoints import EndpointPool, parse_endpoint
+from raftkv.client.http.executor import ApiNamespace
+from raftkv.client.http.retries import positive_timeout_s
+from raftkv.client.http.transport import NoResponse, RequestNotSent, TlsHandshakeFailed
+from raftkv.client.requests import Request, parse_error
 from raftkv.client.results import Document
 from raftkv.errors import RaftkvError
 
@@ -40,7 +40,7 @@ class Probe:
         return self.report is not None
 
 
-class AsyncNodes(Calls):
+class AsyncNodes(ApiNamespace):
     """``client.nodes``: the state of the nodes."""
 
     async def status(self, endpoint: str, *, timeout: Duration | None = None) -> Probe:
@@ -84,11 +84,11 @@ class AsyncNodes(Calls):
             The given endpoints, followed by the client URLs that the members advertise, if a node responds.
             If an endpoint has TLS, members without it are left out, so that they get no credentials.
         """
-        known = Endpoints(self._caller.endpoints.given)
+        known = EndpointPool(self._executor.endpoints.configured)
         with suppress(RaftkvError, ValueError, KeyError, TypeError):
-            request = Request("GET", "/v1/cluster", timed=False)
-            members = (await self._caller.json(request, timeout))["members"]
-            known.learn([parse_endpoint(member["url"]) for member in members if member["url"]])
+            request = Request("GET", "/v1/cluster", accepts_timeout=False)
+            members = (await self._executor.call_json(request, timeout))["members"]
+            known.set_discovered([parse_endpoint(member["url"]) for member in members if member["url"]])
         return known.all
 
     async def activity(self, *, timeout: Duration | None = None) -> Document:
@@ -101,22 +101,22 @@ class AsyncNodes(Calls):
             The document of ``GET /v1/activity``, for all nodes of all groups. Its ``warnings`` name the nodes
             that are missing from it.
         """
-        found: Document = await self._caller.json(Request("GET", "/v1/activity"), timeout)
+        found: Document = await self._executor.call_json(Request("GET", "/v1/activity"), timeout)
         return found
 
     async def _probe(self, endpoint: str, path: str, timeout: Duration | None) -> Probe:
-        timeout_s = self._caller.timeout_s if timeout is None else above_zero(timeout)
+        timeout_s = self._executor.timeout_s if timeout is None else positive_timeout_s(timeout)
 
         # A request that isn't repeatable gets a connection of its own, which a probe needs.
         request = Request("GET", path, repeatable=False)
         try:
-            reply = await self._caller.sender.exchange(request, parse_endpoint(endpoint), timeout_s)
-        except (NotSent, NoReply) as failure:
-            return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsFailed))
+            reply = await self._executor.sender.send_once(request, parse_endpoint(endpoint), timeout_s)
+        except (RequestNotSent, NoResponse) as failure:
+            return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsHandshakeFailed))
         if 400 <= reply.status < 500:
-            error = read_error(reply)
+            error = parse_error(reply)
             return Probe(endpoint, None, error.detail, error)
-        report = json_object(reply.body)
+        report = parse_json_object(reply.body)
         if reply.status == 200:
             return Probe(endpoint, report, "not a raftkv node" if report is None else "")
 

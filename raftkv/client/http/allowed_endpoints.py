@@ -7,22 +7,22 @@ from __future__ import annotations
 
 import os
 
-from raftkv.client.http.transport import Absent
+from raftkv.client.http.transport import BadEndpoint
 
-VARIABLE = "RAFTKV_TEST_ENDPOINTS"
+ENV_VARIABLE = "RAFTKV_TEST_ENDPOINTS"
 
 # This has the endpoints, separated by commas. It is None outside of tests, where all are allowed.
-current = os.environ.get(VARIABLE)
+current = os.environ.get(ENV_VARIABLE)
 
 
-def allows(endpoint: str) -> bool:
+def is_allowed(endpoint: str) -> bool:
     return current is None or endpoint in current.split(",")
 
 
-def check(endpoint: str) -> None:
-    """Raises ``Absent`` unless ``endpoint`` is allowed."""
-    if not allows(endpoint):
-        raise Absent(
+def check_allowed(endpoint: str) -> None:
+    """Raises ``BadEndpoint`` unless ``endpoint`` is allowed."""
+    if not is_allowed(endpoint):
+        raise BadEndpoint(
             "nothing was sent, because a test with raftkv's fixtures may only use its own clusters. Give "
             "this client the fixture raftkv_endpoints. If it is created on import, set 'raftkv_isolation = "
             "session' in pytest's configuration. To allow other endpoints, mark the test "

@@ -6,9 +6,9 @@ import threading
 from collections.abc import Callable
 from enum import StrEnum
 
-from raftkv.client.forks import notify_after_fork
+from raftkv.client.forks import register_fork_listener
 from raftkv.client.logs import logger
-from raftkv.client.setbacks import Setbacks
+from raftkv.client.retry_state import RetryState
 from raftkv.errors import RaftkvError, Unauthenticated
 
 
@@ -26,37 +26,37 @@ class ConnectionState(StrEnum):
     DISCONNECTED = "disconnected"
 
 
-class Availability:
+class AvailabilityTracker:
     """Tracks the connection state, logs its changes, and tells the listeners. Threads may share it."""
 
     def __init__(self) -> None:
-        self.state = self._notified = ConnectionState.UNKNOWN
-        self.answers = 0
+        self.state = self._notified_state = ConnectionState.UNKNOWN
+        self.response_count = 0
         self.listeners: list[Callable[[ConnectionState], object]] = []
-        self.setbacks: dict[Setbacks, RaftkvError] = {}
+        self.background_errors: dict[RetryState, RaftkvError] = {}
         self._reason = ""
         # These two flags are about the client's credentials.
         self._was_accepted = self._is_rejected = False
         # No thread ever waits for this lock, so a listener may use the client.
-        self._notifying = threading.Lock()
-        notify_after_fork(self)
+        self._notify_lock = threading.Lock()
+        register_fork_listener(self)
 
     def after_fork(self) -> None:
-        self.setbacks.clear()
-        self._notifying = threading.Lock()
+        self.background_errors.clear()
+        self._notify_lock = threading.Lock()
 
-    def answered(self) -> None:
-        self.answers += 1
-        self._change(ConnectionState.CONNECTED)
+    def record_response(self) -> None:
+        self.response_count += 1
+        self._set_state(ConnectionState.CONNECTED)
 
-    def accepted(self) -> None:
+    def record_success(self) -> None:
         """Records that a call has succeeded."""
         if self._is_rejected:
             logger.info("The client's credentials are accepted again")
         self._was_accepted, self._is_rejected = True, False
-        self.answered()
+        self.record_response()
 
-    def rejected(self, error: Unauthenticated) -> None:
+    def record_auth_failure(self, error: Unauthenticated) -> None:
         """Records that a node has rejected the credentials.
 
         If they never were valid, nothing is logged, because the call's error says enough.
@@ -68,29 +68,29 @@ class Availability:
                 "and leases can't be renewed. Replace the token in its file, or restart the program",
                 error.detail,
             )
-        self.answered()
+        self.record_response()
 
-    def failed(self, reason: str, answers: int) -> None:
+    def record_unavailable(self, reason: str, answers: int) -> None:
         """Records that a call can't reach the cluster.
 
         ``answers`` is the value of ``self.answers`` when the call began to fail. If other calls were answered
         since, the state stays: only a part of the store is unavailable, or only this request is too slow.
         """
-        if answers == self.answers:
+        if answers == self.response_count:
             self._reason = reason
-            self._change(ConnectionState.DISCONNECTED)
+            self._set_state(ConnectionState.DISCONNECTED)
 
-    def _change(self, state: ConnectionState) -> None:
-        self.state, notifying = state, self._notifying
-        while self._notified != self.state and notifying.acquire(blocking=False):
+    def _set_state(self, state: ConnectionState) -> None:
+        self.state, notifying = state, self._notify_lock
+        while self._notified_state != self.state and notifying.acquire(blocking=False):
             try:
-                former, self._notified = self._notified, self.state
-                if former != self._notified:
-                    self._notify(former, self._notified)
+                former, self._notified_state = self._notified_state, self.state
+                if former != self._notified_state:
+                    self._notify_listeners(former, self._notified_state)
             finally:
                 notifying.release()
 
-    def _notify(self, former: ConnectionState, state: ConnectionState) -> None:
+    def _notify_listeners(self, former: ConnectionState, state: ConnectionState) -> None:
         if state == ConnectionState.DISCONNECTED:
             logger.warning("The cluster is unavailable: %s", self._reason)
         elif former == ConnectionState.DISCONNECTED:

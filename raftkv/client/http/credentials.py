@@ -16,7 +16,7 @@ TOKEN_FILE_VARIABLE = "RAFTKV_TOKEN_FILE"  # noqa: S105
 
 HEADER = "Authorization"
 
-Stamp = tuple[int, ...]
+FileSignature = tuple[int, ...]
 
 
 class Credentials:
@@ -43,11 +43,11 @@ class Credentials:
             raise ValueError(
                 "HTTP can't send a password for a name with a colon: use a token or a certificate"
             )
-        self.given: dict[str, Any] = {"token": token, "user": user, "password": password}
+        self.init_kwargs: dict[str, Any] = {"token": token, "user": user, "password": password}
         # If the tokens may change, this function returns the current ones.
-        self._source: Callable[[], Sequence[str]] | None = None
+        self._token_source: Callable[[], Sequence[str]] | None = None
         self._tokens: Sequence[str] = ()
-        self._former: Sequence[str] = ()
+        self._previous_tokens: Sequence[str] = ()
         self._headers: Mapping[str, str] = {}
         if token is None and user is None:
             name = os.environ.get(TOKEN_FILE_VARIABLE, "")
@@ -55,62 +55,62 @@ class Credentials:
         if user is not None:
             self._headers = {HEADER: f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
         elif isinstance(token, os.PathLike):
-            self._source = _TokenFile(Path(token)).tokens
+            self._token_source = _TokenFile(Path(token)).load_tokens
         elif callable(token):
-            self._source = token
+            self._token_source = token
         elif token:
             # A token that was read from a file ends with a newline.
-            self._headers = _bearer(token.strip())
+            self._headers = _build_bearer_header(token.strip())
 
-    def headers(self) -> Mapping[str, str]:
+    def get_headers(self) -> Mapping[str, str]:
         """Returns the headers for a request. Raises ``BadRequest`` if the token file can't be read."""
-        if self._source is None:
+        if self._token_source is None:
             return self._headers
-        tokens = self._source()
+        tokens = self._token_source()
         known = self._tokens
         if tokens != known:
-            self._former, self._tokens = known, tokens
-        return _bearer(tokens[0]) if tokens else {}
+            self._previous_tokens, self._tokens = known, tokens
+        return _build_bearer_header(tokens[0]) if tokens else {}
 
-    def alternatives(self) -> Iterator[Mapping[str, str]]:
+    def iter_fallback_headers(self) -> Iterator[Mapping[str, str]]:
         """Yields the headers to try after a request was rejected while the tokens are being replaced.
 
         The node may have loaded its own file earlier or later than this client, or during the request.
         """
-        self.headers()
-        if len(known := dict.fromkeys((*self._tokens, *self._former))) > 1:
-            yield from map(_bearer, known)
+        self.get_headers()
+        if len(known := dict.fromkeys((*self._tokens, *self._previous_tokens))) > 1:
+            yield from map(_build_bearer_header, known)
             # The current token is tried again: a request with a former token may have waited until that token
             # was revoked.
-            yield self.headers()
+            yield self.get_headers()
 
 
 class _TokenFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         # The stamp identifies the version of the file that was last read.
-        self._stamp: Stamp = ()
+        self._signature: FileSignature = ()
         self._tokens: Sequence[str] = ()
 
-    def tokens(self) -> Sequence[str]:
+    def load_tokens(self) -> Sequence[str]:
         """Returns the tokens in the file, or the previous tokens while the file is being replaced.
 
         Raises ``BadRequest`` if no token was ever read.
         """
         try:
-            stamp = stamp_of(self._path)
+            stamp = read_file_signature(self._path)
         except OSError:
             stamp = ()
-        if not stamp or stamp != self._stamp:
+        if not stamp or stamp != self._signature:
             try:
-                self._tokens, self._stamp = read_tokens(self._path), stamp
+                self._tokens, self._signature = read_tokens(self._path), stamp
             except ValueError as error:
                 if not self._tokens:
                     raise BadRequest(str(error)) from None
         return self._tokens
 
 
-def stamp_of(path: str | Path) -> Stamp:
+def read_file_signature(path: str | Path) -> FileSignature:
     """Returns a value that changes with the file, even if its modification time is preserved.
 
     Raises ``OSError`` if the file can't be accessed.
@@ -119,5 +119,5 @@ def stamp_of(path: str | Path) -> Stamp:
     return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
-def _bearer(token: str) -> Mapping[str, str]:
+def _build_bearer_header(token: str) -> Mapping[str, str]:
     return {HEADER: f"Bearer {token}"}

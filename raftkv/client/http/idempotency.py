@@ -16,9 +16,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from math import inf
 
-from raftkv.client.forks import SNAPSHOT_S, notify_after_fork
-from raftkv.client.native import native_lock
-from raftkv.errors import KeyReleased
+from raftkv.client.forks import SNAPSHOT_PAUSE_S, register_fork_listener
+from raftkv.client.native import create_native_lock
+from raftkv.errors import IdempotencyKeyReleased
 from raftkv.state_machine.commands.commands import MAX_SEQ_WINDOW
 from raftkv.state_machine.idempotency.numbered_keys import MAX_RETRY_MS, MAX_SEQ, format_numbered_key
 
@@ -33,10 +33,10 @@ _GAP_BITS = 36
 _MAX_SHORT_GAP = 1 << 26
 
 # A suspected snapshot leads to a new id at most this often, so that slow writes don't fill the nodes' table.
-_SUSPICION_S = 60.0
+_MIN_ID_RESET_INTERVAL_S = 60.0
 
 
-def _draw_gap() -> int:
+def _random_gap() -> int:
     return secrets.randbits(_GAP_BITS)
 
 
@@ -45,17 +45,17 @@ def _now_s() -> float:
     return time.time()
 
 
-def _draw_id() -> str:
+def _random_client_id() -> str:
     return secrets.token_hex(16)
 
 
-class WriteKeys:
+class IdempotencyKeyGenerator:
     """Numbers the writes of one client. Threads may share it."""
 
     def __init__(
         self,
-        draw_id: Callable[[], str] = _draw_id,
-        draw_gap: Callable[[], int] = _draw_gap,
+        draw_id: Callable[[], str] = _random_client_id,
+        draw_gap: Callable[[], int] = _random_gap,
         now_s: Callable[[], float] = _now_s,
     ) -> None:
         """``draw_id`` returns 32 random hexadecimal digits, and ``draw_gap`` how many numbers to skip."""
@@ -63,68 +63,73 @@ class WriteKeys:
         self._draw_id = draw_id
         self._draw_gap = draw_gap
         self._now_s = now_s
-        self._client = ""
-        self._next = 1
-        # ``_open`` has the numbers of the writes that may still be sent again, in ascending order.
-        self._open: dict[int, None] = {}
-        self._suspected_s = -inf
+        self._client_id = ""
+        self._next_number = 1
+        # ``_pending_numbers`` has the numbers of the writes that may still be sent again, in ascending order.
+        self._pending_numbers: dict[int, None] = {}
+        self._clone_suspected_at_s = -inf
         self.after_fork()
-        notify_after_fork(self)
+        register_fork_listener(self)
 
     def after_fork(self) -> None:
         """The child process needs a new id: the parent continues with its own numbers."""
         # The lock is reentrant, because a signal handler may write, too.
-        self._lock = native_lock()
+        self._lock = create_native_lock()
         # This is when the last write began. With ``-inf``, the next write draws a new id.
-        self._used_s = -inf
+        self._last_used_s = -inf
 
-    def one(self) -> AbstractContextManager[str]:
+    def allocate_key(self) -> AbstractContextManager[str]:
         """Returns a context manager with the key for one write. The key must not be sent after the block."""
         with self._lock:
             now_s = self._now_s()
-            pause_s = abs(now_s - self._used_s)
-            self._used_s = now_s
-            if not self._open:
+            pause_s = abs(now_s - self._last_used_s)
+            self._last_used_s = now_s
+            if not self._pending_numbers:
                 gap = self._draw_gap()
-                self._next += gap if pause_s >= SNAPSHOT_S else gap % _MAX_SHORT_GAP
+                self._next_number += gap if pause_s >= SNAPSHOT_PAUSE_S else gap % _MAX_SHORT_GAP
                 needs_id = False
-            elif pause_s >= SNAPSHOT_S and abs(now_s - self._suspected_s) >= _SUSPICION_S:
+            elif (
+                pause_s >= SNAPSHOT_PAUSE_S
+                and abs(now_s - self._clone_suspected_at_s) >= _MIN_ID_RESET_INTERVAL_S
+            ):
                 # No numbers can be skipped while a write is open, so copies would go on with the same ones.
-                self._suspected_s = now_s
+                self._clone_suspected_at_s = now_s
                 needs_id = True
             else:
                 # One write may hang while thousands overtake it.
-                needs_id = self._next - next(iter(self._open)) >= MAX_SEQ_WINDOW
+                needs_id = self._next_number - next(iter(self._pending_numbers)) >= MAX_SEQ_WINDOW
 
             # After a long pause, a new id costs the nodes little, and spares copies a rejection.
-            if needs_id or pause_s >= MAX_RETRY_S or self._next > MAX_SEQ:
-                self._client = self._draw_id()
-                self._next = 1
-                self._open = {}
-            client = self._client
-            number = self._next
-            self._next += 1
-            self._open[number] = None
-            return _OpenKey(format_numbered_key(client, number, next(iter(self._open))), self, client, number)
+            if needs_id or pause_s >= MAX_RETRY_S or self._next_number > MAX_SEQ:
+                self._client_id = self._draw_id()
+                self._next_number = 1
+                self._pending_numbers = {}
+            client = self._client_id
+            number = self._next_number
+            self._next_number += 1
+            self._pending_numbers[number] = None
+            return _PendingKey(
+                format_numbered_key(client, number, next(iter(self._pending_numbers))), self, client, number
+            )
 
-    def settle(self, client: str, number: int, *, is_shared: bool) -> None:
+    def release_key(self, client: str, number: int, *, is_shared: bool) -> None:
         """Records that a write will never be sent again, and whether another process has used its id."""
         with self._lock:
-            if client == self._client:
-                del self._open[number]
+            if client == self._client_id:
+                del self._pending_numbers[number]
                 if is_shared:
-                    self._used_s = -inf
+                    self._last_used_s = -inf
 
 
-class _OpenKey:
+class _PendingKey:
     """Settles a key at the end of a block. It is a class because a generator would slow down each write."""
 
-    __slots__ = ("_client", "_key", "_keys", "_number")
+    __slots__ = ("_client_id", "_generator", "_key", "_number")
 
-    def __init__(self, key: str, keys: WriteKeys, client: str, number: int) -> None:
+    def __init__(self, key: str, keys: IdempotencyKeyGenerator, client: str, number: int) -> None:
         self._key = key
-        self._keys = keys
-        self._client = client
+        self._generator = keys
+        self._client_id = client
         self._number = number
 
     def __enter__(self) -> str:
@@ -132,4 +137,4 @@ class _OpenKey:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         # This process hasn't released the key of an open write, so a copy of it has.
-        self._keys.settle(self._client, self._number, is_shared=kind is KeyReleased)
+        self._generator.release_key(self._client_id, self._number, is_shared=kind is IdempotencyKeyReleased)

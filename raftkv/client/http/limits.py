@@ -16,11 +16,11 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Literal, Self
 
-from raftkv.client.forks import notify_after_fork
+from raftkv.client.forks import register_fork_listener
 from raftkv.client.requests import Request
 from raftkv.client.runtime.interface import Runtime
 
-Kind = Literal["ordinary", "urgent", "release", "poll", "slow"]
+RequestKind = Literal["ordinary", "urgent", "release", "poll", "slow"]
 
 # This many calls of a client may wait at a node.
 MAX_LONG_POLLS = 64
@@ -29,7 +29,7 @@ MAX_LONG_POLLS = 64
 MAX_CALLS = 64
 
 # These limits are for each endpoint. Long polls leave room for the calls that only ask.
-MAX_REQUESTS: dict[Kind, int] = {
+MAX_REQUESTS: dict[RequestKind, int] = {
     "ordinary": 32,
     "urgent": 8,
     "release": 32,
@@ -41,11 +41,11 @@ MAX_REQUESTS: dict[Kind, int] = {
 MAX_HEDGED_CALLS = 16
 
 # A call that may not wait at a node asks again after this pause, or later if that would exceed the rate.
-_PAUSE_S = 1.0
+_POLL_INTERVAL_S = 1.0
 _MAX_POLLS_PER_S = 200
 
 
-def kind_of(request: Request) -> Kind:
+def classify_request(request: Request) -> RequestKind:
     if request.is_urgent:
         return "urgent"
     if request.is_release:
@@ -56,49 +56,49 @@ def kind_of(request: Request) -> Kind:
     return "slow" if request.waits_for_members or "min_revision" in names else "ordinary"
 
 
-class Limit:
+class FifoSemaphore:
     """A queue whose first ``size`` places are admitted."""
 
     def __init__(self, runtime: Runtime, size: int) -> None:
         self.runtime = runtime
         self.size = size
-        self.places: list[Place] = []
+        self.permits: list[Permit] = []
 
 
-class Place:
-    """A place in the queue of a ``Limit``, for the time of a ``with`` block."""
+class Permit:
+    """A place in the queue of a ``FifoSemaphore``, for the time of a ``with`` block."""
 
-    __slots__ = ("_limit", "_wake")
+    __slots__ = ("_semaphore", "_wake")
 
-    def __init__(self, limit: Limit) -> None:
-        self._limit = limit
+    def __init__(self, limit: FifoSemaphore) -> None:
+        self._semaphore = limit
         self._wake: Callable[[], object] | None = None
 
     def __enter__(self) -> Self:
-        self._limit.places.append(self)
+        self._semaphore.permits.append(self)
         return self
 
     def __exit__(self, *_: object) -> None:
-        limit = self._limit
-        limit.places.remove(self)
+        limit = self._semaphore
+        limit.permits.remove(self)
         # All are looked at, because other threads may be leaving at the same time.
-        for place in limit.places[: limit.size]:
+        for place in limit.permits[: limit.size]:
             if (wake := place._wake) is not None:
                 wake()
 
     @property
     def is_admitted(self) -> bool:
-        limit = self._limit
-        return self in limit.places[: limit.size]
+        limit = self._semaphore
+        return self in limit.permits[: limit.size]
 
     @property
-    def has_room(self) -> bool:
+    def is_available(self) -> bool:
         """Whether the place would be admitted at once."""
-        return len(self._limit.places) < self._limit.size
+        return len(self._semaphore.permits) < self._semaphore.size
 
     async def wait(self, timeout_s: float | None = None) -> None:
         """Waits until the place is admitted, or for at most ``timeout_s``."""
-        runtime = self._limit.runtime
+        runtime = self._semaphore.runtime
         woken = runtime.event()
         timer = None if timeout_s is None else runtime.call_at(runtime.time() + timeout_s, woken.set)
         self._wake = woken.set
@@ -111,47 +111,51 @@ class Place:
                 timer.cancel()
 
 
-class Poll(Place):
+class LongPollPermit(Permit):
     """The place of a call that repeats its request until the response is no longer "not yet"."""
 
-    __slots__ = ("_is_short",)
+    __slots__ = ("_is_short_poll",)
 
-    def limited(self, request: Request) -> Request:
+    def limit_wait(self, request: Request) -> Request:
         """Returns the request, changed so that the node responds at once unless this call may wait there."""
-        self._is_short = request.polls and not self.is_admitted
-        if not self._is_short:
+        self._is_short_poll = request.is_long_poll and not self.is_admitted
+        if not self._is_short_poll:
             return request
-        return request._replace(query=(*request.query, ("wait", "1ms")), polls=False)
+        return request._replace(query=(*request.query, ("wait", "1ms")), is_long_poll=False)
 
-    async def pause(self, left_s: float) -> None:
+    async def wait_for_next_poll(self, left_s: float) -> None:
         """Waits until the next request is due, but for at most ``left_s``."""
-        if self._is_short:
-            await self.wait(min(left_s, max(_PAUSE_S, len(self._limit.places) / _MAX_POLLS_PER_S)))
+        if self._is_short_poll:
+            await self.wait(
+                min(left_s, max(_POLL_INTERVAL_S, len(self._semaphore.permits) / _MAX_POLLS_PER_S))
+            )
 
 
-class Limits:
+class ConcurrencyLimits:
     """The limits of one client. Each method returns a place that has yet to be entered."""
 
     def __init__(self, runtime: Runtime, group_of: Callable[[Request], str]) -> None:
         self._runtime = runtime
-        self._group_of = group_of
-        self._limits: dict[Hashable, Limit] = {}
-        notify_after_fork(self)
+        self._get_group = group_of
+        self._semaphores: dict[Hashable, FifoSemaphore] = {}
+        register_fork_listener(self)
 
     def after_fork(self) -> None:
-        self._limits = {}
+        self._semaphores = {}
 
-    def request(self, request: Request, endpoint: str) -> Place:
-        kind = kind_of(request)
-        return Place(self._limit((endpoint, self._group_of(request), kind), MAX_REQUESTS[kind]))
+    def new_request_permit(self, request: Request, endpoint: str) -> Permit:
+        kind = classify_request(request)
+        return Permit(self._get_semaphore((endpoint, self._get_group(request), kind), MAX_REQUESTS[kind]))
 
-    def hedge(self, request: Request) -> Place:
+    def new_hedge_permit(self, request: Request) -> Permit:
         # A call that outlasts outages may keep its threads for hours.
-        name = "hedges", self._group_of(request), kind_of(request), request.wait_s > 0
-        return Place(self._limit(name, MAX_HEDGED_CALLS))
+        name = "hedges", self._get_group(request), classify_request(request), request.wait_s > 0
+        return Permit(self._get_semaphore(name, MAX_HEDGED_CALLS))
 
-    def poll(self) -> Poll:
-        return Poll(self._limit("polls", MAX_LONG_POLLS))
+    def new_poll_permit(self) -> LongPollPermit:
+        return LongPollPermit(self._get_semaphore("polls", MAX_LONG_POLLS))
 
-    def _limit(self, name: Hashable, size: int) -> Limit:
-        return self._limits.get(name) or self._limits.setdefault(name, Limit(self._runtime, size))
+    def _get_semaphore(self, name: Hashable, size: int) -> FifoSemaphore:
+        return self._semaphores.get(name) or self._semaphores.setdefault(
+            name, FifoSemaphore(self._runtime, size)
+        )

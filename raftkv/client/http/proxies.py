@@ -13,9 +13,14 @@ from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from raftkv.client.http.transport import Absent, NotSent, TlsFailed, not_connected
+from raftkv.client.http.transport import (
+    BadEndpoint,
+    RequestNotSent,
+    TlsHandshakeFailed,
+    translate_connect_error,
+)
 
-_PORTS = {"http": 80, "https": 443}
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class Proxy(NamedTuple):
@@ -25,37 +30,40 @@ class Proxy(NamedTuple):
     headers: Mapping[str, str]
 
 
-def proxy_for(endpoint: str) -> Proxy | None:
+def find_proxy(endpoint: str) -> Proxy | None:
     """Returns the proxy for an endpoint, or None to connect directly.
 
-    Raises ``NotSent`` if the proxy's setting is invalid.
+    Raises ``RequestNotSent`` if the proxy's setting is invalid.
     """
     target = urlsplit(endpoint)
     host = (target.hostname or "").removesuffix(".")
     name = f"{target.scheme}_proxy"
-    setting = _setting(name)
+    setting = _read_proxy_env(name)
     if not setting or _is_local(host):
         return None
-    port = target.port or _PORTS[target.scheme]
-    if any(_matches(each, host, port) for each in _setting("no_proxy").lower().replace(",", " ").split()):
+    port = target.port or _DEFAULT_PORTS[target.scheme]
+    if any(
+        _matches_no_proxy(each, host, port)
+        for each in _read_proxy_env("no_proxy").lower().replace(",", " ").split()
+    ):
         return None
     try:
-        return _parse(setting)
+        return _parse_proxy_url(setting)
     except ValueError:
         # NB: The message must not show the setting, which may contain a password.
         advice = f"set it to http://host:port, or add {host} to NO_PROXY"
-        raise Absent(f"the proxy in {name.upper()} can't be used: {advice}") from None
+        raise BadEndpoint(f"the proxy in {name.upper()} can't be used: {advice}") from None
 
 
-def not_connected_by(proxy: Proxy | None, error: BaseException) -> NotSent:
-    """Like ``not_connected``, but names the proxy."""
-    failure = not_connected(error)
-    if proxy is None or isinstance(failure, TlsFailed):
+def translate_proxy_connect_error(proxy: Proxy | None, error: BaseException) -> RequestNotSent:
+    """Like ``translate_connect_error``, but names the proxy."""
+    failure = translate_connect_error(error)
+    if proxy is None or isinstance(failure, TlsHandshakeFailed):
         return failure
     return type(failure)(f"through the proxy {proxy.url}: {failure}")
 
 
-def _setting(name: str) -> str:
+def _read_proxy_env(name: str) -> str:
     """Reads an environment variable, in lower or upper case.
 
     Under CGI, ``HTTP_PROXY`` is ignored, because any sender of a request can set it with the header
@@ -65,7 +73,7 @@ def _setting(name: str) -> str:
     return os.environ.get(name, "" if is_forgeable else os.environ.get(name.upper(), "")).strip()
 
 
-def _parse(setting: str) -> Proxy:
+def _parse_proxy_url(setting: str) -> Proxy:
     parts = urlsplit(setting if "://" in setting else f"http://{setting}")
     # An "@" after the host belongs to a password that wasn't percent-encoded.
     has_bare_password = "@" in parts.path + parts.query + parts.fragment
@@ -87,7 +95,7 @@ def _is_local(host: str) -> bool:
     return address.is_loopback or address.is_unspecified
 
 
-def _matches(entry: str, host: str, port: int) -> bool:
+def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
     """Whether an entry of ``NO_PROXY`` includes the endpoint."""
     if entry.count(":") == 1 or "]:" in entry:
         entry, _, only_port = entry.rpartition(":")

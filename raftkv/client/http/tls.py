@@ -8,19 +8,19 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftkv.base.tls_contexts import create_tls_context
-from raftkv.client.http.credentials import Stamp, stamp_of
+from raftkv.client.http.credentials import FileSignature, read_file_signature
 from raftkv.errors import BadRequest
 
 CA_VARIABLE = "RAFTKV_CA"
 CERT_VARIABLE = "RAFTKV_CERT"
 KEY_VARIABLE = "RAFTKV_CERT_KEY"
-CA_ADVICE = ". To trust its CA, use --ca, or ca= in Python"
+CA_HINT = ". To trust its CA, use --ca, or ca= in Python"
 
 # These are OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED.
-_NOT_VALID_NOW = (9, 10)
+_CERT_DATE_ERROR_CODES = (9, 10)
 
-File = str | os.PathLike[str]
-CurrentContext = Callable[[], ssl.SSLContext]
+FilePath = str | os.PathLike[str]
+TlsContextProvider = Callable[[], ssl.SSLContext]
 """Returns the same context until the certificates are replaced."""
 
 
@@ -35,7 +35,9 @@ class TlsSettings(NamedTuple):
     key: str = ""
 
     @classmethod
-    def of(cls, ca: File | None = None, cert: File | None = None, key: File | None = None) -> TlsSettings:
+    def from_args_or_env(
+        cls, ca: FilePath | None = None, cert: FilePath | None = None, key: FilePath | None = None
+    ) -> TlsSettings:
         """Creates the settings, with the environment's values for arguments that are None.
 
         Raises ``ValueError`` if ``key`` is given without ``cert``.
@@ -50,7 +52,7 @@ class TlsSettings(NamedTuple):
         return cls(*(os.fspath(each) for each in (ca, cert, key or "")))
 
 
-class Tls:
+class TlsContextLoader:
     """Creates the TLS context, and another one when the files have changed: certificates are replaced while
     programs run.
     """
@@ -58,32 +60,32 @@ class Tls:
     def __init__(self, settings: TlsSettings) -> None:
         self._settings = settings
         self._context: ssl.SSLContext | None = None
-        self._stamp: list[Stamp] = []
+        self._file_signatures: list[FileSignature] = []
 
-    def context(self) -> ssl.SSLContext:
+    def get_context(self) -> ssl.SSLContext:
         """Returns the context for the current files. Raises ``BadRequest`` if they were never usable."""
         try:
-            stamp = [stamp_of(name) for name in self._settings if name]
-            if self._context is None or stamp != self._stamp:
-                self._context, self._stamp = self._load(), stamp
+            stamp = [read_file_signature(name) for name in self._settings if name]
+            if self._context is None or stamp != self._file_signatures:
+                self._context, self._file_signatures = self._load(), stamp
         except OSError as error:
             # ``ssl.SSLError`` is an ``OSError``, too. While the files are being replaced, the old context
             # stays in use.
             if self._context is not None:
                 return self._context
             names = ", ".join(filter(None, self._settings))
-            raise BadRequest(f"can't use the TLS files {names}: {_why_not_loaded(error)}") from None
+            raise BadRequest(f"can't use the TLS files {names}: {_describe_load_error(error)}") from None
         return self._context
 
     def _load(self) -> ssl.SSLContext:
         ca, cert, key = self._settings
         context = create_tls_context(ssl.SSLContext, ca)
         if cert:
-            context.load_cert_chain(cert, key or None, _no_password)
+            context.load_cert_chain(cert, key or None, _reject_encrypted_key)
         return context
 
 
-def _why_not_loaded(error: OSError) -> str:
+def _describe_load_error(error: OSError) -> str:
     if not isinstance(error, ssl.SSLError):
         return error.strerror or str(error)
     match error.reason:
@@ -99,18 +101,18 @@ def _why_not_loaded(error: OSError) -> str:
             )
 
 
-def _no_password() -> str:
+def _reject_encrypted_key() -> str:
     """Rejects an encrypted key, for whose password OpenSSL would otherwise ask at the terminal."""
     raise BadRequest("the private key is encrypted: store it without a password")
 
 
-def why_no_tls(error: ssl.SSLError) -> str:
+def describe_tls_error(error: ssl.SSLError) -> str:
     """Returns a message that says why a TLS connection could not be made."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        advice = CA_ADVICE
+        advice = CA_HINT
         if "mismatch" in error.verify_message:
             advice = ""
-        elif error.verify_code in _NOT_VALID_NOW:
+        elif error.verify_code in _CERT_DATE_ERROR_CODES:
             advice = ". Check the dates of the certificate and its CAs, and this machine's clock"
         return f"the node's certificate is rejected: {error.verify_message}{advice}"
     return f"no TLS connection: {(error.reason or str(error)).lower().replace('_', ' ')}"

@@ -15,18 +15,18 @@ from functools import lru_cache
 from typing import NamedTuple, Protocol, runtime_checkable
 from urllib.parse import quote
 
-from raftkv.client.http.tls import why_no_tls
-from raftkv.client.requests import Query, Request
+from raftkv.client.http.tls import describe_tls_error
+from raftkv.client.requests import QueryParams, Request
 
 # A connection isn't reused after this much idle time. Nodes close idle connections only later.
 MAX_IDLE_S = 15.0
-CLOSED = "the connection was closed without a response"
-CUT_SHORT = "the connection was closed in the middle of the response"
-NO_CONNECTION_IN_TIME = "no connection in time"
-NO_REPLY_IN_TIME = "no response in time"
-NOT_HTTP = "the response is not HTTP"
+CLOSED_MESSAGE = "the connection was closed without a response"
+TRUNCATED_MESSAGE = "the connection was closed in the middle of the response"
+CONNECT_TIMEOUT_MESSAGE = "no connection in time"
+RESPONSE_TIMEOUT_MESSAGE = "no response in time"
+NOT_HTTP_MESSAGE = "the response is not HTTP"
 
-_REJECTED_CERTIFICATE = frozenset(
+_CERT_REJECTED_ALERTS = frozenset(
     {
         "TLSV1_ALERT_UNKNOWN_CA",
         # This alert means that the certificate's CA only has the name of a CA that the node trusts.
@@ -39,42 +39,42 @@ _REJECTED_CERTIFICATE = frozenset(
 )
 
 # Only peer ports send this alert.
-_REQUIRED_CERTIFICATE = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
+_CERT_REQUIRED_ALERT = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 _DOT_SEGMENT = re.compile(r"(?<=/)\.\.?(?=/|$)")
 
 
-class NotSent(Exception):
+class RequestNotSent(Exception):
     """The node was not reached, so it certainly didn't execute the request. The message is the reason."""
 
 
-class Absent(NotSent):
+class BadEndpoint(RequestNotSent):
     """The endpoint is wrong: nothing listens there, the host name is unknown, or TLS can't be set up."""
 
 
-class TlsFailed(Absent):
+class TlsHandshakeFailed(BadEndpoint):
     """A node is there, but TLS can't be set up with it."""
 
 
-class CertificateRejected(TlsFailed):
+class CertificateRejected(TlsHandshakeFailed):
     """The node doesn't accept this client's certificate."""
 
 
-class NoReply(Exception):
+class NoResponse(Exception):
     """The node may have executed the request, but sent no complete response. The message is the reason."""
 
 
-class Closed(NoReply):
+class ConnectionClosed(NoResponse):
     """The connection was closed without a response."""
 
 
-class Stale(Closed):
+class IdleConnectionClosed(ConnectionClosed):
     """The connection had been idle, so the node has most likely just closed it, and is fine.
 
     But the node may also have executed the request, and died.
     """
 
 
-class Foreign(NoReply):
+class NonNodeResponse(NoResponse):
     """The response isn't from a node. If it is from a proxy, a node may have executed the request."""
 
     def __init__(self, status: int) -> None:
@@ -82,20 +82,20 @@ class Foreign(NoReply):
         self.status = status
 
 
-class Response(NamedTuple):
+class StreamingResponse(NamedTuple):
     """A response whose body may still be arriving. The receiver must call ``close``.
 
-    ``headers`` have lower-case names. ``pieces`` yields the body as it arrives, and may raise ``NoReply``.
+    ``headers`` have lower-case names. ``chunks`` yields the body as it arrives, and may raise ``NoResponse``.
     """
 
     status: int
     headers: Mapping[str, str]
-    pieces: AsyncGenerator[bytes]
+    chunks: AsyncGenerator[bytes]
     close: Callable[[], None]
 
     async def read(self) -> bytes:
-        """Reads the rest of the body. Raises ``NoReply`` if it is cut short."""
-        return b"".join([piece async for piece in self.pieces])
+        """Reads the rest of the body. Raises ``NoResponse`` if it is cut short."""
+        return b"".join([piece async for piece in self.chunks])
 
 
 class SendProgress:
@@ -109,8 +109,8 @@ class SendProgress:
 class Transport(Protocol):
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
-    ) -> Response:
-        """Sends a request, and returns the response when its head arrives. Raises ``NotSent`` or ``NoReply``.
+    ) -> StreamingResponse:
+        """Sends a request, and returns the response when its head arrives. Raises ``RequestNotSent`` or ``NoResponse``.
 
         A node may close an idle connection at any time. So only ``repeatable`` requests reuse one.
         """
@@ -119,7 +119,7 @@ class Transport(Protocol):
         """Close all connections."""
 
 
-def target_of(request: Request, more: Query = ()) -> str:
+def build_request_target(request: Request, more: QueryParams = ()) -> str:
     """Returns the percent-encoded path and query of a request, with ``more`` added to the query.
 
     The segments "." and ".." are encoded, too, because proxies and libraries would resolve them.
@@ -127,7 +127,7 @@ def target_of(request: Request, more: Query = ()) -> str:
     path = request.path
     if "/." in path:
         path = _DOT_SEGMENT.sub(lambda dots: "%2E" * len(dots[0]), path)
-    query = _encoded(request.query + more)
+    query = _encode_query(request.query + more)
     if not query:
         return path
     return f"{path}{'&' if '?' in path else '?'}{query}"
@@ -135,44 +135,46 @@ def target_of(request: Request, more: Query = ()) -> str:
 
 # Most queries are the same few, such as the format and the timeout of a get.
 @lru_cache(maxsize=64)
-def _encoded(query: Query) -> str:
+def _encode_query(query: QueryParams) -> str:
     return "&".join([f"{name}={quote(value, safe='')}" for name, value in query])
 
 
-def not_connected(error: BaseException) -> NotSent:
+def translate_connect_error(error: BaseException) -> RequestNotSent:
     """Translates a library's error into the reason why no connection could be made."""
-    cause = _cause_of(error)
+    cause = _find_root_cause(error)
     if isinstance(cause, ssl.SSLError):
         if cause.reason == "WRONG_VERSION_NUMBER":
-            return TlsFailed("this node doesn't use TLS: write http:// instead of https://")
-        return TlsFailed(why_no_tls(cause))
+            return TlsHandshakeFailed("this node doesn't use TLS: write http:// instead of https://")
+        return TlsHandshakeFailed(describe_tls_error(cause))
     if isinstance(cause, TimeoutError):
-        return NotSent(NO_CONNECTION_IN_TIME)
+        return RequestNotSent(CONNECT_TIMEOUT_MESSAGE)
     if isinstance(cause, socket.gaierror) and cause.errno == socket.EAI_NONAME:
-        return Absent("unknown host name")
+        return BadEndpoint("unknown host name")
     # NB: if a name has several addresses, their errors may be joined into one text.
     refusals = str(cause).count(f"[Errno {errno.ECONNREFUSED}]")
     errors = str(cause).count("[Errno")
     if isinstance(cause, ConnectionRefusedError) or 0 < refusals == errors:
-        return Absent("connection refused")
-    return NotSent((getattr(cause, "strerror", None) or str(cause) or type(cause).__name__).lower())
+        return BadEndpoint("connection refused")
+    return RequestNotSent((getattr(cause, "strerror", None) or str(cause) or type(cause).__name__).lower())
 
 
-def broken(error: BaseException) -> NotSent | NoReply:
+def translate_disconnect_error(error: BaseException) -> RequestNotSent | NoResponse:
     """Translates the error of a connection that has ended before the response began.
 
     With TLS 1.3, a client learns only then that its certificate is rejected.
     """
-    cause = _cause_of(error)
+    cause = _find_root_cause(error)
     if isinstance(cause, ssl.SSLError):
-        if cause.reason == _REQUIRED_CERTIFICATE:
-            return TlsFailed("this port is for other nodes: use the one for clients")
-        if cause.reason in _REJECTED_CERTIFICATE:
-            return CertificateRejected(f"the node rejects this client's certificate: {why_no_tls(cause)}")
-    return Closed(CLOSED)
+        if cause.reason == _CERT_REQUIRED_ALERT:
+            return TlsHandshakeFailed("this port is for other nodes: use the one for clients")
+        if cause.reason in _CERT_REJECTED_ALERTS:
+            return CertificateRejected(
+                f"the node rejects this client's certificate: {describe_tls_error(cause)}"
+            )
+    return ConnectionClosed(CLOSED_MESSAGE)
 
 
-def _cause_of(error: BaseException) -> BaseException:
+def _find_root_cause(error: BaseException) -> BaseException:
     """Returns the error of the socket, which a library has wrapped in its own."""
     while error.__cause__ is not None:
         error = error.__cause__
@@ -180,7 +182,7 @@ def _cause_of(error: BaseException) -> BaseException:
 
 
 @runtime_checkable
-class OwnNetwork(Protocol):
+class VirtualNetworkLoop(Protocol):
     """An event loop without real sockets, such as the simulator's."""
 
     def client_transport(self) -> Transport: ...

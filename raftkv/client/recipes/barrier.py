@@ -19,7 +19,7 @@ from typing import NamedTuple, Self
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.encoding import whole_number
+from raftkv.client.encoding import check_positive_int
 from raftkv.client.errors import BarrierBroken
 from raftkv.client.operations import Delete, ModRevision, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeCalls, prefix_of
@@ -93,7 +93,7 @@ class AsyncBarrier:
 
     def __init__(self, runtime: Runtime, calls: RecipeCalls, name: str, parties: int, ttl: Duration) -> None:
         self.name = name
-        self.parties = whole_number("parties", parties, MAX_PARTIES)
+        self.parties = check_positive_int("parties", parties, MAX_PARTIES)
         self._runtime = runtime
         self._calls = calls
         self._ttl_s = to_seconds(ttl)

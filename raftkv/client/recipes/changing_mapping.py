@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 
-from raftkv.client.encoding import Key, key_text
+from raftkv.client.encoding import Key, decode_key
 from raftkv.client.results import Item
 
 
@@ -21,7 +21,7 @@ class ChangingMapping(Mapping[str, Item]):
     def copy(self) -> dict[str, Item]: ...
 
     def __getitem__(self, key: Key) -> Item:
-        return self._items[key if isinstance(key, str) else key_text(key)]
+        return self._items[key if isinstance(key, str) else decode_key(key)]
 
     def __iter__(self) -> Iterator[str]:
         return (key for key in list(self._items) if key in self._items)

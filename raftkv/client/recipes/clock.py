@@ -12,9 +12,9 @@ from math import inf
 from raftkv.base.durations import Duration
 from raftkv.client.calls.cluster import NodeStatus
 from raftkv.client.recipes.base import logger
+from raftkv.client.retry_state import is_transient
 from raftkv.client.runtime.interface import Runtime
 from raftkv.client.runtime.suspends import Instant
-from raftkv.client.setbacks import is_temporary
 from raftkv.errors import NoQuorum, RaftkvError
 
 # The members' clocks may be set.
@@ -46,7 +46,7 @@ class ClusterClock:
             try:
                 await self._ask(timeout)
             except RaftkvError as error:
-                if self._offset_s is None or not is_temporary(error):
+                if self._offset_s is None or not is_transient(error):
                     raise
             self._asked_s = self._now_s()
         return self.now()

@@ -14,11 +14,11 @@ from raftkv.base.signatures import get_signature
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership
+from raftkv.client.retry_state import RetryState, compute_backoff_s
 from raftkv.client.runtime.interface import Runtime
-from raftkv.client.setbacks import Setbacks, backoff_s
 from raftkv.errors import RaftkvError
 
-Work = Callable[[AsyncLeadership, Setbacks], Awaitable[BaseException | None]]
+Work = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | None]]
 
 _PAUSE_S = 1.0
 
@@ -34,11 +34,11 @@ async def lead(
 ) -> NoReturn:
     """Campaign, do ``work``, resign, and begin again. ``work`` returns the error of the user's function.
 
-    ``work`` must tell its ``Setbacks`` when it has succeeded to begin. Raises ``Stopped``, and the cluster's
+    ``work`` must tell its ``RetryState`` when it has succeeded to begin. Raises ``Stopped``, and the cluster's
     errors that aren't outlasted.
     """
-    with leadership._caller.setbacks_of(str(leadership)) as setbacks:
-        setbacks.waits_at_start, leadership._campaign = True, setbacks
+    with leadership._executor.new_retry_state(str(leadership)) as setbacks:
+        setbacks.retries_at_startup, leadership._campaign = True, setbacks
         try:
             await _lead(runtime, activity, leadership, work, setbacks)
         except RaftkvError as error:
@@ -49,7 +49,7 @@ async def lead(
 
 
 async def _lead(
-    runtime: Runtime, activity: Activity, leadership: AsyncLeadership, work: Work, setbacks: Setbacks
+    runtime: Runtime, activity: Activity, leadership: AsyncLeadership, work: Work, setbacks: RetryState
 ) -> NoReturn:
     failures = 0
     while True:
@@ -68,10 +68,10 @@ async def _lead(
                     raise failure
                 if failure is not None:
                     failures += 1
-                    pause_s = backoff_s(failures, 2 * _PAUSE_S)
+                    pause_s = compute_backoff_s(failures, 2 * _PAUSE_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
-            pause_s = 0.0 if activity.is_stopping else max(_PAUSE_S, setbacks.outlast(error))
+            pause_s = 0.0 if activity.is_stopping else max(_PAUSE_S, setbacks.backoff_or_raise(error))
         await activity.pause(pause_s)
 
 
@@ -90,8 +90,8 @@ async def run_as_leader(
     runtime = life.runtime
     time_limit_s = seconds_of_limit(time_limit)
 
-    async def work(leadership: AsyncLeadership, setbacks: Setbacks) -> BaseException | None:
-        setbacks.succeeded()
+    async def work(leadership: AsyncLeadership, setbacks: RetryState) -> BaseException | None:
+        setbacks.record_success()
         stop = threading.Event() if runtime.has_threads else runtime.event()
 
         async def until_over() -> None:

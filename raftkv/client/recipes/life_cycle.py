@@ -36,7 +36,7 @@ from typing import TypeVar
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.atomic import AtomicCounter
-from raftkv.client.forks import notify_after_fork
+from raftkv.client.forks import register_fork_listener
 from raftkv.client.runtime.interface import Runtime, Signal, Task, cut_short
 from raftkv.client.runtime.releasing import Releases
 from raftkv.client.runtime.sigterm import stopping_on_sigterm
@@ -77,7 +77,7 @@ class LifeCycle:
         self._activity_ended = Signal(runtime)
         self._late_starts = Counter[object]()
         self.releases = Releases(runtime)
-        notify_after_fork(self)
+        register_fork_listener(self)
 
     @contextmanager
     def activity(self, grace: Duration | None = GRACE_S, *, is_main_loop: bool = True) -> Iterator[Activity]:

@@ -18,15 +18,15 @@ from types import TracebackType
 from typing import Self
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, unless_lost
-from raftkv.client.calls.locks import acquired, proclamation
-from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, run_unless_lost
+from raftkv.client.calls.locks import build_proclaim_request, wait_until_acquired
+from raftkv.client.encoding import Data, build_path, decode_field, encode_field, encode_value
 from raftkv.client.errors import LockLost
-from raftkv.client.http.caller import Caller
+from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.operations import Compare
 from raftkv.client.recipes.spare_leases import SOON_S, LockLease, Spare, SpareLeases
+from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Timeout, cut_short
-from raftkv.client.setbacks import Setbacks
 from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError
 
 
@@ -38,8 +38,8 @@ class Held:
 
     def __init__(
         self,
-        caller: Caller,
-        calls: LeaseCalls,
+        caller: RequestExecutor,
+        calls: LeaseClient,
         spares: SpareLeases,
         name: str,
         *,
@@ -51,16 +51,16 @@ class Held:
         """``sharing`` has the fields of the request that let other clients hold the lock at the same time."""
         self.name = name
         self._sharing = sharing or {}
-        self._caller = caller
+        self._executor = caller
         self._calls = calls
         self._spares = spares if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
-        self._value = None if value is None else data_bytes(value)
+        self._value = None if value is None else encode_value(value)
         self._kept: AsyncKeptLease | None = None
         self._token: int | None = None
         # A campaign has one record of errors for all of its terms.
-        self._campaign: Setbacks | None = None
+        self._campaign: RetryState | None = None
         # This is the key of the lock's entry.
         self._key = b""
         # This is the reason for the last loss, or "" if there was none.
@@ -172,66 +172,68 @@ class Held:
         self._why_lost = ""
         if self._campaign is not None:
             return await self._wait(self._campaign, timeout)
-        with self._caller.setbacks_of(str(self)) as setbacks:
+        with self._executor.new_retry_state(str(self)) as setbacks:
             token = await self._wait(setbacks, timeout)
-            setbacks.succeeded()
+            setbacks.record_success()
         return token
 
-    async def _wait(self, setbacks: Setbacks, timeout: Duration | None) -> int:
-        runtime = self._caller.runtime
+    async def _wait(self, setbacks: RetryState, timeout: Duration | None) -> int:
+        runtime = self._executor.runtime
         wait_s = to_timeout_s(timeout) if self._wait_s is None else self._wait_s
         deadline = setbacks.deadline = inf if wait_s is None else runtime.time() + wait_s
         while True:
             try:
                 return await self._acquire_once(setbacks, wait_s, timeout)
             except RaftkvError as error:
-                await runtime.sleep(setbacks.outlast(error))
+                await runtime.sleep(setbacks.backoff_or_raise(error))
             wait_s = None if wait_s is None else max(0.0, deadline - runtime.time())
 
-    async def _acquire_once(self, setbacks: Setbacks, wait_s: float | None, timeout: Duration | None) -> int:
+    async def _acquire_once(
+        self, setbacks: RetryState, wait_s: float | None, timeout: Duration | None
+    ) -> int:
         spare = None if self._spares is None else self._spares.take(self.name, to_seconds(self._ttl))
         if spare is not None:
-            began_s = self._caller.runtime.time()
+            began_s = self._executor.runtime.time()
             try:
                 return await self._acquire(setbacks, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
                 # The spare lease was revoked, is used by another client, or belongs to no shard, so a new
                 # lease is tried. But a late error isn't the spare's fault: the request was accepted, and has
                 # waited.
-                if self._caller.runtime.time() - began_s > SOON_S:
+                if self._executor.runtime.time() - began_s > SOON_S:
                     raise
         return await self._acquire(setbacks, None, wait_s, timeout)
 
     async def _acquire(
-        self, setbacks: Setbacks, spare: Spare | None, wait_s: float | None, timeout: Duration | None
+        self, setbacks: RetryState, spare: Spare | None, wait_s: float | None, timeout: Duration | None
     ) -> int:
         kept = self._kept = LockLease(
-            self._caller, self._calls, self._spares, self.name, self._ttl, spare=spare
+            self._executor, self._calls, self._spares, self.name, self._ttl, spare=spare
         )
         try:
             await kept.start(timeout=timeout)
-            setbacks.waits_at_start = True
+            setbacks.retries_at_startup = True
             value = this_process() if self._value is None else self._value
             if spare is not None:
                 value += f" ({secrets.token_hex(6)})".encode()
-            path = name_path(self._path, self.name)
-            fields = {**field("value", value), **self._sharing}
-            granted = await unless_lost(
+            path = build_path(self._path, self.name)
+            fields = {**encode_field("value", value), **self._sharing}
+            granted = await run_unless_lost(
                 kept,
-                lambda: acquired(
-                    self._caller, path, kept.id, wait_s, fields, timeout=timeout, setbacks=setbacks
+                lambda: wait_until_acquired(
+                    self._executor, path, kept.id, wait_s, fields, timeout=timeout, retry_state=setbacks
                 ),
             )
             if granted is None:
                 raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
-            if spare is not None and read_field(granted, "value") != value:
+            if spare is not None and decode_field(granted, "value") != value:
                 kept.is_taken = True
                 raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
-            self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
+            self._key, self._token = decode_field(granted, "key"), int(granted["fencing_token"])
             kept.track_lock(self._token)
         except BaseException:
             self._kept = None
-            await self._caller.runtime.clean_up(kept.stop(timeout=timeout))
+            await self._executor.runtime.clean_up(kept.stop(timeout=timeout))
             raise
         return self._token
 
@@ -248,7 +250,7 @@ class Held:
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        runtime = self._caller.runtime
+        runtime = self._executor.runtime
         # The block of a blocking client can't be interrupted.
         if not runtime.has_threads:
             block = self._block = runtime.timeout(None)
@@ -334,5 +336,5 @@ class AsyncLeadership(Held):
                 applied.
         """
         self.check()
-        request = proclamation(name_path(self._path, self.name), self.lease, data_bytes(value))
-        await self._caller.call(request, timeout)
+        request = build_proclaim_request(build_path(self._path, self.name), self.lease, encode_value(value))
+        await self._executor.call(request, timeout)

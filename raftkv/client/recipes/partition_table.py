@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftkv.client.encoding import Key, key_bytes
+from raftkv.client.encoding import Key, encode_key
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.results import Holder, Item
 from raftkv.state_machine.store.ring import shard_of_key
@@ -99,7 +99,7 @@ class PartitionTable:
         count = len(self.assigned)
         if not count:
             raise LookupError(f"there is no table at {self.key}: no worker has ever joined")
-        return shard_of_key(key_bytes(key), count)
+        return shard_of_key(encode_key(key), count)
 
     def owner_of(self, key: Key) -> Holder | None:
         """Find the worker that owns the partition of a key.

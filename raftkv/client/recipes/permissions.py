@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftkv.client.encoding import Key, key_bytes
+from raftkv.client.encoding import Key, encode_key
 from raftkv.errors import PermissionDenied
 
 ALL_ACTIONS = "read,write,watch"
@@ -18,7 +18,7 @@ def needing(actions: str, prefix: Key) -> Iterator[None]:
         yield
     except PermissionDenied as error:
         if lacking := error.extra.get("permission"):
-            keys = key_bytes(prefix).decode(errors="backslashreplace")
+            keys = encode_key(prefix).decode(errors="backslashreplace")
             permission = error.extra["permission"] = f"{actions}:{keys}*"
             error.detail = error.detail.replace(f"permission {lacking}", f"permission {permission}")
         raise

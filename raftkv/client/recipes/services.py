@@ -9,14 +9,14 @@ from functools import cached_property, partial
 from typing import Any
 
 from raftkv.base.durations import Duration
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, starting
-from raftkv.client.encoding import Key, name_path
-from raftkv.client.http.caller import Caller
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, start_with_rollback
+from raftkv.client.encoding import Key, build_path
+from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.logs import logger
-from raftkv.client.requests import Request, json_request
-from raftkv.client.results import Document, Instance, LeaseInfo, Listing, read
+from raftkv.client.requests import Request, build_json_request
+from raftkv.client.results import Document, Instance, LeaseInfo, Listing, parse_dataclass
+from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.background import Background
-from raftkv.client.setbacks import Setbacks
 from raftkv.errors import ConditionFailed, RaftkvError
 
 SERVICES = "/v1/services"
@@ -24,7 +24,8 @@ SERVICES = "/v1/services"
 
 def read_instances(service: str, document: Document) -> Listing[Instance]:
     found = (
-        read(Instance, each, service=service, meta=each.get("meta") or {}) for each in document["instances"]
+        parse_dataclass(Instance, each, service=service, meta=each.get("meta") or {})
+        for each in document["instances"]
     )
     return Listing(found, document)
 
@@ -34,7 +35,7 @@ def registration(service: Key, document: Mapping[str, Any]) -> Request:
 
     It needs no idempotency key, because registering an id again replaces the instance.
     """
-    return json_request("POST", name_path(SERVICES, service), document)
+    return build_json_request("POST", build_path(SERVICES, service), document)
 
 
 class AsyncInstanceEntry:
@@ -43,8 +44,8 @@ class AsyncInstanceEntry:
     It outlives the instance's leases, so a replaced instance doesn't take its id back with a new lease.
     """
 
-    def __init__(self, caller: Caller, service: str) -> None:
-        self._caller = caller
+    def __init__(self, caller: RequestExecutor, service: str) -> None:
+        self._executor = caller
         self._service = service
         self.is_missing = False
 
@@ -59,39 +60,39 @@ class AsyncInstanceEntry:
         if self.is_missing:
             await self._register_if_absent(document, timeout)
         else:
-            await self._caller.call(registration(self._service, document), timeout)
+            await self._executor.call(registration(self._service, document), timeout)
         name = f"the instance {instance['id']!r} of {self._service!r}"
-        setbacks = self._caller.setbacks_of(name)
+        setbacks = self._executor.new_retry_state(name)
         assert lease._task is not None
         lease._task.add_done_callback(lambda _: setbacks.clear())
         lease._on_renewal = partial(self._restore_if_missing, document, setbacks)
 
-    async def _restore_if_missing(self, document: Document, setbacks: Setbacks, renewal: LeaseInfo) -> None:
+    async def _restore_if_missing(self, document: Document, setbacks: RetryState, renewal: LeaseInfo) -> None:
         if renewal.fencing_tokens is None:
             return
         if renewal.fencing_tokens:
             self.is_missing = False
-            setbacks.succeeded()
+            setbacks.record_success()
             return
         if not self.is_missing:
             logger.warning(
-                "Registering %s again once its id is free: it was removed or replaced", setbacks.what
+                "Registering %s again once its id is free: it was removed or replaced", setbacks.description
             )
             self.is_missing = True
         try:
             # The short timeout leaves time for the next renewal, which tries again.
             await self._register_if_absent(document, renewal.ttl_s / 3)
         except RaftkvError as error:
-            setbacks.note(error)
+            setbacks.record_failure(error)
         except RuntimeError:
             # The client was closed, which the next renewal reports.
             return
         else:
-            setbacks.succeeded()
+            setbacks.record_success()
 
     async def _register_if_absent(self, document: Document, timeout: Duration | None) -> None:
         with suppress(ConditionFailed):
-            await self._caller.call(registration(self._service, {**document, "if_absent": True}), timeout)
+            await self._executor.call(registration(self._service, {**document, "if_absent": True}), timeout)
             self.is_missing = False
 
 
@@ -104,8 +105,8 @@ class AsyncRegistration(Background):
 
     def __init__(
         self,
-        caller: Caller,
-        calls: LeaseCalls,
+        caller: RequestExecutor,
+        calls: LeaseClient,
         service: str,
         address: str,
         *,
@@ -118,7 +119,7 @@ class AsyncRegistration(Background):
         self.address = address
         self._given_id = id
         self.meta = meta
-        self._caller = caller
+        self._executor = caller
         self._calls = calls
         self._ttl = ttl
         self._entry = AsyncInstanceEntry(caller, service)
@@ -142,10 +143,10 @@ class AsyncRegistration(Background):
             timeout: The time limit of each request, in seconds. None means the client's.
 
         Raises:
-            TooCostly: The service has too many instances, or too much data.
+            WorkBudgetExceeded: The service has too many instances, or too much data.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        self._entry = AsyncInstanceEntry(self._caller, self.service)
+        self._entry = AsyncInstanceEntry(self._executor, self.service)
         await self._register(timeout)
         self._task = self._runtime.spawn(self._stay_registered())
 
@@ -165,13 +166,13 @@ class AsyncRegistration(Background):
 
     async def _register(self, timeout: Duration | None = None) -> None:
         kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, self.service)
-        async with starting(kept, timeout):
+        async with start_with_rollback(kept, timeout):
             instance = {"id": self.id, "address": self.address, "meta": self.meta}
             await self._entry.register(kept, instance, timeout)
         self._kept = kept
 
     async def _stay_registered(self) -> None:
-        with self._caller.setbacks_of(f"the instance {self.id!r} of {self.service!r}") as setbacks:
+        with self._executor.new_retry_state(f"the instance {self.id!r} of {self.service!r}") as setbacks:
             while self._kept is not None:
                 await self._kept.wait_lost()
                 while self._kept.lost:
@@ -179,5 +180,5 @@ class AsyncRegistration(Background):
                         await self._kept.stop()
                         await self._register()
                     except RaftkvError as error:
-                        await self._runtime.sleep(setbacks.note(error))
-                setbacks.succeeded()
+                        await self._runtime.sleep(setbacks.record_failure(error))
+                setbacks.record_success()

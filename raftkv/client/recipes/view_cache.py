@@ -11,7 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.client.encoding import Key, key_bytes, key_text
+from raftkv.client.encoding import Key, decode_key, encode_key
 from raftkv.client.logs import logger
 from raftkv.client.results import Item
 
@@ -31,7 +31,7 @@ class ViewCache:
 
     def __init__(self, path: str | os.PathLike[str], prefix: Key) -> None:
         self._path = Path(path).absolute()
-        self._prefix = key_text(key_bytes(prefix))
+        self._prefix = decode_key(encode_key(prefix))
         self._is_failing = False
 
     def read(self) -> ViewState | None:

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from weakref import WeakSet
 
 from raftkv.client.forks import call_after_fork
-from raftkv.client.native import gevent_monkey, native
+from raftkv.client.native import get_gevent_monkey, get_unpatched
 
 # An ending thread waits this long for its sockets to be closed, and an ending program for such threads.
 _ENDING_S = 1.0
@@ -44,11 +44,11 @@ def start_thread(run: Callable[[], object]) -> None:
     It is enough that gevent is imported: gunicorn --preload patches a worker while its views are starting,
     and a ``threading.Thread`` that is starting or running then fails.
     """
-    if gevent_monkey() is None:
+    if get_gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
     else:
         _load_gevent_settings()
-        native("_thread", "start_new_thread")(_run_with_event_loop, (run,))
+        get_unpatched("_thread", "start_new_thread")(_run_with_event_loop, (run,))
 
 
 def _load_gevent_settings() -> None:
@@ -71,7 +71,7 @@ def _run_with_event_loop(run: Callable[[], object]) -> None:
     finally:
         try:
             # gevent doesn't close the files of an event loop by itself.
-            if gevent_monkey().is_anything_patched():
+            if get_gevent_monkey().is_anything_patched():
                 sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         finally:
             _ending_threads.discard(name)
@@ -93,7 +93,7 @@ class KeptThreads:
         try:
             queue = self._idle.pop()
         except IndexError:
-            queue = native("queue", "SimpleQueue")()
+            queue = get_unpatched("queue", "SimpleQueue")()
             start_thread(partial(self._serve, queue))
             self._all.add(queue)
         queue.put(run)
@@ -147,7 +147,7 @@ def _leave_gevent() -> None:
     A thread that waits in gevent while Python shuts down can crash the process (greenlet 3.5.6). The clients
     stay open, for other exit handlers.
     """
-    monkey = gevent_monkey()
+    monkey = get_gevent_monkey()
     runtimes = list(_runtimes) if monkey is not None and monkey.is_module_patched("threading") else []
     for runtime in runtimes:
         runtime.end_tasks()

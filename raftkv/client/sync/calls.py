@@ -7,34 +7,34 @@ from raftkv.client.async_client import AsyncTxnBuilder
 from raftkv.client.calls.accounts import AsyncRoles, AsyncTokens, AsyncUsers
 from raftkv.client.calls.backups import AsyncSnapshotDownload, AsyncSnapshots
 from raftkv.client.calls.history import AsyncHistory
-from raftkv.client.calls.imports import AsyncImports
+from raftkv.client.calls.imports import AsyncImportApi
 from raftkv.client.calls.locks import AsyncElections, AsyncLocks
 from raftkv.client.calls.nodes import AsyncNodes
 from raftkv.client.calls.shards import AsyncShards
-from raftkv.client.operations import TxnParts
-from raftkv.client.requests import Replicated
+from raftkv.client.operations import BaseTxnBuilder
+from raftkv.client.requests import ReplicationLevel
 from raftkv.client.results import TxnResult
-from raftkv.client.sync.runner import Runner
-from raftkv.client.sync.wrapper import Wrapper, blocking
+from raftkv.client.sync.runner import CoroutineRunner
+from raftkv.client.sync.wrapper import BlockingWrapper, make_blocking
 
 
-class TxnBuilder(TxnParts):
+class TxnBuilder(BaseTxnBuilder):
     """A transaction that is being built. Get one from ``Client.txn``."""
 
-    def __init__(self, runner: Runner, inner: AsyncTxnBuilder) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncTxnBuilder) -> None:
         super().__init__()
         self._runner = runner
-        self._calls = inner._calls
+        self._client = inner._client
 
     def commit(
         self,
         *,
-        replicated: Replicated = "majority",
+        replicated: ReplicationLevel = "majority",
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
     ) -> TxnResult:
         return self._runner.run(
-            self._calls.commit(
+            self._client.commit(
                 self.txn, replicated=replicated, idempotency_key=idempotency_key, timeout=timeout
             )
         )
@@ -42,96 +42,96 @@ class TxnBuilder(TxnParts):
     commit.__doc__ = AsyncTxnBuilder.commit.__doc__
 
 
-class History(Wrapper[AsyncHistory]):
+class History(BlockingWrapper[AsyncHistory]):
     """``client.history``: earlier versions of keys, and rollbacks.
 
     A *moment* is a ``datetime``, an age as a ``timedelta``, a revision, or text such as ``"10m"`` or
     ``"2026-12-27 09:00"``. A time without a zone is in this machine's.
     """
 
-    versions = blocking(AsyncHistory.versions)
-    deleted = blocking(AsyncHistory.deleted)
-    diff = blocking(AsyncHistory.diff)
-    rollback = blocking(AsyncHistory.rollback)
-    purge = blocking(AsyncHistory.purge)
+    versions = make_blocking(AsyncHistory.versions)
+    deleted = make_blocking(AsyncHistory.deleted)
+    diff = make_blocking(AsyncHistory.diff)
+    rollback = make_blocking(AsyncHistory.rollback)
+    purge = make_blocking(AsyncHistory.purge)
 
 
-class Users(Wrapper[AsyncUsers]):
+class Users(BlockingWrapper[AsyncUsers]):
     """``client.users``: who may use the cluster."""
 
-    list = blocking(AsyncUsers.list)
-    get = blocking(AsyncUsers.get)
-    set = blocking(AsyncUsers.set)
-    delete = blocking(AsyncUsers.delete)
-    require_credentials = blocking(AsyncUsers.require_credentials)
+    list = make_blocking(AsyncUsers.list)
+    get = make_blocking(AsyncUsers.get)
+    set = make_blocking(AsyncUsers.set)
+    delete = make_blocking(AsyncUsers.delete)
+    require_credentials = make_blocking(AsyncUsers.require_credentials)
 
 
-class Roles(Wrapper[AsyncRoles]):
+class Roles(BlockingWrapper[AsyncRoles]):
     """``client.roles``: what users may do."""
 
-    list = blocking(AsyncRoles.list)
-    get = blocking(AsyncRoles.get)
-    set = blocking(AsyncRoles.set)
-    grant = blocking(AsyncRoles.grant)
-    revoke = blocking(AsyncRoles.revoke)
-    delete = blocking(AsyncRoles.delete)
+    list = make_blocking(AsyncRoles.list)
+    get = make_blocking(AsyncRoles.get)
+    set = make_blocking(AsyncRoles.set)
+    grant = make_blocking(AsyncRoles.grant)
+    revoke = make_blocking(AsyncRoles.revoke)
+    delete = make_blocking(AsyncRoles.delete)
 
 
-class Tokens(Wrapper[AsyncTokens]):
+class Tokens(BlockingWrapper[AsyncTokens]):
     """``client.tokens``: the access tokens with which programs authenticate."""
 
-    list = blocking(AsyncTokens.list)
-    create = blocking(AsyncTokens.create)
-    delete = blocking(AsyncTokens.delete)
+    list = make_blocking(AsyncTokens.list)
+    create = make_blocking(AsyncTokens.create)
+    delete = make_blocking(AsyncTokens.delete)
 
 
-class Shards(Wrapper[AsyncShards]):
+class Shards(BlockingWrapper[AsyncShards]):
     """``client.shards``: the groups of a sharded store, and the moves between them."""
 
-    table = blocking(AsyncShards.table)
-    poll = blocking(AsyncShards.poll)
-    add_group = blocking(AsyncShards.add_group)
-    remove_group = blocking(AsyncShards.remove_group)
-    rebalance = blocking(AsyncShards.rebalance)
-    move = blocking(AsyncShards.move)
-    abort = blocking(AsyncShards.abort)
-    confirm = blocking(AsyncShards.confirm)
+    table = make_blocking(AsyncShards.table)
+    poll = make_blocking(AsyncShards.poll)
+    add_group = make_blocking(AsyncShards.add_group)
+    remove_group = make_blocking(AsyncShards.remove_group)
+    rebalance = make_blocking(AsyncShards.rebalance)
+    move = make_blocking(AsyncShards.move)
+    abort = make_blocking(AsyncShards.abort)
+    confirm = make_blocking(AsyncShards.confirm)
 
 
-class Nodes(Wrapper[AsyncNodes]):
+class Nodes(BlockingWrapper[AsyncNodes]):
     """``client.nodes``: the state of the nodes."""
 
-    status = blocking(AsyncNodes.status)
-    urls = blocking(AsyncNodes.urls)
-    health = blocking(AsyncNodes.health)
-    activity = blocking(AsyncNodes.activity)
+    status = make_blocking(AsyncNodes.status)
+    urls = make_blocking(AsyncNodes.urls)
+    health = make_blocking(AsyncNodes.health)
+    activity = make_blocking(AsyncNodes.activity)
 
 
-class Locks(Wrapper[AsyncLocks]):
+class Locks(BlockingWrapper[AsyncLocks]):
     """``client.locks``: the single steps of a lock, for a lease that the program renews itself."""
 
-    acquire = blocking(AsyncLocks.acquire)
-    release = blocking(AsyncLocks.release)
+    acquire = make_blocking(AsyncLocks.acquire)
+    release = make_blocking(AsyncLocks.release)
 
 
-class Elections(Wrapper[AsyncElections]):
+class Elections(BlockingWrapper[AsyncElections]):
     """``client.elections``: the single steps of an election, for a lease that the program renews itself."""
 
-    info = blocking(AsyncElections.info)
-    acquire = blocking(AsyncElections.acquire)
-    release = blocking(AsyncElections.release)
-    proclaim = blocking(AsyncElections.proclaim)
+    info = make_blocking(AsyncElections.info)
+    acquire = make_blocking(AsyncElections.acquire)
+    release = make_blocking(AsyncElections.release)
+    proclaim = make_blocking(AsyncElections.proclaim)
 
 
-class Imports(Wrapper[AsyncImports]):
+class ImportApi(BlockingWrapper[AsyncImportApi]):
     """``client.imports``: the steps of ``raftkv import``."""
 
-    send = blocking(AsyncImports.send)
-    requires_credentials = blocking(AsyncImports.requires_credentials)
-    change_account = blocking(AsyncImports.change_account)
+    send = make_blocking(AsyncImportApi.send)
+    requires_credentials = make_blocking(AsyncImportApi.requires_credentials)
+    change_account = make_blocking(AsyncImportApi.change_account)
 
 
-class SnapshotDownload(Wrapper[AsyncSnapshotDownload]):
+class SnapshotDownload(BlockingWrapper[AsyncSnapshotDownload]):
     """A snapshot that is still arriving. Read it to its end, and close it.
 
     Attributes:
@@ -141,19 +141,19 @@ class SnapshotDownload(Wrapper[AsyncSnapshotDownload]):
         keys: The number of keys that the node has announced, or None.
     """
 
-    def __init__(self, runner: Runner, inner: AsyncSnapshotDownload) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncSnapshotDownload) -> None:
         super().__init__(runner, inner)
         self.endpoint = inner.endpoint
         self.cluster_id = inner.cluster_id
         self.group = inner.group
         self.keys = inner.keys
 
-    read = blocking(AsyncSnapshotDownload.read)
-    close = blocking(AsyncSnapshotDownload.close)
+    read = make_blocking(AsyncSnapshotDownload.read)
+    close = make_blocking(AsyncSnapshotDownload.close)
 
 
-class Snapshots(Wrapper[AsyncSnapshots]):
+class Snapshots(BlockingWrapper[AsyncSnapshots]):
     """``client.snapshots``: downloads of snapshots, and of the log that follows them."""
 
-    read_log = blocking(AsyncSnapshots.read_log)
-    download = blocking(AsyncSnapshots.download, SnapshotDownload)
+    read_log = make_blocking(AsyncSnapshots.read_log)
+    download = make_blocking(AsyncSnapshots.download, SnapshotDownload)

@@ -7,46 +7,49 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from raftkv.base.durations import Duration, to_timeout_s
-from raftkv.client.calls.watching import AsyncWatch
+from raftkv.client.calls.watches import AsyncWatch
 from raftkv.client.results import Event
 from raftkv.client.runtime.interface import Task, wait_for
 from raftkv.client.runtime.threads import CLOSED_MEANWHILE, ThreadTask
-from raftkv.client.sync.runner import Runner, next_of
-from raftkv.client.sync.wrapper import Wrapper
+from raftkv.client.sync.runner import CoroutineRunner, await_next
+from raftkv.client.sync.wrapper import BlockingWrapper
 
 T = TypeVar("T")
 
 
-class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
+class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
     """An iterator whose items may take a while to arrive. Close it, or use it in a ``with`` block.
 
     If the wait for an item is interrupted, for example by Ctrl-C, the next call continues that wait.
     """
 
     def __init__(
-        self, runner: Runner, inner: AsyncIterator[T], on_delivery: Callable[[T], None] = lambda item: None
+        self,
+        runner: CoroutineRunner,
+        inner: AsyncIterator[T],
+        on_delivery: Callable[[T], None] = lambda item: None,
     ) -> None:
         super().__init__(runner, inner)
         self._on_delivery = on_delivery
         # The next item is awaited in another thread, because an interruption in the caller's thread would end
         # the iterator.
-        self._step: ThreadTask[T] | None = None
+        self._fetch_task: ThreadTask[T] | None = None
 
     def __iter__(self) -> Iterator[T]:
         """Iterate over the items. The loop ends without an error after ``close`` or the client's ``stop``."""
 
         async def step() -> T:
-            await wait_for(self._runner.runtime, task := self._started_step())
-            self._step = None
+            await wait_for(self._runner.runtime, task := self._ensure_fetch_started())
+            self._fetch_task = None
             if task.cancelled():
                 raise StopAsyncIteration
-            return self._deliver(task)
+            return self._deliver_item(task)
 
-        return self._runner.iterate(self._runner.life.iterate(step))
+        return self._runner.iterate(self._runner.lifecycle.iterate(step))
 
     def __next__(self) -> T:
         try:
-            return self._take()
+            return self._next_item()
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -64,31 +67,31 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
             RaftkvError: The iteration has failed, as it would in a ``for`` loop.
         """
         try:
-            return self._take() if self._wait(timeout).done() else None
+            return self._next_item() if self._wait_for_fetch(timeout).done() else None
         except StopAsyncIteration:
             raise RuntimeError("this has ended: it was closed, or has raised an error before") from None
 
-    def _started_step(self) -> Task[T]:
-        self._begin()
+    def _ensure_fetch_started(self) -> Task[T]:
+        self._bind_to_process()
         runtime = self._runner.runtime
-        step = self._step = self._step or ThreadTask(next_of(self._inner))
+        step = self._fetch_task = self._fetch_task or ThreadTask(await_next(self._inner))
         # NB: The step must be stored first, because Ctrl-C may come while its thread starts.
         runtime.start(step)
         return step
 
-    def _wait(self, timeout: Duration | None) -> Task[T]:
-        step = self._started_step()
+    def _wait_for_fetch(self, timeout: Duration | None) -> Task[T]:
+        step = self._ensure_fetch_started()
         self._runner.run(wait_for(self._runner.runtime, step, to_timeout_s(timeout)))
         return step
 
-    def _take(self) -> T:
-        step = self._wait(None)
-        self._step = None
+    def _next_item(self) -> T:
+        step = self._wait_for_fetch(None)
+        self._fetch_task = None
         if step.cancelled():
             raise RuntimeError(CLOSED_MEANWHILE if self._runner.runtime.is_closed else "this was closed")
-        return self._deliver(step)
+        return self._deliver_item(step)
 
-    def _deliver(self, step: Task[T]) -> T:
+    def _deliver_item(self, step: Task[T]) -> T:
         """Returns the item of a step, which may have ended long before the program asks for it."""
         item = step.result()
         self._on_delivery(item)
@@ -98,12 +101,12 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
         """End the iteration, and close its connection if it has one."""
         if self._belongs_to_parent:
             return
-        step, self._step = self._step, None
+        step, self._fetch_task = self._fetch_task, None
         if step is not None:
             self._runner.runtime.start(step)
-            self._runner.release(self._runner.runtime.stop(step))
-        if self._process is not None and isinstance(self._inner, AsyncGenerator):
-            self._runner.release(self._inner.aclose())
+            self._runner.run_cleanup(self._runner.runtime.stop(step))
+        if self._owner_pid is not None and isinstance(self._inner, AsyncGenerator):
+            self._runner.run_cleanup(self._inner.aclose())
 
     def __enter__(self) -> Self:
         return self
@@ -114,20 +117,20 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
         self.close()
 
 
-class Watch(Steps[Event]):
+class Watch(BlockingIterator[Event]):
     """An endless stream of changes. Get one from ``Client.watch``, and read it with ``for`` or ``poll``.
 
     Without ``from_revision``, it starts with its ``with`` block, or else with the first read. To end it,
     leave the block or call ``close``.
     """
 
-    def __init__(self, runner: Runner, inner: AsyncWatch) -> None:
-        super().__init__(runner, inner._changes, inner._note_delivered)
+    def __init__(self, runner: CoroutineRunner, inner: AsyncWatch) -> None:
+        super().__init__(runner, inner._changes, inner._mark_delivered)
         self._watch = inner
 
     def start(self, *, timeout: Duration | None = None) -> None:
-        self._begin()
-        if self._step is None:
+        self._bind_to_process()
+        if self._fetch_task is None:
             self._runner.run(self._watch.start(timeout=timeout))
 
     start.__doc__ = AsyncWatch.start.__doc__
@@ -144,8 +147,8 @@ class Watch(Steps[Event]):
         """
         return self._watch.revision
 
-    def together(self) -> Steps[tuple[Event, ...]]:
-        return Steps(self._runner, self._watch._groups, self._watch._note_delivered)
+    def together(self) -> BlockingIterator[tuple[Event, ...]]:
+        return BlockingIterator(self._runner, self._watch._groups, self._watch._mark_delivered)
 
     together.__doc__ = AsyncWatch.together.__doc__
 
@@ -153,4 +156,4 @@ class Watch(Steps[Event]):
         """End the watch, and close its connection."""
         super().close()
         if not self._belongs_to_parent:
-            self._runner.release(self._watch.aclose())
+            self._runner.run_cleanup(self._watch.aclose())

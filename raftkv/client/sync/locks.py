@@ -8,14 +8,14 @@ from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.errors import LockLost
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock, Held
-from raftkv.client.sync.wrapper import ContextWrapper, Wrapper, blocking
+from raftkv.client.sync.wrapper import BlockingContextWrapper, BlockingWrapper, make_blocking
 from raftkv.errors import LeaseLost
 
 H = TypeVar("H", bound=Held)
 K = TypeVar("K", bound=Held | AsyncKeptLease)
 
 
-class _Renewed(ContextWrapper[K]):
+class _LeaseBackedWrapper(BlockingContextWrapper[K]):
     @property
     def lost(self) -> bool:
         """Whether the lock isn't held, or no longer, as far as this process can know."""
@@ -33,7 +33,7 @@ class _Renewed(ContextWrapper[K]):
         return self._belongs_to_parent or self._runner.run(self._inner.wait_lost(timeout))
 
 
-class KeptLease(_Renewed[AsyncKeptLease]):
+class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
     """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
     It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
@@ -44,7 +44,7 @@ class KeptLease(_Renewed[AsyncKeptLease]):
     than any such call.
     """
 
-    _error = LeaseLost
+    _fork_error_type = LeaseLost
 
     @property
     def id(self) -> int:
@@ -71,20 +71,20 @@ class KeptLease(_Renewed[AsyncKeptLease]):
         """If the lease is lost, a text that says when and why."""
         return self._inner.why_lost
 
-    check = blocking(AsyncKeptLease.check)
-    track_lock = blocking(AsyncKeptLease.track_lock)
-    start = blocking(AsyncKeptLease.start, starts=True)
-    stop = blocking(AsyncKeptLease.stop)
-    end = blocking(AsyncKeptLease.end)
+    check = make_blocking(AsyncKeptLease.check)
+    track_lock = make_blocking(AsyncKeptLease.track_lock)
+    start = make_blocking(AsyncKeptLease.start, starts=True)
+    stop = make_blocking(AsyncKeptLease.stop)
+    end = make_blocking(AsyncKeptLease.end)
 
 
-class _Held(_Renewed[H]):
-    _error = LockLost
+class _BaseBlockingLock(_LeaseBackedWrapper[H]):
+    _fork_error_type = LockLost
 
     @property
     def name(self) -> str:
         """The name of the lock or election."""
-        return self._unchecked.name
+        return self._inner_unchecked.name
 
     @property
     def fencing_token(self) -> int:
@@ -104,30 +104,30 @@ class _Held(_Renewed[H]):
         """The ``time.monotonic()`` until which it is held at least. It moves on with each renewal."""
         return float("-inf") if self._belongs_to_parent else self._inner.valid_until
 
-    check = blocking(Held.check)
-    held = blocking(Held.held)
-    acquire = blocking(Held.acquire, starts=True)
-    release = blocking(Held.release)
+    check = make_blocking(Held.check)
+    held = make_blocking(Held.held)
+    acquire = make_blocking(Held.acquire, starts=True)
+    release = make_blocking(Held.release)
 
 
-class Lock(_Held[AsyncLock]):
+class Lock(_BaseBlockingLock[AsyncLock]):
     """A distributed lock, or a permit of a semaphore. Get one from ``Client.lock`` or ``semaphore``.
 
     Use it in a ``with`` block.
     """
 
 
-class ReadWriteLock(Wrapper[AsyncReadWriteLock]):
+class ReadWriteLock(BlockingWrapper[AsyncReadWriteLock]):
     """A lock for many readers or one writer. Get one from ``Client.read_write_lock``."""
 
-    read = blocking(AsyncReadWriteLock.read, Lock)
-    write = blocking(AsyncReadWriteLock.write, Lock)
+    read = make_blocking(AsyncReadWriteLock.read, Lock)
+    write = make_blocking(AsyncReadWriteLock.write, Lock)
 
 
-class Leadership(_Held[AsyncLeadership]):
+class Leadership(_BaseBlockingLock[AsyncLeadership]):
     """A candidacy in an election. Get one from ``Client.campaign``.
 
     Within its ``with`` block, this client is the leader.
     """
 
-    proclaim = blocking(AsyncLeadership.proclaim)
+    proclaim = make_blocking(AsyncLeadership.proclaim)

@@ -13,7 +13,7 @@ from raftkv.client.runtime.threads import ThreadRuntime
 T = TypeVar("T")
 
 
-class Runner:
+class CoroutineRunner:
     """Runs coroutines for a blocking client, and owns its runtime and its transport.
 
     Only the client and the objects that it returns refer to the runner, and its threads don't. So a client
@@ -24,22 +24,22 @@ class Runner:
         self.runtime = ThreadRuntime()
         self.transport = Urllib3Transport(self.runtime)
         # A client replaces this life cycle with its own.
-        self.life = LifeCycle(self.runtime)
+        self.lifecycle = LifeCycle(self.runtime)
         self.run = self.runtime.run
-        weakref.finalize(self, _close, self.runtime, self.transport).atexit = False
+        weakref.finalize(self, _close_resources, self.runtime, self.transport).atexit = False
 
     def iterate(self, items: AsyncIterator[T]) -> Generator[T]:
         """Iterates over an asynchronous iterator, and waits for each item in the caller's thread."""
         try:
             while True:
-                yield self.run(next_of(items))
+                yield self.run(await_next(items))
         except StopAsyncIteration:
             return
         finally:
             if isinstance(items, AsyncGenerator):
-                self.release(items.aclose())
+                self.run_cleanup(items.aclose())
 
-    def release(self, work: Coroutine[Any, Any, object]) -> None:
+    def run_cleanup(self, work: Coroutine[Any, Any, object]) -> None:
         """Runs a cleanup, such as the end of a block. It does nothing if the client is or gets closed."""
         try:
             self.run(work)
@@ -52,15 +52,15 @@ class Runner:
         try:
             self.runtime.end_calls()
         finally:
-            _close(self.runtime, self.transport)
+            _close_resources(self.runtime, self.transport)
         self.runtime.join()
 
 
-async def next_of(items: AsyncIterator[T]) -> T:
+async def await_next(items: AsyncIterator[T]) -> T:
     return await anext(items)
 
 
-def _close(runtime: ThreadRuntime, transport: Urllib3Transport) -> None:
+def _close_resources(runtime: ThreadRuntime, transport: Urllib3Transport) -> None:
     runtime.close()
     transport.close_now()
     runtime.end_threads()

@@ -11,23 +11,23 @@ from typing import Self, TypeVar, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
-from raftkv.client.forks import call_after_fork, notice_fork
+from raftkv.client.forks import call_after_fork, reset_if_forked
 from raftkv.client.lifetimes import retain
 from raftkv.client.logs import logger
 from raftkv.client.recipes.changing_mapping import ChangingMapping
 from raftkv.client.recipes.view import AsyncView, OnChange
 from raftkv.client.results import Item
 from raftkv.client.runtime.threads import join_tasks
-from raftkv.client.sync.iterators import Steps
-from raftkv.client.sync.runner import Runner
-from raftkv.client.sync.wrapper import Wrapper, blocking
+from raftkv.client.sync.iterators import BlockingIterator
+from raftkv.client.sync.runner import CoroutineRunner
+from raftkv.client.sync.wrapper import BlockingWrapper, make_blocking
 from raftkv.errors import RaftkvError
 
 T = TypeVar("T")
 F = TypeVar("F", bound=OnChange)
 
 
-class View(Wrapper[AsyncView], ChangingMapping):
+class View(BlockingWrapper[AsyncView], ChangingMapping):
     """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
 
     It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
@@ -46,8 +46,8 @@ class View(Wrapper[AsyncView], ChangingMapping):
     starts again in a forked process. The first use waits for the cluster, and can fail as ``start`` does.
     """
 
-    def __init__(self, runner: Runner, inner: AsyncView) -> None:
-        notice_fork()
+    def __init__(self, runner: CoroutineRunner, inner: AsyncView) -> None:
+        reset_if_forked()
         super().__init__(runner, inner)
         self._must_start = True
         self._is_closed = False
@@ -56,13 +56,13 @@ class View(Wrapper[AsyncView], ChangingMapping):
 
     @property
     def _inner(self) -> AsyncView:
-        notice_fork()
+        reset_if_forked()
         if self._must_start:
             self.start()
-        return self._unchecked
+        return self._inner_unchecked
 
     def start(self, *, timeout: Duration | None = None) -> None:
-        self._runner.run(self._unchecked.start(timeout=timeout))
+        self._runner.run(self._inner_unchecked.start(timeout=timeout))
         self._must_start = self._is_closed = False
 
     start.__doc__ = AsyncView.start.__doc__
@@ -70,8 +70,8 @@ class View(Wrapper[AsyncView], ChangingMapping):
     def close(self) -> None:
         """Stop following the keys, as the end of its block does. The view keeps its last state."""
         self._must_start, self._is_closed = False, True
-        _with_callbacks.pop(id(self), None)
-        self._runner.release(self._unchecked.stop())
+        _views_with_callbacks.pop(id(self), None)
+        self._runner.run_cleanup(self._inner_unchecked.stop())
 
     stop = close
 
@@ -85,16 +85,16 @@ class View(Wrapper[AsyncView], ChangingMapping):
         self.close()
 
     def _after_fork(self) -> None:
-        self._unchecked._after_fork()
-        self._start_again()
+        self._inner_unchecked._after_fork()
+        self._restart()
 
-    def _start_again(self) -> None:
+    def _restart(self) -> None:
         self._must_start = not self._is_closed and not self._runner.runtime.is_closed
         # A view with callbacks starts at once, because this process may never read it.
-        if self._must_start and self._unchecked._callbacks:
+        if self._must_start and self._inner_unchecked._callbacks:
             # Without a thread for that, it starts at its first use, and the other views are still reset.
             with suppress(RuntimeError):
-                self._runner.runtime.spawn(self._unchecked.start())
+                self._runner.runtime.spawn(self._inner_unchecked.start())
 
     @property
     def is_current(self) -> bool:
@@ -130,17 +130,17 @@ class View(Wrapper[AsyncView], ChangingMapping):
         if inspect.iscoroutinefunction(callback):
             raise TypeError("a blocking view can't call a coroutine function: use the view of an AsyncClient")
         self._inner.on_change(callback, time_limit=time_limit)
-        _with_callbacks[id(self)] = self
+        _views_with_callbacks[id(self)] = self
 
         # A resting view has no thread for the first call, but the workers are to inherit its effects.
-        if self._unchecked._is_resting:
+        if self._inner_unchecked._is_resting:
             try:
                 callback(self.copy())
             except Exception:
-                logger.exception("A callback of the view %r has failed", self._unchecked._prefix)
+                logger.exception("A callback of the view %r has failed", self._inner_unchecked._prefix)
         return callback
 
-    copy = blocking(AsyncView.copy)
+    copy = make_blocking(AsyncView.copy)
 
     @property
     def _items(self) -> dict[str, Item]:
@@ -167,11 +167,11 @@ class View(Wrapper[AsyncView], ChangingMapping):
         """
         return self._inner.value(key, default)
 
-    wait_for = blocking(AsyncView.wait_for)
-    changed = blocking(AsyncView.changed)
+    wait_for = make_blocking(AsyncView.wait_for)
+    changed = make_blocking(AsyncView.changed)
 
-    def changes(self) -> Steps[dict[str, Item]]:
-        steps = Steps(self._runner, self._inner._states())
+    def changes(self) -> BlockingIterator[dict[str, Item]]:
+        steps = BlockingIterator(self._runner, self._inner._states())
         retain(self, as_long_as=steps)
         return steps
 
@@ -181,23 +181,23 @@ class View(Wrapper[AsyncView], ChangingMapping):
 # Views are stored by id, because mappings have no hash. A view that is dropped stops, unless it has
 # callbacks.
 _views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
-_with_callbacks: dict[int, View] = {}
+_views_with_callbacks: dict[int, View] = {}
 
 
-def restart_views(runner: Runner) -> None:
+def restart_views(runner: CoroutineRunner) -> None:
     """Lets the views of a reopened client start again."""
     for each in list(_views.values()):
         if each._runner is runner:
-            each._start_again()
+            each._restart()
 
 
 @atexit.register
-def _end_callbacks() -> None:
+def _stop_callbacks_at_exit() -> None:
     """Ends the callbacks before Python shuts down. The views go on, for other exit handlers.
 
     Python ends daemon threads wherever they are, and not every extension module survives that.
     """
-    join_tasks([task for each in list(_views.values()) for task in each._unchecked._end_callbacks()])
+    join_tasks([task for each in list(_views.values()) for task in each._inner_unchecked._end_callbacks()])
 
 
 def _restart_all_views() -> None:

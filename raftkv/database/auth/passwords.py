@@ -19,7 +19,7 @@ from hmac import compare_digest
 from secrets import token_bytes
 from typing import Any
 
-from raftkv.errors import RaftkvError, TooManyLogins, install_advice
+from raftkv.errors import RaftkvError, TooManyLogins, format_install_hint
 
 MAX_PASSWORD_CHARS = 1024
 
@@ -82,7 +82,9 @@ def _verify_bcrypt(password: str, stored: str) -> bool:
     try:
         import bcrypt  # noqa: PLC0415 - optional
     except ImportError:
-        raise RaftkvError(f"for etcd's passwords, this node needs bcrypt. {install_advice('etcd')}") from None
+        raise RaftkvError(
+            f"for etcd's passwords, this node needs bcrypt. {format_install_hint('etcd')}"
+        ) from None
     # NB: etcd has ignored what follows 72 bytes, and bcrypt 5 raises an error for it.
     return bcrypt.checkpw(password.encode("utf-8", "surrogatepass")[:72], stored.encode())
 

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from raftkv.errors import UserLimit
+from raftkv.errors import UserLimitExceeded
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
 
 # A user may have this many more streams than watches.
@@ -18,11 +18,13 @@ _SPARE_STREAMS = 8
 
 
 def check_fair_share(shares: FairShareQuota, user: str, capacity: int, what: str) -> None:
-    """Raises ``UserLimit`` if ``user`` has its share of something that this node limits, such as "watches".
+    """Raises ``UserLimitExceeded`` if ``user`` has its share of something that this node limits, such as "watches".
     The caller checks the limit itself.
     """
     if user != NO_USER and not shares.has_capacity(user, capacity):
-        raise UserLimit(f"{format_share_exhausted(user, what)}: ask another node", retry_after_ms=1000)
+        raise UserLimitExceeded(
+            f"{format_share_exhausted(user, what)}: ask another node", retry_after_ms=1000
+        )
 
 
 class UserLimits(NamedTuple):
@@ -34,7 +36,7 @@ class UserLimits(NamedTuple):
 
 
 class UsageLimiter:
-    """Counts one user's use of this node, over all credentials. Exceeding a limit raises ``UserLimit``."""
+    """Counts one user's use of this node, over all credentials. Exceeding a limit raises ``UserLimitExceeded``."""
 
     def __init__(self) -> None:
         self.limits = UserLimits()
@@ -50,14 +52,16 @@ class UsageLimiter:
         """Counts a request on ``connection``. ``now_s`` is the event loop's time."""
         most = self.limits.connections
         if most and connection not in self._connections and len(self._connections) >= most:
-            raise UserLimit(f"the user has {most} connections to this node, and may not have more")
+            raise UserLimitExceeded(f"the user has {most} connections to this node, and may not have more")
         rate = self.limits.requests_per_s
         if rate:
             self._bucket_tokens = min(rate, self._bucket_tokens + (now_s - self._refilled_s) * rate)
             self._refilled_s = now_s
             if self._bucket_tokens < 1:
                 wait_ms = max(1, round((1 - self._bucket_tokens) / rate * 1000))
-                raise UserLimit(f"the user may send {rate} requests per second", retry_after_ms=wait_ms)
+                raise UserLimitExceeded(
+                    f"the user may send {rate} requests per second", retry_after_ms=wait_ms
+                )
             self._bucket_tokens -= 1
         self._connections.add(connection)
 
@@ -69,7 +73,7 @@ class UsageLimiter:
         """Counts a watch of the user for the duration of the block."""
         most = self.limits.watches
         if most and self._watch_count >= most:
-            raise UserLimit(f"the user has {most} watches on this node, and may not have more")
+            raise UserLimitExceeded(f"the user has {most} watches on this node, and may not have more")
         self._watch_count += 1
         try:
             yield

@@ -263,7 +263,7 @@ class EtcdOperations:
         return await MvccSnapshot.from_machine(self._machine)
 
     async def import_part(self, part: EtcdImport, size_bytes: int, deadline: float) -> EtcdResult:
-        """Applies one part of an import from etcd. Raises ``Importing``."""
+        """Applies one part of an import from etcd. Raises ``ImportConflict``."""
         self.require_admin()
         command = Etcd(part)
         done: EtcdResult = await self._unrestricted.execute(command, deadline=deadline, adds_bytes=size_bytes)

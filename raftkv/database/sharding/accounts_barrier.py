@@ -40,7 +40,7 @@ class AccountSyncBarrier:
     async def catch_up(self, deadline: float) -> None:
         """Returns once this node has all changes that the home cluster has acknowledged before the call.
 
-        Raises ``NoQuorum``, or ``NotInStore`` if this group gets no changes of the accounts.
+        Raises ``NoQuorum``, or ``GroupNotInStore`` if this group gets no changes of the accounts.
         """
         if not self._sharding.has_store_accounts:
             self._sharding.require_member()

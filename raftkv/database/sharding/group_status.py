@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.groups import GroupClient, GroupState, TableUpdater
-from raftkv.errors import RaftkvError, WrongStep
+from raftkv.errors import InvalidMoveStep, RaftkvError
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.steps import ShardingStep
@@ -82,9 +82,9 @@ async def send_steps(
 
 
 async def send_step(group: GroupClient, home: str, step: ShardingStep, *, deadline: float) -> None:
-    """Apply one step of the incarnation ``home``. Raises ``WrongStep`` if it isn't possible."""
+    """Apply one step of the incarnation ``home``. Raises ``InvalidMoveStep`` if it isn't possible."""
     if why := (await send_steps(group, home, [step], deadline=deadline))[0]:
-        raise WrongStep(why)
+        raise InvalidMoveStep(why)
 
 
 async def save_owners(

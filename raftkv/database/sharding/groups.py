@@ -21,7 +21,7 @@ from raftkv.database.large_requests import TimeSlicer
 from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.locator import GroupTransport, ShardLocator
 from raftkv.database.types import GroupRpcChannel
-from raftkv.errors import BadRequest, WrongStep
+from raftkv.errors import BadRequest, InvalidMoveStep
 from raftkv.state_machine.commands.commands import FromHome, decode_step, encode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
 from raftkv.state_machine.commands.steps import Fence, Freeze, Import
@@ -111,7 +111,7 @@ class GroupRpcHandler:
         try:
             return await found(self, *arguments, deadline=deadline)
         except (copying.ShardNotFrozenError, copying.ShardPinnedError, CompactedError) as error:
-            raise WrongStep(str(error)) from None
+            raise InvalidMoveStep(str(error)) from None
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{method}: {error}") from None
 
@@ -151,9 +151,9 @@ class GroupRpcHandler:
         proposed = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
         results = await asyncio.gather(*proposed, return_exceptions=True)
         for result in results:
-            if isinstance(result, BaseException) and not isinstance(result, WrongStep):
+            if isinstance(result, BaseException) and not isinstance(result, InvalidMoveStep):
                 raise result
-        return [result.detail if isinstance(result, WrongStep) else "" for result in results]
+        return [result.detail if isinstance(result, InvalidMoveStep) else "" for result in results]
 
     # -- moves: see ``state_machine.engine.copying`` ------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class GroupRpcHandler:
     ) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
         """Stops serving the shards in ``lot``, which has pairs of a shard and the epoch of its move.
 
-        Returns the first results of ``changes`` and ``rest``. Raises ``WrongStep`` if another group may serve
+        Returns the first results of ``changes`` and ``rest``. Raises ``InvalidMoveStep`` if another group may serve
         one of the shards.
         """
         await self.steps(home, [encode(Freeze(*each)) for each in lot], deadline=deadline)
@@ -225,7 +225,7 @@ class GroupRpcHandler:
         """Stores the home cluster's table and accounts, where they are newer than this group's copies.
 
         ``accounts`` may be None. Otherwise this returns when the group's nodes have applied them. Raises
-        ``WrongStep`` if the group obeys another home cluster.
+        ``InvalidMoveStep`` if the group obeys another home cluster.
         """
         while not await self._try_store_table_and_accounts(ShardOwnerTable.decode(table), accounts, deadline):
             pass
@@ -243,7 +243,7 @@ class GroupRpcHandler:
         shards = self._machine.shards
         known = self._get_home_table_copy()
         if shards is None or shards.membership.home != table.home_incarnation:
-            raise WrongStep("this cluster obeys another home cluster")
+            raise InvalidMoveStep("this cluster obeys another home cluster")
         version = NO_COPY if known is None else known.accounts_version
         changes: list[Put | Delete] = []
         if accounts is not None and table.accounts_version > version:

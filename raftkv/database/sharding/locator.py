@@ -15,7 +15,7 @@ from raftkv.database.sharding.shard_load import ShardLoadTracker
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import (
     CrossShard,
-    NotInStore,
+    GroupNotInStore,
     Outcome,
     RaftkvError,
     RevisionCompacted,
@@ -204,20 +204,20 @@ class ShardLocator:
         )
 
     def require_member(self) -> None:
-        """Raises ``NotInStore`` unless this group answers clients."""
+        """Raises ``GroupNotInStore`` unless this group answers clients."""
         shards = self.shards
         if shards is not None and not shards.is_member:
             extra: dict[str, object] = {"group_status": shards.membership.status.name.lower()}
-            raise NotInStore(shards.non_member_reason(), retry_after_ms=1000, extra=extra)
+            raise GroupNotInStore(shards.non_member_reason(), retry_after_ms=1000, extra=extra)
 
     def check_sender(self, sender: GroupIdentity) -> None:
-        """Raises ``NotInStore`` unless both this group and ``sender`` are members of the same store."""
+        """Raises ``GroupNotInStore`` unless both this group and ``sender`` are members of the same store."""
         self.require_member()
         table = self.table
         name = None if table is None else table.find_group_name(sender.incarnation)
         if table is None or name is None or table.group_identity(name) != sender:
             detail = "the group that forwarded the request is not part of this store. Use another group"
-            raise NotInStore(detail, retry_after_ms=1000)
+            raise GroupNotInStore(detail, retry_after_ms=1000)
 
     async def find_unresponsive_groups(self, deadline: float) -> list[str]:
         """Returns the names of the groups that don't answer a linearizable read by the deadline."""

@@ -29,7 +29,7 @@ from raftkv.database.auth.usage import UsageLimiter
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.etcd.row_memory import RowMemoryTracker
 from raftkv.database.large_requests import TimeSlicer, wait_for_time_slice
-from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimit
+from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimitExceeded
 from raftkv.etcd.api.status import GrpcError, StatusCode, invalid_argument_error
 from raftkv.etcd.formats.messages import POOL, Chunk, DeferredChunk, Descriptor, Fields, Message, MessageCodec
 from raftkv.state_machine.commands.commands import Etcd, UserCommand
@@ -413,7 +413,7 @@ class EtcdCall:
         for admitted in range(0 if self.is_throttled else most):
             try:
                 count_request(self.usage, self.connection)
-            except UserLimit as error:
+            except UserLimitExceeded as error:
                 self.is_throttled = True
                 asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._unthrottle)
                 return admitted

@@ -15,7 +15,7 @@ from aiohttp import web
 from raftkv.api.extension import ClientPortContext
 from raftkv.api.http.exchange import HttpExchange
 from raftkv.base.logs import get_logger
-from raftkv.errors import install_advice
+from raftkv.errors import format_install_hint
 
 if TYPE_CHECKING:
     from raftkv.etcd.api.gateway import JsonGateway
@@ -74,6 +74,6 @@ def _import_api_modules() -> None:
 @cache
 def _has_grpc() -> bool:
     if find_spec("ngh2") is None:
-        logger.warning("Rejected a gRPC client. " + install_advice("etcd") + ", and restart the node")
+        logger.warning("Rejected a gRPC client. " + format_install_hint("etcd") + ", and restart the node")
         return False
     return True

@@ -13,7 +13,7 @@ from typing import Any, assert_never
 from raftkv.api.http.parameters import parse_key
 from raftkv.database import Consistency
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer, pause_if_large, yield_to_event_loop
-from raftkv.errors import QuotaExceeded, RevisionCompacted, TooCostly
+from raftkv.errors import QuotaExceeded, RevisionCompacted, WorkBudgetExceeded
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
 from raftkv.etcd.api.maintenance import activate_no_space_alarm, check_alarms
 from raftkv.etcd.api.status import invalid_argument_error
@@ -132,7 +132,7 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
         _reserve_result_memory(call, operation)
         if parsed.write_count > 1:
             if (steps := operation.min_cost) > (budget := call.context.limits.work_budget):
-                raise TooCostly(cost.format_budget_error(budget, steps))
+                raise WorkBudgetExceeded(cost.format_budget_error(budget, steps))
             await _check_write_conflicts([operation], TimeSlicer())
         if call.request_bytes > LARGE_BYTES:
             await pause_if_large(call.request_bytes)

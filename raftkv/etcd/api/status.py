@@ -89,7 +89,7 @@ _ETCD_ERRORS: dict[type[RaftkvError], tuple[StatusCode, str]] = {
     errors.QuotaExceeded: _NO_SPACE,
     errors.DiskFull: _NO_SPACE,
     errors.TooManyRequests: _TOO_MANY_REQUESTS,
-    errors.UserLimit: _TOO_MANY_REQUESTS,
+    errors.UserLimitExceeded: _TOO_MANY_REQUESTS,
 }
 _CODE_BY_HTTP_STATUS = {
     400: StatusCode.INVALID_ARGUMENT,

@@ -21,7 +21,14 @@ from functools import partial
 from raftkv.api.http.memory_reservation import PAGE_BYTES, SMALL_BYTES
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer, wait_for_time_slice
 from raftkv.database.watching import Change, CompactedError, Watch
-from raftkv.errors import PermissionDenied, RaftkvError, TimedOut, TooManyRequests, Unauthenticated, UserLimit
+from raftkv.errors import (
+    PermissionDenied,
+    RaftkvError,
+    TimedOut,
+    TooManyRequests,
+    Unauthenticated,
+    UserLimitExceeded,
+)
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
 from raftkv.etcd.api.keys import parse_key_range
 from raftkv.etcd.api.status import GrpcError, StatusCode, to_grpc_error
@@ -208,7 +215,7 @@ class _WatchStream:
             earliest = database.etcd.get_changes_at_compaction(*span) if 0 < first == compacted else None
             after = max(0, first - (earliest is None)) if first else None
             opened = database.watch(*span, after)
-        except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimit) as error:
+        except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimitExceeded) as error:
             call.record_audit_and_stats(to_grpc_error(error))
             return await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_text))
         call.record_audit_and_stats()

@@ -8,14 +8,14 @@ from contextlib import ExitStack
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from raftkv.client.http.tls import Tls
-from raftkv.errors import NotInstalled, install_advice
+from raftkv.client.http.tls import TlsContextLoader
+from raftkv.errors import NotInstalled, format_install_hint
 from raftkv.etcd.importing.errors import EtcdSourceError
 
 try:
     import ngh2
 except ImportError:
-    raise NotInstalled(f"Reading a running etcd needs gRPC. {install_advice('etcd')}") from None
+    raise NotInstalled(f"Reading a running etcd needs gRPC. {format_install_hint('etcd')}") from None
 
 # A call fails after this time without any data.
 _TIMEOUT_S = 10.0
@@ -26,7 +26,7 @@ _READ_BYTES = 256 << 10
 _PREFIX_BYTES = 5
 
 
-def call_grpc(url: str, tls: Tls, path: str, request: bytes, token: str) -> Iterator[bytes]:
+def call_grpc(url: str, tls: TlsContextLoader, path: str, request: bytes, token: str) -> Iterator[bytes]:
     """Makes a call, and yields the encoded responses as they arrive.
 
     Raises ``EtcdSourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
@@ -45,7 +45,7 @@ def call_grpc(url: str, tls: Tls, path: str, request: bytes, token: str) -> Iter
         connection = stack.enter_context(socket.create_connection(address, _TIMEOUT_S))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if target.scheme == "https":
-            context = tls.context()
+            context = tls.get_context()
             context.set_alpn_protocols(["h2"])
             connection = stack.enter_context(context.wrap_socket(connection, server_hostname=target.hostname))
         yield from _iter_responses(url, _iter_http2_events(connection, http2))

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
-from raftkv.client.http.tls import Tls, TlsSettings
+from raftkv.client.http.tls import TlsContextLoader, TlsSettings
 from raftkv.etcd.formats.messages import POOL, Fields, Message, ProtobufCodec
 from raftkv.etcd.formats.snapshot_file import KeyVersion, key_value_to_row
 from raftkv.etcd.importing.errors import EtcdSourceError, ImportFailed
@@ -25,7 +25,7 @@ class EtcdSource:
     def __init__(self, urls: Sequence[str], tls: TlsSettings, user: str, password: str) -> None:
         self._urls = list(urls)
         self._tls_settings = tls
-        self._tls = Tls(tls)
+        self._tls = TlsContextLoader(tls)
         self._credentials = {"name": user, "password": password} if user else None
         self._token = ""
         self._cluster_id = 0

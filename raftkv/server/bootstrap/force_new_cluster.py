@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.startup import restore_machine
 from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KeysOnlyMachine
 from raftkv.state_machine.engine.machine import KvMachine
@@ -44,14 +44,14 @@ class SurvivingNodeState:
 def read_surviving_node(
     files: FileSystem, directory: Path, *, allow_shortened_log: bool = False
 ) -> SurvivingNodeState:
-    """Read a data directory that the caller has locked. Raises ``StartError``: 65 for damage, 73 or 74,
+    """Read a data directory that the caller has locked. Raises ``FatalNodeError``: 65 for damage, 73 or 74,
     and 78 for a cluster with a state machine of its own. With ``allow_shortened_log``, a log that has lost
     its end doesn't count as damaged.
     """
     try:
         return _replay_data_dir(files, directory, allow_shortened_log)
     except CustomStateUnsupported:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: this cluster has a state machine of its own, and recoveries only support keys. "
             "Nothing was changed",
             EXIT_CONFIG,
@@ -62,7 +62,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     identity = read_identity(files, directory)
     if identity is None or not identity.cluster_id:
         what = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
-        raise StartError(f"{directory}: {what}", EXIT_CORRUPT)
+        raise FatalNodeError(f"{directory}: {what}", EXIT_CORRUPT)
     owner = identity.owner
     if allow_shortened_log:
         recovery = recover(files, directory, owner)
@@ -71,7 +71,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     snapshots = SnapshotStore(files, directory, owner)
     log = recovery.log
     if log.is_repairing:
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: this node has lost entries to damage, and hasn't got them back yet. Nothing was "
             "changed. Recover from another node, or restore a backup",
             EXIT_CORRUPT,

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from raftkv.base.logs import get_logger
 from raftkv.config import Config
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError, one_line
+from raftkv.errors import FatalNodeError, format_one_line
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
@@ -62,7 +62,7 @@ class BootstrapPhase(Protocol):
         ...
 
 
-class ClusterExistsError(StartError):
+class ClusterExistsError(FatalNodeError):
     """The cluster exists already, and doesn't accept this node as an initial member."""
 
     def __init__(self, answer: BootstrapRejected, own: InitialMember, former_ids: Sequence[str] = ()) -> None:
@@ -242,7 +242,7 @@ class ClusterBootstrap:
         try:
             return decode_bootstrap_message(await self._send_request(self._addresses[node], question))
         except (OSError, ValueError) as error:
-            return one_line(error)
+            return format_one_line(error)
 
     async def _create_cluster(self) -> NodeIdentity:
         min_revision = self._min_revision

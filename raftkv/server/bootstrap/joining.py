@@ -20,7 +20,7 @@ import msgspec
 from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError, one_line
+from raftkv.errors import FatalNodeError, format_one_line
 from raftkv.server.bootstrap.discovery import ClusterDiscovery
 from raftkv.server.bootstrap.initial_members import BootstrapPhase, ClusterBootstrap, ClusterExistsError
 from raftkv.server.bootstrap.rules import RestorePoint
@@ -51,7 +51,7 @@ async def join_or_bootstrap(
     on_waiting: Callable[[BootstrapPhase], None] = lambda bootstrap: None,
 ) -> NodeIdentity:
     """Return the identity of the data directory (locked by the caller) once it belongs to a cluster.
-    ``on_waiting`` is called when the node waits for other initial members. Raises ``StartError``.
+    ``on_waiting`` is called when the node waits for other initial members. Raises ``FatalNodeError``.
     """
     check_no_conflict(files, config.data_dir)
     identity = load_or_create_identity(files, config.data_dir, config.node_id)
@@ -171,7 +171,7 @@ async def _discover_cluster(
         try:
             cluster_id, members = parse_cluster_response(await others.fetch_cluster(url))
         except (OSError, ValueError) as error:
-            reason = one_line(error)
+            reason = format_one_line(error)
             if logged is not None and logged.get(url) != reason:
                 logger.warning("Can't reach the cluster to join, retrying", url=url, reason=reason)
                 logged[url] = reason
@@ -192,7 +192,7 @@ def parse_cluster_response(raw: bytes) -> tuple[str, dict[NodeId, str]]:
         FileOwner(cluster_id, NodeId("any"))
         for node, address in found.items():
             Address.parse(address, f"the address of {node}")
-    except (KeyError, TypeError, AttributeError, RecursionError, StartError) as error:
+    except (KeyError, TypeError, AttributeError, RecursionError, FatalNodeError) as error:
         raise ValueError(f"the response is not from a raftkv node: {error!r}") from None
     if not found:
         raise ValueError("it knows no members; it may be waiting to be added itself")

@@ -25,7 +25,7 @@ import msgspec
 from raftkv.base.logs import get_logger
 from raftkv.config import Config
 from raftkv.consensus.lineage import MAX_REPLACED_IDS
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import ClusterDiscovery
 from raftkv.server.bootstrap.initial_members import BootstrapPhase, ClusterExistsError, RestorePointMismatch
@@ -103,7 +103,7 @@ async def restore_or_join(
 
 async def restore_in_subprocess(config: Config, directory: Path, moment: str) -> str:
     """Fill ``directory`` from the backup at ``moment``; "" means its end. Returns the restored moment, or ""
-    if the backup has only one. Raises ``StartError``: 73 if the disk is full, else 66.
+    if the backup has only one. Raises ``FatalNodeError``: 73 if the disk is full, else 66.
 
     It runs ``raftkv restore``, because a process can be stopped at any time, and returns all its memory.
     """
@@ -168,8 +168,8 @@ async def _run_python_module(module: str, *arguments: str) -> bytes:
     return output
 
 
-def _restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> StartError:
-    return StartError(
+def _restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> FatalNodeError:
+    return FatalNodeError(
         f"the backup can't be restored, so this node doesn't start. Its data wasn't changed. {reason}",
         exit_code,
     )

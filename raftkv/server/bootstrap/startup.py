@@ -24,7 +24,7 @@ from raftkv.consensus.types import (
     Membership,
     SnapshotMeta,
 )
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.environment import NodeEnvironment
 from raftkv.state_machine.engine.custom_chunks import StateMachineMismatch
 from raftkv.state_machine.engine.machine import KvMachine
@@ -91,7 +91,7 @@ def load_startup_state(
     config: Config, files: FileSystem, identity: NodeIdentity, machine: KvMachine | None = None
 ) -> StartupState:
     """Recover the data directory, which the caller has locked, into ``machine``, which must be empty. This
-    takes seconds for a million keys, so don't block an event loop. Raises ``StartError`` or
+    takes seconds for a million keys, so don't block an event loop. Raises ``FatalNodeError`` or
     ``CustomMachineError``.
     """
     directory = config.data_dir
@@ -100,7 +100,7 @@ def load_startup_state(
         not parse_segment_names(files.list_directory(directory))
         and try_read_manifest(files, directory, owner)[0] is None
     ):
-        raise StartError(
+        raise FatalNodeError(
             f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "
             f"{replace_member_advice(owner.node_id)}",
             EXIT_CORRUPT,
@@ -142,7 +142,7 @@ def load_startup_state(
     number = registered.number if registered and registered.directory == identity.directory else 0
     try:
         identity = record_incarnation(files, directory, identity, opened.wal.incarnation, number)
-    except StartError:
+    except FatalNodeError:
         opened.wal.close()
         raise
     return StartupState(
@@ -242,7 +242,7 @@ def restore_machine(
                 offset = reader.offset
             restoring.finish()
         except StateMachineMismatch as error:
-            raise StartError(f"{reader.path}: {error}. The data is intact", EXIT_CONFIG) from error
+            raise FatalNodeError(f"{reader.path}: {error}. The data is intact", EXIT_CONFIG) from error
         except UnknownSnapshotVersion as error:
             raise newer_format_error(reader.path, offset, str(error)) from error
         except ValueError as error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv.base.logs import get_logger
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.environment import NodeContext
 from raftkv.storage.cluster_conflict import record_conflict
 from raftkv.storage.files import FileSystem
@@ -23,7 +23,7 @@ class ClusterConflictMonitor:
         self,
         core: NodeContext,
         files: FileSystem,
-        on_conflict: Callable[[StartError], None],
+        on_conflict: Callable[[FatalNodeError], None],
         *,
         is_first_start: bool,
     ) -> None:

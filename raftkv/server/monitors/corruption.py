@@ -13,7 +13,7 @@ from pathlib import Path
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import Index
 from raftkv.database.status import ScrubStatus
-from raftkv.errors import SnapshotFailed, StartError
+from raftkv.errors import FatalNodeError, SnapshotFailed
 from raftkv.server.bootstrap.startup import StartupState
 from raftkv.server.environment import IoThread, NodeContext
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
@@ -83,7 +83,7 @@ class CorruptionMonitor:
                 await self._scrub()
                 if self._corrupt_paths:
                     await self._replace_corrupt_files()
-            except (StartError, SnapshotFailed) as error:
+            except (FatalNodeError, SnapshotFailed) as error:
                 logger.error("Scrubbing failed, retrying", reason=str(error))
 
     async def _wait_for_repair(self) -> None:
@@ -103,7 +103,7 @@ class CorruptionMonitor:
         try:
             await self._worker.run(lambda: remove_replaced_segments(self._files, self._directory))
             self._has_replaced_log = False
-        except StartError as error:
+        except FatalNodeError as error:
             logger.error("Can't remove the damaged log", reason=str(error))
 
     async def _scrub(self) -> None:
@@ -127,7 +127,7 @@ class CorruptionMonitor:
             logger.error("A file is damaged, replacing it. Check the disk", where=finding.problem)
 
     async def _replace_corrupt_files(self) -> None:
-        """Replace the damaged files. Raises ``StartError`` or ``SnapshotFailed``."""
+        """Replace the damaged files. Raises ``FatalNodeError`` or ``SnapshotFailed``."""
         files = self._files
         directory = self._directory
         paths = sorted(self._corrupt_paths)

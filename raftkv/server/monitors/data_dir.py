@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from raftkv.base.logs import get_logger
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.environment import IoThread, NodeContext
 from raftkv.storage.datadir import renew_data_dir_lock
 from raftkv.storage.files import FileLock
@@ -36,7 +36,7 @@ class DataDirMonitor:
                 await self._worker.run(self._check_wal_and_lock)
             except OSError as error:
                 logger.warning("Can't check the data directory, retrying", reason=str(error))
-            except StartError as error:
+            except FatalNodeError as error:
                 self._driver.fail(error)
                 return
 

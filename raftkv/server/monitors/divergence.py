@@ -17,7 +17,7 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import ChecksumReport
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 
@@ -70,7 +70,7 @@ class DivergenceMonitor:
     found, or is None. It stays while the nodes that it names are members.
     """
 
-    def __init__(self, core: NodeContext, on_diverged: Callable[[StartError], None]) -> None:
+    def __init__(self, core: NodeContext, on_diverged: Callable[[FatalNodeError], None]) -> None:
         self._node = core.replica.node
         self._machine = core.machine
         self._on_diverged = on_diverged
@@ -115,7 +115,7 @@ class DivergenceMonitor:
         if found.opposing_count >= needed:
             if self._is_divergence_confirmed:
                 self._on_diverged(
-                    StartError(
+                    FatalNodeError(
                         f"{what}, and a majority of the members agrees that {me} is wrong. Keep a copy of "
                         "its data directory, report this problem, and replace the node: "
                         f"raftkv member replace {me} NEW_ID HOST:PORT",

@@ -18,7 +18,7 @@ from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId, Run
 from raftkv.database.status import MembershipReport
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.storage.identity import replace_member_advice
@@ -66,7 +66,7 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
 
 class RejectionMonitor:
     def __init__(
-        self, core: NodeContext, on_rejected: Callable[[StartError], None], on_removed: Callable[[], None]
+        self, core: NodeContext, on_rejected: Callable[[FatalNodeError], None], on_removed: Callable[[], None]
     ) -> None:
         """At most one callback is called, once: ``on_rejected`` if a majority rejects this node, or
         ``on_removed`` if it was removed while it was down.
@@ -130,7 +130,7 @@ class RejectionMonitor:
             then = (
                 f"If that process is running, it is the member: don't start this one again. Otherwise: {then}"
             )
-        self._on_rejected(StartError(f"{text}. {then}", EXIT_CORRUPT))
+        self._on_rejected(FatalNodeError(f"{text}. {then}", EXIT_CORRUPT))
         return True
 
     def _stop_if_removed(self) -> bool:

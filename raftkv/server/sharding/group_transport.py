@@ -35,15 +35,15 @@ from raftkv.base.cluster_id import (
     SENDER_HEADER,
     WRONG_CLUSTER_STATUS,
 )
-from raftkv.client.errors import MAYBE_DONE
+from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE
 from raftkv.client.http.credentials import HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
-from raftkv.client.http.transport import NoReply, NotSent, Response, Stale
-from raftkv.client.requests import Reply, read_error
+from raftkv.client.http.transport import IdleConnectionClosed, NoResponse, RequestNotSent, StreamingResponse
+from raftkv.client.requests import BufferedResponse, parse_error
 from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import (
-    KeyReleased,
+    IdempotencyKeyReleased,
     NoQuorum,
     Outcome,
     Overloaded,
@@ -130,7 +130,7 @@ class HttpGroupTransport:
         self._nodes: dict[tuple[str, GroupIdentity | None], _RemoteNode] = {}
 
     def has_credentials(self) -> bool:
-        return self._has_certificate or bool(self._credentials.headers())
+        return self._has_certificate or bool(self._credentials.get_headers())
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupRpcChannel:
         return _HttpGroupApi(self, self._credentials, urls, identity)
@@ -139,9 +139,9 @@ class HttpGroupTransport:
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
     ) -> GroupResponse:
         is_call = FORWARDED_HEADER not in request.headers
-        if not is_call and (own := self._credentials.headers()):
+        if not is_call and (own := self._credentials.get_headers()):
             # Send all tokens, because the other node may know only one of them.
-            known = (own, *self._credentials.alternatives())
+            known = (own, *self._credentials.iter_fallback_headers())
             tokens = dict.fromkeys(each[AUTHORIZATION].partition(" ")[2] for each in known)
             request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: " ".join(tokens)})
         connections = self._rpc_pool if is_call else self._forwarding_pool
@@ -159,18 +159,20 @@ class HttpGroupTransport:
             untried.remove(node)
             try:
                 answer = await self._send_to_node(node, untried, connections, request, deadline)
-            except NotSent as error:
+            except RequestNotSent as error:
                 node.record_failure(error)
                 continue
             except Overloaded as error:
                 raise unknown or error from None
-            except NoReply as error:
-                if isinstance(error, Stale):
+            except NoResponse as error:
+                if isinstance(error, IdleConnectionClosed):
                     # Only the connection has failed, so the node keeps its turn.
                     untried.insert(0, node)
                 else:
                     node.record_failure(error)
-                failure: RaftkvError = TimedOut(f"{node.url}: {error}. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)
+                failure: RaftkvError = TimedOut(
+                    f"{node.url}: {error}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN
+                )
             else:
                 if answer.error is not None and answer.error.outcome is Outcome.APPLIED:
                     return answer
@@ -210,7 +212,7 @@ class HttpGroupTransport:
         request: ForwardedRequest,
         deadline: float,
     ) -> GroupResponse:
-        """Send ``request`` to ``node``, and return its answer. Raises ``NotSent``, ``NoReply`` and
+        """Send ``request`` to ``node``, and return its answer. Raises ``RequestNotSent``, ``NoResponse`` and
         ``Overloaded``.
         """
         left_s = deadline - _now()
@@ -228,7 +230,7 @@ class HttpGroupTransport:
                     watching = asyncio.create_task(self._abort_if_hung(node, others, given_up))
                 response = await self._send_and_verify_responder(node, connections, sent, head_s)
         except TimeoutError:
-            raise NoReply("the node doesn't answer health checks") from None
+            raise NoResponse("the node doesn't answer health checks") from None
         finally:
             if watching is not None:
                 watching.cancel()
@@ -238,7 +240,7 @@ class HttpGroupTransport:
             return GroupResponse(status, headers, _stream_body(node, request, response), response.close)
         with closing(response):
             body = await response.read()
-        error = read_error(Reply(node.url, status, headers, body))
+        error = parse_error(BufferedResponse(node.url, status, headers, body))
 
         # The response to a HEAD request has no body, so only its header says that the shard has moved.
         if not body and MOVED_HEADER in headers:
@@ -247,7 +249,7 @@ class HttpGroupTransport:
 
     async def _send_and_verify_responder(
         self, node: _RemoteNode, connections: GroupConnectionPool, request: ForwardedRequest, head_s: float
-    ) -> Response:
+    ) -> StreamingResponse:
         """Send ``request``, and return the response if it comes from the node's group. Raises the same errors
         as ``GroupConnectionPool.send_request``.
         """
@@ -264,8 +266,8 @@ class HttpGroupTransport:
 
         # The request may have been applied, because the response may be from a proxy that has passed it on.
         if responder is None:
-            raise NoReply(f"the response (status {response.status}) isn't from a raftkv node")
-        failure = NotSent if response.status == WRONG_CLUSTER_STATUS else NoReply
+            raise NoResponse(f"the response (status {response.status}) isn't from a raftkv node")
+        failure = RequestNotSent if response.status == WRONG_CLUSTER_STATUS else NoResponse
         raise failure(f"the node belongs to another cluster ({responder.incarnation})")
 
     # -- health checks -------------------------------------------------------------------------------------
@@ -304,13 +306,13 @@ class HttpGroupTransport:
         try:
             response = None
             while response is None:
-                with suppress(Stale):
+                with suppress(IdleConnectionClosed):
                     response = await self._send_and_verify_responder(
                         node, self._health_check_pool, _HEALTH_CHECK, _CHECK_TIMEOUT_S
                     )
             with closing(response):
                 await response.read()
-        except (NotSent, NoReply, Overloaded) as error:
+        except (RequestNotSent, NoResponse, Overloaded) as error:
             node.record_failure(error)
         finally:
             node.health_check = None
@@ -341,7 +343,7 @@ class _HttpGroupApi:
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         body = bytes(msgpack.packb((method, *arguments)))
         deadline = min(deadline, _now() + _MAX_CALL_S)
-        for credentials in chain([self.credentials.headers()], self.credentials.alternatives()):
+        for credentials in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
             # The call is repeatable, because the steps of a move tolerate being made twice.
             request = ForwardedRequest(
                 "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **credentials}, body, is_idempotent=True
@@ -359,7 +361,7 @@ def _is_definitive_response(answer: GroupResponse) -> bool:
 
     A key that was released may have been applied before. A copy of the client's process can release it.
     """
-    is_released = isinstance(answer.error, KeyReleased)
+    is_released = isinstance(answer.error, IdempotencyKeyReleased)
     return answer.status < 500 and answer.status not in _RETRYABLE_STATUSES and not is_released
 
 
@@ -378,12 +380,12 @@ def _parse_responder(headers: Mapping[str, str]) -> GroupIdentity | None:
 
 
 async def _stream_body(
-    node: _RemoteNode, request: ForwardedRequest, response: Response
+    node: _RemoteNode, request: ForwardedRequest, response: StreamingResponse
 ) -> AsyncIterator[bytes]:
     try:
-        async for piece in response.pieces:
+        async for piece in response.chunks:
             yield piece
-    except NoReply as error:
+    except NoResponse as error:
         node.record_failure(error)
         outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
         raise TimedOut(f"{node.url}: {error}", outcome=outcome) from None

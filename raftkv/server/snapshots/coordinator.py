@@ -18,7 +18,7 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.database.status import LogStatus
-from raftkv.errors import SnapshotFailed, StartError
+from raftkv.errors import FatalNodeError, SnapshotFailed
 from raftkv.server.bootstrap.startup import StartupState
 from raftkv.server.environment import IoThread, NodeContext
 from raftkv.server.snapshots.compaction import LogCompactor
@@ -144,7 +144,7 @@ class SnapshotCoordinator:
         try:
             if self.policy.is_low_on_space:
                 # An error means that the newest snapshot is corrupt, so a new one is needed anyway.
-                with suppress(StartError):
+                with suppress(FatalNodeError):
                     await self._verify_newest_and_prune()
             snapshot = await self.exporter.export()
             self.policy.subtract_growth(grown_bytes, grown_entries)
@@ -153,7 +153,7 @@ class SnapshotCoordinator:
         except asyncio.CancelledError:
             logger.info("Snapshot canceled")
             raise
-        except (StartError, SnapshotFailed) as error:
+        except (FatalNodeError, SnapshotFailed) as error:
             self.policy.schedule_retry()
             logger.error("Snapshot failed: the log grows until the next one", reason=str(error))
             return SnapshotFailed(f"no snapshot could be written: {error}")
@@ -192,7 +192,7 @@ class SnapshotCoordinator:
             self.policy.schedule_next(snapshot.size_bytes)
 
     async def record_and_prune(self, snapshot: DurableSnapshot) -> None:
-        """Record ``snapshot``, compact the log, and delete obsolete files. Raises ``StartError`` if the disk
+        """Record ``snapshot``, compact the log, and delete obsolete files. Raises ``FatalNodeError`` if the disk
         fails, which loses no data.
         """
         self.record_snapshot(snapshot)
@@ -201,7 +201,7 @@ class SnapshotCoordinator:
 
     async def reclaim_disk_space(self) -> None:
         """Delete the files that the newest snapshot replaces, unless a snapshot is being taken. Raises
-        ``StartError`` if the newest snapshot is corrupt, or the disk fails.
+        ``FatalNodeError`` if the newest snapshot is corrupt, or the disk fails.
         """
         if self._task is None:
             await self._verify_newest_and_prune()
@@ -229,7 +229,7 @@ class SnapshotCoordinator:
 
     async def replace_log_with_snapshot(self) -> None:
         """Take a snapshot, and remove all log files that it covers, because one is corrupt. Raises
-        ``SnapshotFailed``, or ``StartError`` if the snapshot is corrupt, too.
+        ``SnapshotFailed``, or ``FatalNodeError`` if the snapshot is corrupt, too.
         """
         meta = (await self.take_snapshot()).meta
         await self._worker.run(lambda: self.files.verify(meta))
@@ -241,7 +241,7 @@ class SnapshotCoordinator:
             self.newest = NO_DURABLE_SNAPSHOT
         try:
             await self._worker.run(lambda: self.files.quarantine(path))
-        except StartError as error:
+        except FatalNodeError as error:
             logger.error("Can't rename a damaged snapshot", reason=str(error))
 
     @property
@@ -258,7 +258,7 @@ class SnapshotCoordinator:
         self._core.disk.discard_before(index)
 
     async def remove_discarded_snapshots(self) -> None:
-        """Remove the snapshots from before ``discard_log``. Raises ``StartError``."""
+        """Remove the snapshots from before ``discard_log``. Raises ``FatalNodeError``."""
         if self.is_log_discarded and not self.is_writing:
             await self._worker.run(self.files.remove_all)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from raftkv.client.http.idempotency import WriteKeys
+from raftkv.client.http.idempotency import IdempotencyKeyGenerator
 from raftkv.sim.world.plan import Plan
 from raftkv.sim.world.world import World
 from raftkv.state_machine.commands.commands import (
@@ -108,10 +108,10 @@ class CommandGenerator:
         # This counter makes values and keys unique.
         self._count = 0
 
-    def _new_program(self) -> WriteKeys:
+    def _new_program(self) -> IdempotencyKeyGenerator:
         """Returns the keys of a program that keeps its id, and skips no numbers."""
         client = self._world.random.randbytes(16).hex()
-        return WriteKeys(lambda: client, draw_gap=lambda: 0, now_s=lambda: 0.0)
+        return IdempotencyKeyGenerator(lambda: client, draw_gap=lambda: 0, now_s=lambda: 0.0)
 
     def draw(self, floor: int, known: dict[bytes, int]) -> Command:
         """Returns a new command, a retry or a late copy.
@@ -161,7 +161,7 @@ class CommandGenerator:
             if random.random() < 0.05:
                 # The program acts as if it had ended, and another program had begun.
                 self._programs[at] = self._new_program()
-            write = self._programs[at].one()
+            write = self._programs[at].allocate_key()
             key = command.idempotency_key = write.__enter__()
             command.release = partial(write.__exit__, None, None, None)
         elif users and random.random() < 0.2:

@@ -18,8 +18,8 @@ import msgspec
 
 from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.base.timestamps import format_rfc3339
-from raftkv.client.http.transport import target_of
-from raftkv.client.requests import Query, Request, read_error
+from raftkv.client.http.transport import build_request_target
+from raftkv.client.requests import QueryParams, Request, parse_error
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import NotFound, RaftkvError
 from raftkv.sim.history.groups import HistoryClusters
@@ -87,13 +87,13 @@ class HistoryClients:
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         encoded = None if body is None else msgspec.json.encode(body)
         request = Request(method, path, _query_of(query), headers, encoded)
-        target = target_of(request)
+        target = build_request_target(request)
         try:
             reply = await exchange(server, request, _TIMEOUT_S)
             if reply.status == _INTERNAL_ERROR:
                 raise InvariantBroken(f"{server.name} fails at {method} {target}: {reply.body!r}")
             if reply.status >= 400:
-                raise read_error(reply)
+                raise parse_error(reply)
         except RaftkvError as error:
             self.outcomes[error.code] += 1
             self._world.note(f"{server.name} {method} {target}: {error.code}: {error.detail}")
@@ -253,9 +253,9 @@ class HistoryClients:
         asked_ms = self._world.now_ms
         query = _query_of({"key": key, "from": first.revision, "prev": "true"})
         request = Request("GET", "/v1/watch", query, {"Accept": "application/x-ndjson"})
-        self._world.note(f"{server.name} GET {target_of(request)}")
+        self._world.note(f"{server.name} GET {build_request_target(request)}")
         if (reply := await listen(server, request, _WATCH_S)).status >= 400:
-            raise read_error(reply)
+            raise parse_error(reply)
         events = [
             Event(each["revision"], _shown(each["prev"]), _shown(each if "value" in each else None))
             for each in map(msgspec.json.decode, reply.body.splitlines())
@@ -294,7 +294,7 @@ class HistoryClients:
         self._world.probes["key purged"] += 1
 
 
-def _query_of(values: Document) -> Query:
+def _query_of(values: Document) -> QueryParams:
     return tuple((name, value if isinstance(value, bytes) else str(value)) for name, value in values.items())
 
 

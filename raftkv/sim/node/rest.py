@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 
 from raftkv.api import RestServer
-from raftkv.client.http.transport import NoReply, NotSent, Response, SendProgress
-from raftkv.client.requests import Reply, Request
+from raftkv.client.http.transport import NoResponse, RequestNotSent, SendProgress, StreamingResponse
+from raftkv.client.requests import BufferedResponse, Request
 from raftkv.config import Config
 from raftkv.database import NodeDatabase
 from raftkv.errors import NoQuorum, Outcome, TimedOut
@@ -39,7 +39,7 @@ class RestFrontEnd(SimFrontEnd):
         self._listeners.pop(self._host, None)
 
 
-async def exchange(server: SimServer, request: Request, timeout_s: float) -> Reply:
+async def exchange(server: SimServer, request: Request, timeout_s: float) -> BufferedResponse:
     """Sends a request once, and returns the response. The running loop must be a ``NetworkLoop``.
 
     Raises ``NoQuorum`` if the server is down, and ``TimedOut`` if there is no complete response.
@@ -47,25 +47,25 @@ async def exchange(server: SimServer, request: Request, timeout_s: float) -> Rep
     query = (*request.query, ("timeout", f"{round(timeout_s * 1000)}ms"))
     async with _response(server, request._replace(query=query), timeout_s + _LATE_S) as response:
         body = await response.read()
-    return Reply(server.name, response.status, response.headers, body)
+    return BufferedResponse(server.name, response.status, response.headers, body)
 
 
-async def listen(server: SimServer, request: Request, for_s: float) -> Reply:
+async def listen(server: SimServer, request: Request, for_s: float) -> BufferedResponse:
     """Returns the part of a stream that arrives within ``for_s``, or until its connection breaks.
 
     Raises the same errors as ``exchange`` if the stream doesn't begin.
     """
     pieces = []
     async with _response(server, request, 2 * for_s) as response:
-        with suppress(NoReply, TimeoutError):
+        with suppress(NoResponse, TimeoutError):
             async with asyncio.timeout(for_s):
-                async for piece in response.pieces:
+                async for piece in response.chunks:
                     pieces.append(piece)
-    return Reply(server.name, response.status, response.headers, b"".join(pieces))
+    return BufferedResponse(server.name, response.status, response.headers, b"".join(pieces))
 
 
 @asynccontextmanager
-async def _response(server: SimServer, request: Request, within_s: float) -> AsyncIterator[Response]:
+async def _response(server: SimServer, request: Request, within_s: float) -> AsyncIterator[StreamingResponse]:
     """Sends a request on a connection of its own. The whole block must end ``within_s``."""
     url = f"http://{server.context.client_host(server.name)}:2"
     try:
@@ -73,7 +73,7 @@ async def _response(server: SimServer, request: Request, within_s: float) -> Asy
             sent = request._replace(repeatable=False)
             with closing(await SimulatedTransport().send(sent, url, None, SendProgress())) as response:
                 yield response
-    except NotSent:
+    except RequestNotSent:
         raise NoQuorum(f"{server.name} is down") from None
-    except (NoReply, TimeoutError):
+    except (NoResponse, TimeoutError):
         raise TimedOut(f"{server.name} doesn't answer", outcome=Outcome.UNKNOWN) from None

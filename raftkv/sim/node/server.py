@@ -21,7 +21,7 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import InvariantBroken, MembershipChange, NodeId, Promote, SnapshotMeta
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.locator import GroupTransport
-from raftkv.errors import RaftkvError, StartError
+from raftkv.errors import FatalNodeError, RaftkvError
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap.initial_members import BootstrapPhase
 from raftkv.server.bootstrap.joining import join_or_bootstrap
@@ -189,7 +189,7 @@ class SimServer:
         plan = self.context.plan
         try:
             identity = await join_or_bootstrap(config, self.files, nullcontext(SimDiscovery(self)))
-        except StartError as error:
+        except FatalNodeError as error:
             self._check_not_admitted(error)
             raise
         if self.durable.is_blank:
@@ -211,7 +211,7 @@ class SimServer:
         await self.node.run()
         return self.node.must_rejoin
 
-    def _check_not_admitted(self, error: StartError) -> None:
+    def _check_not_admitted(self, error: FatalNodeError) -> None:
         if error.exit_code in BAD_DISK:
             self.context.world.probes["start failed on a bad disk"] += 1
         elif self.is_replaced or self.context.may_be_rejected(self.name):
@@ -240,7 +240,7 @@ class SimServer:
         except PowerCut:
             self.durable.start_interrupted(self.files.list_directory(DIRECTORY), damage)
             raise
-        except StartError as error:
+        except FatalNodeError as error:
             is_damaged = error.exit_code == EXIT_CORRUPT
             if error.exit_code not in BAD_DISK and (can_start or not is_damaged):
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
@@ -269,7 +269,7 @@ class SimServer:
             end: Callback = self._lose_power
         elif error is None:
             end = partial(self._end, "stops", None)
-        elif isinstance(error, StartError):
+        elif isinstance(error, FatalNodeError):
             if self.node is not None and error.exit_code in BAD_DISK:
                 self.context.world.probes["disk failure stopped a node"] += 1
             end = partial(self._end, f"stops: {error}", None)

@@ -123,11 +123,13 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
 
 
 async def _attempts(loop: ProgramLoop, method: Method, call: RetryingCall[Any]) -> Any:
-    """Observes a call's attempts. Each error passes here, also that of a call on a WebSocket."""
+    """Observes a call's attempts. Each error passes here, also that of a call on a WebSocketProtocol."""
     try:
         return await method(call)
     except RaftkvError as error:
-        if error.outcome is Outcome.NOT_APPLIED and (key := parse_numbered_key(call._request.key or "")):
+        if error.outcome is Outcome.NOT_APPLIED and (
+            key := parse_numbered_key(call._request.idempotency_key or "")
+        ):
             run_of(loop).outcomes.denied(key, loop.name, error)
         raise
 

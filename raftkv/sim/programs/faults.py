@@ -296,7 +296,7 @@ class ProgramFaults:
         idle_s = random.choice(_IDLE_S)
         manner = random.choice(tuple(_PROXIES))
 
-        # The proxy that answers is like nginx, which by default lets no WebSocket through.
+        # The proxy that answers is like nginx, which by default lets no WebSocketProtocol through.
         passes_upgrade = manner != "answers"
         self._run.sockets.proxy = Proxy(self._run.processes, idle_s * 1000, manner, passes_upgrade)
         self._world.tell("", f"A proxy {_PROXIES[manner]} connections that are idle for {idle_s} s")

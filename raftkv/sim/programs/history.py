@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 
 from raftkv.client import operations, results
-from raftkv.client.encoding import data_bytes, key_bytes
+from raftkv.client.encoding import encode_key, encode_value
 from raftkv.database import prefix_end
 from raftkv.errors import ConditionFailed, Outcome, RaftkvError
 from raftkv.sim.world.world import World
@@ -84,14 +84,14 @@ def _ranges(parts: Iterable[object]) -> Iterator[Range]:
             case operations.Get():
                 pass
             case operations.DeleteRange(prefix=str() | bytes() as prefix):
-                yield key_bytes(prefix), prefix_end(key_bytes(prefix))
+                yield encode_key(prefix), prefix_end(encode_key(prefix))
             case operations.DeleteRange():
-                yield key_bytes(part.start or b""), None if part.end is None else key_bytes(part.end)
+                yield encode_key(part.start or b""), None if part.end is None else encode_key(part.end)
             case operations.Txn():
                 yield from _ranges((*part.then, *part.otherwise))
             # Any other operation with a key writes that key.
             case object(key=key):
-                yield key_bytes(key), key_bytes(key) + b"\0"
+                yield encode_key(key), encode_key(key) + b"\0"
 
 
 def _action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
@@ -103,11 +103,11 @@ def _action(call: ClientCall) -> history.Get | history.Put | history.Delete | No
         condition = history.Condition(history.ConditionKind.REVISION_IN, (given["if_revision"],))
     match call.method:
         case "get" | "read" if set(given.get("freshness", {}).values()) <= {None, "linearizable"}:
-            return history.Get(key_bytes(given["key"]))
+            return history.Get(encode_key(given["key"]))
         case "put":
-            return history.Put(key_bytes(given["key"]), data_bytes(given["value"]), condition)
+            return history.Put(encode_key(given["key"]), encode_value(given["value"]), condition)
         case "delete":
-            return history.Delete(key_bytes(given["key"]), condition)
+            return history.Delete(encode_key(given["key"]), condition)
         case _:
             return None
 

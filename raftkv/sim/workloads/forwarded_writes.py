@@ -13,7 +13,7 @@ from http import HTTPStatus
 import msgspec
 
 from raftkv.base.cluster_id import FORWARDED_HEADER
-from raftkv.client.requests import Request, read_error
+from raftkv.client.requests import Request, parse_error
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.node.rest import exchange
@@ -66,5 +66,5 @@ class ForwardedWrites:
             raise InvariantBroken(f"{server.name} fails at the write of {key}: {reply.body!r}")
         if reply.status == HTTPStatus.OK:
             self._world.probes["write forwarded"] += FORWARDED_HEADER.lower() in reply.headers
-        elif read_error(reply).outcome is Outcome.NOT_APPLIED:
+        elif parse_error(reply).outcome is Outcome.NOT_APPLIED:
             self._limits[key.encode()] = 0

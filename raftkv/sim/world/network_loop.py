@@ -45,7 +45,7 @@ class NetworkLoop(VirtualLoop):
         return await self.sockets.connect(self, host, protocol_factory())
 
     def client_transport(self) -> SimulatedTransport:
-        """Returns the transport for an HTTP client on this loop (see ``transport.OwnNetwork``)."""
+        """Returns the transport for an HTTP client on this loop (see ``transport.VirtualNetworkLoop``)."""
         return SimulatedTransport()
 
     def kill(self) -> None:

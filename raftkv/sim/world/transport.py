@@ -11,15 +11,15 @@ from collections.abc import AsyncGenerator, Mapping
 from urllib.parse import urlsplit
 
 from raftkv.client.http.transport import (
-    CLOSED,
-    CUT_SHORT,
+    CLOSED_MESSAGE,
     MAX_IDLE_S,
-    Closed,
-    NoReply,
-    Response,
+    TRUNCATED_MESSAGE,
+    ConnectionClosed,
+    NoResponse,
     SendProgress,
-    not_connected,
-    target_of,
+    StreamingResponse,
+    build_request_target,
+    translate_connect_error,
 )
 from raftkv.client.requests import Request
 
@@ -47,7 +47,7 @@ class SimulatedTransport:
 
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
-    ) -> Response:
+    ) -> StreamingResponse:
         idle = self._take_idle(endpoint) if request.repeatable else None
         connection = idle or await self._connect(endpoint)
         progress.is_connected, progress.is_reused = True, idle is not None
@@ -77,7 +77,7 @@ class SimulatedTransport:
             else:
                 connection.transport.abort()
 
-        return Response(status, headers, pieces(), close)
+        return StreamingResponse(status, headers, pieces(), close)
 
     async def close(self) -> None:
         for connection in self._open:
@@ -101,7 +101,7 @@ class SimulatedTransport:
                 lambda: asyncio.StreamReaderProtocol(connection), str(url.hostname), url.port or 80
             )
         except OSError as error:
-            raise not_connected(error) from error
+            raise translate_connect_error(error) from error
         self._open = [each for each in (*self._open, connection) if not each.transport.is_closing()]
         return connection
 
@@ -112,7 +112,7 @@ def _encoded(request: Request, endpoint: str) -> bytes:
     if not request.repeatable:
         headers["Connection"] = "close"
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    return f"{request.method} {target_of(request)} HTTP/1.1\r\n{lines}\r\n".encode() + body
+    return f"{request.method} {build_request_target(request)} HTTP/1.1\r\n{lines}\r\n".encode() + body
 
 
 async def _head(connection: _Connection) -> tuple[int, Mapping[str, str], bool]:
@@ -120,7 +120,7 @@ async def _head(connection: _Connection) -> tuple[int, Mapping[str, str], bool]:
     try:
         head = await connection.readuntil(b"\r\n\r\n")
     except asyncio.IncompleteReadError:
-        raise Closed(CLOSED) from None
+        raise ConnectionClosed(CLOSED_MESSAGE) from None
     first, *lines = head.decode().rstrip().split("\r\n")
     headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
     return int(first.split()[1]), headers, headers.get("connection") != "close"
@@ -140,4 +140,4 @@ async def _body(connection: _Connection, status: int, headers: Mapping[str, str]
             while piece := await connection.read(_PIECE_BYTES):
                 yield piece
     except asyncio.IncompleteReadError:
-        raise NoReply(CUT_SHORT) from None
+        raise NoResponse(TRUNCATED_MESSAGE) from None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol, assert_never, cast
 
 from raftkv.base.addresses import EXIT_CONFIG
-from raftkv.errors import StartError, UpgradeUnfinished
+from raftkv.errors import FatalNodeError, UpgradeUnfinished
 from raftkv.state_machine.commands.commands import (
     AsUser,
     Batch,
@@ -161,7 +161,7 @@ class KvMachine(MachineState):
     def apply(self, time_ms: int, data: bytes) -> ApplyResult | None:
         """Applies a batch without pauses. This is for tools, which have nothing else to do meanwhile.
 
-        Raises ``StartError`` (78) if the batch turns on the features of a newer release.
+        Raises ``FatalNodeError`` (78) if the batch turns on the features of a newer release.
         """
         return run_to_completion(self.apply_in_slices(time_ms, data))
 
@@ -504,7 +504,7 @@ class KvMachine(MachineState):
     def _raise_feature_level(self, level: int) -> Result:
         # Later entries may have commands that this release would skip, so that its state would diverge.
         if level > FEATURE_LEVEL:
-            raise StartError(
+            raise FatalNodeError(
                 f"the cluster uses features of a newer release of raftkv (feature level {level}; this "
                 f"release supports {FEATURE_LEVEL}). Use the newer release. To go back to this one, restore "
                 "a backup from before the upgrade",

@@ -1,4 +1,4 @@
-"""Each WebSocket message is a *frame*: a MessagePack array ``[kind, content]``, defined by a tagged struct.
+"""Each WebSocketProtocol message is a *frame*: a MessagePack array ``[kind, content]``, defined by a tagged struct.
 
 - Anyone who can reach the port can send frames. So decoding any data gives a value or a ``WireError``, and
   uses memory in proportion to the data.
@@ -13,7 +13,7 @@ from typing import TypeVar
 from msgspec import EncodeError
 from msgspec.msgpack import Decoder, Encoder
 
-from raftkv.errors import one_line
+from raftkv.errors import format_one_line
 
 # These are the newest and the oldest supported version.
 PROTOCOL_VERSION = 7
@@ -38,7 +38,7 @@ def encode(value: object, what: str, max_bytes: int) -> bytes:
     try:
         data = _ENCODER.encode(value)
     except (EncodeError, TypeError, ValueError, OverflowError) as error:
-        raise WireError(f"can't encode the {what}: {one_line(error, 200)}") from error
+        raise WireError(f"can't encode the {what}: {format_one_line(error, 200)}") from error
     if len(data) > max_bytes:
         raise _too_large(data, what, max_bytes)
     return data
@@ -52,7 +52,7 @@ def decode(decoder: Decoder[T], data: bytes, what: str, max_bytes: int) -> T:
         return decoder.decode(data)
     except Exception as error:
         # Besides msgspec's own errors, there are those for invalid UTF-8, deep nesting and unhashable keys.
-        raise WireError(f"invalid {what}: {one_line(error, 200)}") from error
+        raise WireError(f"invalid {what}: {format_one_line(error, 200)}") from error
 
 
 def _too_large(data: bytes, what: str, max_bytes: int) -> WireError:

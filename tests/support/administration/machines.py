@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.launcher import PEER_PORT_OFFSET, free_ports, kill_all
+from raftkv.launcher import PEER_PORT_OFFSET, kill_all, reserve_ports
 from tests.support.cluster.harness import Node
 from tests.support.waiting import DEADLINE_S, block_until
 
@@ -93,7 +93,7 @@ class Machines:
 
     def plan(self, group: str, port: int = 0) -> Node:
         """A node with an empty data directory. ``port``: 0 for a new one."""
-        port = port or free_ports(1)[0]
+        port = port or reserve_ports(1)[0]
         data_dir = self.directory / f"{group}-{next(self._numbers)}"
         options = ("--root-token-file", str(self._token_file))
         node = Node("n1", port, port + PEER_PORT_OFFSET, data_dir, options=options, group=group)

@@ -9,7 +9,7 @@ from raftkv.cli import main
 
 if __name__ == "__main__":
     with (
-        patch("raftkv.client.calls.leases._RENEWALS", 3600 / 0.1),
+        patch("raftkv.client.calls.leases._RENEWALS_PER_TTL", 3600 / 0.1),
         patch("raftkv.cli.coordination.child.GRACE_SHARE", 0.3 / 3600),
         patch("raftkv.cli.coordination.child.MARGIN_SHARE", 0.1 / 3600),
     ):

@@ -22,10 +22,10 @@ import pytest
 from raftkv import AsyncClient, Client, Run
 from raftkv.base import threads
 from raftkv.cli.coordination.child import GRACE_SHARE, MARGIN_SHARE
-from raftkv.client.http.loop_transport import LoopTransport
+from raftkv.client.http.loop_transport import PerLoopTransport
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.client.sync.iterators import Steps
-from raftkv.client.sync.runner import Runner
+from raftkv.client.sync.iterators import BlockingIterator
+from raftkv.client.sync.runner import CoroutineRunner
 from tests.support.virtual_time import MemoryLoop, advance
 
 
@@ -40,11 +40,11 @@ def block_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
     """Let ``Client``, ``time.sleep`` and ``time.monotonic`` use ``loop``. Threads of commands run at once."""
 
     def create_runner(runner: Any) -> None:
-        runner.runtime, runner.transport, runner.run = _Runtime(), LoopTransport(), loop.run
+        runner.runtime, runner.transport, runner.run = _Runtime(), PerLoopTransport(), loop.run
 
-    patch.setattr(Runner, "__init__", create_runner)
-    patch.setattr(Runner, "close", lambda runner: loop.run(runner.transport.close()))
-    patch.setattr(sys.modules[Steps.__module__], "ThreadTask", loop.create_task)
+    patch.setattr(CoroutineRunner, "__init__", create_runner)
+    patch.setattr(CoroutineRunner, "close", lambda runner: loop.run(runner.transport.close()))
+    patch.setattr(sys.modules[BlockingIterator.__module__], "ThreadTask", loop.create_task)
     patch.setattr(threads, "Thread", lambda target, daemon: SimpleNamespace(start=target))
     patch.setattr(time, "monotonic", loop.time)
     patch.setattr(time, "clock_gettime", lambda clock: loop.time())

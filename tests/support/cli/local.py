@@ -52,7 +52,7 @@ class Local:
 @contextmanager
 def running(directory: Path, *arguments: str, **environment: str) -> Iterator[Local]:
     # A second group begins ten ports after the first one.
-    first = launcher.free_ports(13 if "--groups" in arguments else 3)[0]
+    first = launcher.reserve_ports(13 if "--groups" in arguments else 3)[0]
     with subprocess.Popen(
         [sys.executable, "-m", __name__, "local", "--port", str(first), *arguments],
         cwd=directory,

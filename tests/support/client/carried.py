@@ -1,21 +1,21 @@
-"""Shows whether a client really uses its WebSockets. It would silently use REST if they didn't work."""
+"""Shows whether a client really uses its WebSocketPool. It would silently use REST if they didn't work."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from raftkv.client.base_client import BaseClient
-from raftkv.client.http.websocket.socket_calls import SentCall
-from raftkv.client.requests import Reply
+from raftkv.client.http.websocket.dispatcher import WebSocketCall
+from raftkv.client.requests import BufferedResponse
 
 
 class CarriedCalls:
-    """Counts the calls of a client that were answered over a WebSocket. Threads may lose some counts."""
+    """Counts the calls of a client that were answered over a WebSocketProtocol. Threads may lose some counts."""
 
     def __init__(self, client: BaseClient) -> None:
         self.count = 0
-        self._send = client._caller.sockets.send
-        vars(client._caller.sockets)["send"] = self._observe
+        self._send = client._executor.sockets.send
+        vars(client._executor.sockets)["send"] = self._observe
 
     def _observe(self, *arguments: Any) -> _CountedCall | None:
         call = self._send(*arguments)
@@ -23,12 +23,12 @@ class CarriedCalls:
 
 
 class _CountedCall:
-    def __init__(self, call: SentCall, carried: CarriedCalls) -> None:
+    def __init__(self, call: WebSocketCall, carried: CarriedCalls) -> None:
         self._call, self._carried = call, carried
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)
 
     def close(self) -> None:
-        self._carried.count += isinstance(self._call.result, Reply)
+        self._carried.count += isinstance(self._call.result, BufferedResponse)
         self._call.close()

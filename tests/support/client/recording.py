@@ -10,11 +10,11 @@ from raftkv.client.requests import Request
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, client: AsyncClient) -> list[str]:
     """The last parts of the paths of the client's calls that begin from now on."""
-    call, names = client._caller.call, list[str]()
+    call, names = client._executor.call, list[str]()
 
     async def recorded(request: Request, *more: Any) -> Any:
         names.append(request.path.rpartition("/")[2])
         return await call(request, *more)
 
-    monkeypatch.setattr(client._caller, "call", recorded)
+    monkeypatch.setattr(client._executor, "call", recorded)
     return names

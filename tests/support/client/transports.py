@@ -9,34 +9,34 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
 
 from raftkv.client.http.aiohttp_transport import AiohttpTransport
-from raftkv.client.http.exchanges import Exchanges
-from raftkv.client.http.tls import CurrentContext
+from raftkv.client.http.session import HttpSession
+from raftkv.client.http.tls import TlsContextProvider
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.client.sync.runner import Runner
+from raftkv.client.sync.runner import CoroutineRunner
 
 Exchange = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
 
 
-def on_aiohttp(tls: CurrentContext = ssl.create_default_context) -> Exchanges:
-    return Exchanges(EventLoopRuntime(), AiohttpTransport(), tls)
+def on_aiohttp(tls: TlsContextProvider = ssl.create_default_context) -> HttpSession:
+    return HttpSession(EventLoopRuntime(), AiohttpTransport(), tls)
 
 
 @asynccontextmanager
 async def kept_open(
-    *, blocks: bool, tls: CurrentContext = ssl.create_default_context
+    *, blocks: bool, tls: TlsContextProvider = ssl.create_default_context
 ) -> AsyncIterator[Exchange]:
     """Sends all requests of the block with one transport. If that ``blocks``, each gets a thread."""
     if not blocks:
         connections = on_aiohttp(tls)
         try:
-            yield connections.exchange
+            yield connections.fetch
         finally:
             await connections.close()
         return
-    with ThreadPoolExecutor(100) as threads, closing(Runner()) as runner:
-        exchanges, loop = Exchanges(runner.runtime, runner.transport, tls), asyncio.get_running_loop()
-        yield lambda *arguments: loop.run_in_executor(threads, runner.run, exchanges.exchange(*arguments))
+    with ThreadPoolExecutor(100) as threads, closing(CoroutineRunner()) as runner:
+        exchanges, loop = HttpSession(runner.runtime, runner.transport, tls), asyncio.get_running_loop()
+        yield lambda *arguments: loop.run_in_executor(threads, runner.run, exchanges.fetch(*arguments))
 
 
 async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.cluster.harness import Cluster, Node, Reply
 
 
 def start_new_node(cluster: Cluster, name: str, by: Node, *options: str) -> Node:
     """Start a node that asks ``by`` for the cluster. It must still be added."""
-    port, peer_port = free_ports(2)
+    port, peer_port = reserve_ports(2)
     path = cluster.directory
     node = Node(name, port, peer_port, path / name, options=options, join=by.url)
     cluster.nodes.append(node)

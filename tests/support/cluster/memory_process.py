@@ -23,7 +23,7 @@ from structlog.typing import EventDict
 from raftkv import cli
 from raftkv.base.logs import redirect_logs
 from raftkv.config import Config
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server import process
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
@@ -86,7 +86,7 @@ class MemoryProcess(VirtualLoop):
             await asyncio.sleep(0)
         try:
             await process._serve(self._config)
-        except StartError as error:
+        except FatalNodeError as error:
             self.print(f"Error: {error}")
             self.returncode = self.returncode or error.exit_code
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
-from raftkv.launcher import PROGRAM, free_ports
+from raftkv.launcher import PROGRAM, reserve_ports
 from tests.support.waiting import DEADLINE_S
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -26,7 +26,7 @@ def chromium() -> Iterator[Browser]:
 @contextmanager
 def playground(*options: str) -> Iterator[str]:
     """The address of its page."""
-    command = [*PROGRAM, "playground", "--no-open", f"--port={free_ports(10)[0]}", *options]
+    command = [*PROGRAM, "playground", "--no-open", f"--port={reserve_ports(10)[0]}", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

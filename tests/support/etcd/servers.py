@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.launcher import PEER_PORT_OFFSET, free_ports
+from raftkv.launcher import PEER_PORT_OFFSET, reserve_ports
 from raftkv.testing import LocalCluster
 from tests.support.virtual_time import MemoryLoop
 from tests.support.waiting import DEADLINE_S, block_until
@@ -107,7 +107,7 @@ class Server:
 
 @contextmanager
 def etcd(directory: Path, version: str = "3.5") -> Iterator[Server]:
-    server = Server(*free_ports(1))
+    server = Server(*reserve_ports(1))
     peer = f"http://127.0.0.1:{server.port + PEER_PORT_OFFSET}"
     options = (
         f"--name=n1 --listen-client-urls={server.url} --advertise-client-urls={server.url} "

@@ -19,7 +19,7 @@ import aiohttp
 import pytest
 
 from raftkv import AsyncClient, Holder
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.cluster.harness import Cluster
 from tests.support.pages import ROOT
 from tests.support.waiting import DEADLINE_S, until
@@ -101,7 +101,7 @@ class Site:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.programs: list[Program] = []
-        self.app_port, self._nginx_port, self.broker_port = free_ports(3)
+        self.app_port, self._nginx_port, self.broker_port = reserve_ports(3)
         self.url = f"http://127.0.0.1:{self._nginx_port}"
         endpoints = ",".join(node.url for node in cluster.nodes)
         self.client = AsyncClient(endpoints, timeout=DEADLINE_S)

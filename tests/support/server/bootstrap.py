@@ -11,7 +11,7 @@ from raftkv.config import Address, Config
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Entry, Index, NodeId
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.initial_members import ClusterBootstrap
 from raftkv.server.bootstrap.rules import (
     InitialMember,
@@ -113,11 +113,11 @@ class Machine:
         return tuple(opened.recovery.log.entries)
 
     @property
-    def failure(self) -> StartError | None:
+    def failure(self) -> FatalNodeError | None:
         if self.task is None or not self.task.done():
             return None
         error = self.task.exception()
-        assert error is None or isinstance(error, StartError)
+        assert error is None or isinstance(error, FatalNodeError)
         return error
 
 

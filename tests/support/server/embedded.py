@@ -10,9 +10,9 @@ from typing import Any
 import aiohttp
 
 from raftkv import AsyncClient, Node, node_config
-from raftkv.client.requests import JSON, Request, json_bytes, json_request
+from raftkv.client.requests import JSON_HEADERS, Request, build_json_request, encode_json
 from raftkv.config import Config
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from raftkv.server.secrets import NodeSecrets
 from tests.support.certificates import node_files
 from tests.support.waiting import DEADLINE_S, until
@@ -20,7 +20,7 @@ from tests.support.waiting import DEADLINE_S, until
 
 def configs(directory: Path, size: int, **more: Any) -> list[Config]:
     """The members of a new cluster, on free ports. Their requests don't time out on a busy machine."""
-    ports = free_ports(2 * size)
+    ports = reserve_ports(2 * size)
     peers = {f"n{i + 1}": f"127.0.0.1:{ports[size + i]}" for i in range(size)}
     return [
         node_config(
@@ -36,12 +36,12 @@ def configs(directory: Path, size: int, **more: Any) -> list[Config]:
 
 
 async def put(client: AsyncClient, path: str, body: dict[str, object]) -> None:
-    await client._caller.call(Request("PUT", path, (), JSON, json_bytes(body)))
+    await client._executor.call(Request("PUT", path, (), JSON_HEADERS, encode_json(body)))
 
 
 async def create_token(client: AsyncClient, user: str) -> str:
-    request = Request("POST", "/v1/tokens", (), JSON, json_bytes({"user": user}))
-    return str((await client._caller.call(request)).json()["token"])
+    request = Request("POST", "/v1/tokens", (), JSON_HEADERS, encode_json({"user": user}))
+    return str((await client._executor.call(request)).json()["token"])
 
 
 def role(*prefixes: str) -> dict[str, object]:
@@ -72,13 +72,13 @@ def with_token(directory: Path, size: int = 1) -> tuple[Config, Path]:
 
 async def add_group(other: Node, client: AsyncClient) -> None:
     await other.barrier(timeout=DEADLINE_S)
-    await client._caller.call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
+    await client._executor.call(build_json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
 
 
 async def shard(other: Node, client: AsyncClient) -> None:
     """Add ``other`` as a group, and wait until it serves some shards."""
     await add_group(other, client)
-    await client._caller.call(Request("POST", "/v1/moves"))
+    await client._executor.call(Request("POST", "/v1/moves"))
     sharding = other._started_runtime.database.sharding
     await until(lambda: sharding.shards and sum(map(bool, sharding.shards.serving)) >= 8)
 

@@ -118,7 +118,7 @@ class MemoryDisk:
 
 @pytest.fixture(autouse=True)
 def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Import this into a ``conftest.py``. Then nodes, aiohttp and ``free_ports`` need no sockets there."""
+    """Import this into a ``conftest.py``. Then nodes, aiohttp and ``reserve_ports`` need no sockets there."""
     seeds, servers = count(), dict[TcpAcceptor, Any]()
     create_environment = OsEnvironment.__init__
 
@@ -146,7 +146,7 @@ def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TcpAcceptor, "close", stop_listening)
     monkeypatch.setattr(TcpAcceptor, "port", property(lambda acceptor: servers[acceptor].port))
     monkeypatch.setattr("aiohappyeyeballs.start_connection", port_as_socket)
-    monkeypatch.setattr("raftkv.launcher.is_free", lambda port: True)
+    monkeypatch.setattr("raftkv.launcher.is_port_free", lambda port: True)
     # No test cuts the power, and a real fsync takes real time.
     monkeypatch.setattr("raftkv.storage.disk._fdatasync", lambda fd: None)
     monkeypatch.setattr("raftkv.storage.disk.OsFileSystem.sync_directory", lambda files, path: None)

@@ -10,7 +10,7 @@ import msgpack
 from hypothesis import reject
 from hypothesis import strategies as st
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 
 SCALARS = (
     st.none()
@@ -47,7 +47,7 @@ def unless_newer() -> Iterator[None]:
     """Discard an example that happens to raise the feature level, at which a state machine must stop."""
     try:
         yield
-    except StartError as error:
+    except FatalNodeError as error:
         if "features of a newer release" in str(error):
             reject()
         raise

@@ -12,7 +12,7 @@ import aiohttp
 
 from raftkv.consensus.messages import Envelope, HeartbeatReply, Message
 from raftkv.consensus.types import NodeId, Term
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from raftkv.transport.events import PeerEvents
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.limits import LinkLimits
@@ -161,12 +161,12 @@ def pair(**settings: Any) -> tuple[Node, Node]:
 
 def free_port() -> int:
     """One that nobody listens on now."""
-    return free_ports(1)[0]
+    return reserve_ports(1)[0]
 
 
 @asynccontextmanager
 async def raw_link(node: Node) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
-    """A WebSocket to ``node``'s peer port that has said nothing yet."""
+    """A WebSocketProtocol to ``node``'s peer port that has said nothing yet."""
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(f"http://{node.address}{LINK_PATH}", autoclose=False) as socket,
@@ -238,7 +238,7 @@ def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -
 
 
 def frame(payload: bytes) -> bytes:
-    """A binary WebSocket frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
+    """A binary WebSocketProtocol frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
     size, key = len(payload), bytes(4)
     if size < 126:
         return bytes([0x82, 0x80 | size]) + key + payload

@@ -1,4 +1,4 @@
-"""The clients of other libraries use the WebSocket of a real node, with TLS and client certificates."""
+"""The clients of other libraries use the WebSocketProtocol of a real node, with TLS and client certificates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from raftkv import Node
 from raftkv.base.socket_messages import SOCKET_PATH, CallResponse
 from raftkv.config import Address
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.certificates import user_files
 from tests.support.server.embedded import put, requiring, role
 from tests.support.waiting import DEADLINE_S
@@ -27,7 +27,7 @@ decode = msgspec.msgpack.Decoder(list[CallResponse]).decode
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     (token := tmp_path / "root.token").write_text("0" * 64)
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     (config,) = requiring(tmp_path, root_token_file=token, metrics_listen=Address("127.0.0.1", port))
     async with Node(config) as started, started.client(timeout=DEADLINE_S) as client:
         await client.ready(timeout=DEADLINE_S)

@@ -11,7 +11,7 @@ from hypothesis import Phase, given
 from schemathesis import Case, GenerationMode
 
 from raftkv import Node, node_config
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.described import DOCUMENT, OPERATIONS, Caller, calls, has_parts, unpack
 from tests.support.loop_thread import LoopThread
@@ -29,7 +29,7 @@ EXPECTED = {
 def caller(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
     """Of a node that is its whole cluster."""
     directory: Path = tmp_path_factory.mktemp("described")
-    port, peer_port = free_ports(2)
+    port, peer_port = reserve_ports(2)
     peer = f"127.0.0.1:{peer_port}"
     token = directory / "root.token"
     token.write_text(ROOT_TOKEN)  # whatever these calls do to users and roles, they stay possible

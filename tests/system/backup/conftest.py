@@ -41,7 +41,7 @@ def node(loop_thread: LoopThread) -> Iterator[RestNode]:
 @pytest.fixture
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let clients give up after one attempt at each node, so that no test waits for a timeout."""
-    monkeypatch.setattr("raftkv.client.http.retries._PAUSES_S", (inf,))
+    monkeypatch.setattr("raftkv.client.http.retries._BACKOFF_S", (inf,))
 
 
 @pytest.fixture(autouse=True)

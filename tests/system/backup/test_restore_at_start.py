@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import Node
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from tests.support.backup.files import content, sample
 from tests.support.cluster.disks import FILLER, fill, small_filesystem
 from tests.support.logs import capture_logs
@@ -21,7 +21,7 @@ from tests.support.waiting import until
 async def test_a_node_starts_with_its_backup_or_not_at_all(tmp_path: Path) -> None:
     file = tmp_path / "monday.snap"
     (config,) = configs(tmp_path, 1, restore_from=str(file), restore_bump_revision=100)
-    with pytest.raises(StartError, match=r"can't be restored.*monday\.snap") as failed:
+    with pytest.raises(FatalNodeError, match=r"can't be restored.*monday\.snap") as failed:
         async with Node(config) as node:
             await node.wait()
     assert failed.value.exit_code == 66
@@ -37,7 +37,7 @@ async def test_a_restore_on_a_full_disk_names_the_lack_of_space_and_succeeds_lat
     (config,) = configs(tmp_path, 1, restore_from=str(file))
     with small_filesystem(config.data_dir, "8m"):
         fill(config.data_dir)
-        with pytest.raises(StartError, match="free some space") as failed:
+        with pytest.raises(FatalNodeError, match="free some space") as failed:
             async with Node(config) as node:
                 await node.wait()
         assert failed.value.exit_code == 73
@@ -56,7 +56,7 @@ async def test_options_that_are_left_in_place_do_not_restore_after_all_disks_are
             await until(lambda: node.leader)
     assert re.search(r"32 bits.*--restore-bump-revision", str(lines))
     shutil.rmtree(config.data_dir)
-    with pytest.raises(StartError, match=r"restored it before.*newer backup.*RAFTKV_RESTORE_NAME"):
+    with pytest.raises(FatalNodeError, match=r"restored it before.*newer backup.*RAFTKV_RESTORE_NAME"):
         async with Node(config) as node:
             await node.wait()
     async with Node(replace(config, restore_name="again")) as node:

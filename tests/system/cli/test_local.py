@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 from raftkv.cli.node.local import REPEAT_S, _stop_signals
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.cli.local import ROOT, running
 from tests.support.cli.run_commands import run_at
 from tests.support.scale import spread
@@ -192,14 +192,14 @@ def test_a_second_start_on_a_directory_in_use_changes_nothing(tmp_path: Path) ->
         pid = local.pids(local.introduction())["n1"]
         block_until(pid_file.exists)
         before = sorted(pid_file.parent.iterdir())
-        second = ["local", "--nodes", "1", "--secure", "--port", str(free_ports(1)[0])]
+        second = ["local", "--nodes", "1", "--secure", "--port", str(reserve_ports(1)[0])]
         result = CliRunner().invoke(main, [*second, "--data-dir", str(pid_file.parent)])
         assert sorted(pid_file.parent.iterdir()) == before
         assert (result.exit_code, f"in use by process {pid};" in result.stderr) == (1, True)
 
 
 def test_a_port_in_use_is_named(tmp_path: Path) -> None:
-    first = free_ports(3)[0]
+    first = reserve_ports(3)[0]
     with socket.create_server(("127.0.0.1", first + 1)), socket.create_server(("127.0.0.1", first + 2)):
         result = CliRunner().invoke(main, ["local", "--port", str(first), "--data-dir", f"{tmp_path}/data"])
     assert (result.exit_code, f"ports in use: {first + 1}, {first + 2}." in result.stderr) == (1, True)

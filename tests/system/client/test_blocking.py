@@ -66,7 +66,7 @@ def test_callbacks_and_iterators_keep_a_view_alive(client: Client, caplog: pytes
 def test_a_view_that_is_dropped_stops(client: Client) -> None:
     view = client.view("")
     view.start()
-    inner = view._unchecked
+    inner = view._inner_unchecked
     assert inner._is_following
     del view
     block_until(lambda: not inner._is_following)
@@ -97,7 +97,7 @@ def test_a_leader_is_told_to_stop_and_campaigns_again(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Frequent renewals notice the revocation soon, although the TTL is too long to run out.
-    monkeypatch.setattr("raftkv.client.calls.leases._RENEWALS", 10 * TTL_S)
+    monkeypatch.setattr("raftkv.client.calls.leases._RENEWALS_PER_TTL", 10 * TTL_S)
     tokens: list[int] = []
 
     def work(leadership: Any, stop: threading.Event) -> None:
@@ -141,7 +141,7 @@ async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytes
 
         async with await asyncio.start_server(answer_last, "127.0.0.1", 0) as first:
             endpoints = [f"127.0.0.1:{first.sockets[0].getsockname()[1]}", second.url]
-            request = requests.operations("/v1/batch", b"{}", idempotency_key="mine")
+            request = requests.build_txn_or_batch("/v1/batch", b"{}", idempotency_key="mine")
             with Client(endpoints, timeout=DEADLINE_S, learn=False) as client:
-                reply = await asyncio.to_thread(client._runner.run, client._caller.call(request))
+                reply = await asyncio.to_thread(client._runner.run, client._executor.call(request))
             assert reply.json() == {"results": []}

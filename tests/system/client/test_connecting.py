@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.http import aiohttp_transport, connecting, urllib3_transport
-from raftkv.client.http.connecting import MAX_ATTEMPTS
-from raftkv.client.http.transport import NoReply, NotSent
+from raftkv.client.http import aiohttp_transport, pending_connections, urllib3_transport
+from raftkv.client.http.pending_connections import MAX_ATTEMPTS
+from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.client.requests import Request
 from tests.support.certificates import node_files
 from tests.support.client.raw_server import server
@@ -76,14 +76,14 @@ def slow() -> Iterator[SlowNode]:
 @pytest.fixture(params=[False, True], ids=["aiohttp", "urllib3"])
 async def send(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Exchange]:
     for transport in (aiohttp_transport, urllib3_transport):
-        monkeypatch.setattr(transport, "CONNECT_S", DEADLINE_S)
+        monkeypatch.setattr(transport, "CONNECT_TIMEOUT_S", DEADLINE_S)
     tls = ssl.create_default_context(cafile=node_files().ca)
     async with kept_open(blocks=request.param, tls=lambda: tls) as exchange:
         yield exchange
 
 
 async def gives_up(send: Exchange, request: Request, url: str) -> None:
-    with pytest.raises(NotSent, match="no connection in time"):
+    with pytest.raises(RequestNotSent, match="no connection in time"):
         await send(request, url, SHORT_S)
 
 
@@ -120,8 +120,8 @@ async def test_an_attempt_that_hangs_ends(
 ) -> None:
     """Otherwise, a machine that has vanished would keep the client from the one that replaces it."""
     for transport in (aiohttp_transport, urllib3_transport):
-        monkeypatch.setattr(transport, "CONNECT_S", SHORT_S)
-    with pytest.raises(NotSent, match="no connection in time"):
+        monkeypatch.setattr(transport, "CONNECT_TIMEOUT_S", SHORT_S)
+    with pytest.raises(RequestNotSent, match="no connection in time"):
         await asyncio.wait_for(send(GET, slow.url, 2 * DEADLINE_S), DEADLINE_S)
 
 
@@ -168,10 +168,10 @@ async def test_an_address_whose_node_hangs_does_not_get_all_connections(send: Ex
             ended, _pending = await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
             assert ended.pop().result()[0] == 200
         for each in both:
-            with suppress(NoReply, NotSent):
+            with suppress(NoResponse, RequestNotSent):
                 await each
 
 
 def test_only_addresses_of_the_preferred_family_take_turns() -> None:
-    turns = ["".join(connecting.in_turn("abc", [6, 6, 4], turn)) for turn in range(3)]
+    turns = ["".join(pending_connections.rotate_addresses("abc", [6, 6, 4], turn)) for turn in range(3)]
     assert turns == ["abc", "bca", "abc"]

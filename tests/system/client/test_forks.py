@@ -318,7 +318,7 @@ def test_who_waits_in_another_thread_is_told_that_the_client_was_closed(url: str
         assert watch.poll(0.01) is None
         with ThreadPoolExecutor() as threads:
             waiting = threads.submit(next, watch)
-            while watch._step is None:
+            while watch._fetch_task is None:
                 pass
             client.close()
             assert str(waiting.exception()) == "this client was closed in the meantime"
@@ -417,7 +417,7 @@ def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) ->
         import sys, raftkv
         from raftkv.client.calls import leases
 
-        leases._RENEWALS = 6000  # every 0.1 s
+        leases._RENEWALS_PER_TTL = 6000  # every 0.1 s
         with raftkv.Client(sys.argv[1], timeout=600) as one, raftkv.Client(sys.argv[1], timeout=600) as two:
             with one.kept_lease(600) as lease:
                 granted_until = lease.valid_until
@@ -526,7 +526,7 @@ def test_a_fork_waits_for_a_callback(url: str) -> None:
         """
         from raftkv.client import fork_gate
 
-        fork_gate._LONGEST_DELAY_S = 600
+        fork_gate._MAX_FORK_DELAY_S = 600
         client = raftkv.Client(URL, timeout=600)
         lock, has_lock, is_forking = threading.Lock(), threading.Event(), threading.Event()
         os.register_at_fork(before=is_forking.set)
@@ -554,12 +554,12 @@ def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
 
         client, has_begun = raftkv.Client(URL, timeout=600), threading.Event()
         view = client.view("idle/")
-        limit_s, fork_gate._LONGEST_DELAY_S = fork_gate._LONGEST_DELAY_S, 3600
+        limit_s, fork_gate._MAX_FORK_DELAY_S = fork_gate._MAX_FORK_DELAY_S, 3600
         with client.kept_lease(600):
             view.on_change(lambda _: (has_begun.set(), client.poll("idle/k", since=view.revision, wait=600)))
             has_begun.wait()
             os.fork() or os._exit(0)
-        fork_gate._LONGEST_DELAY_S = limit_s
+        fork_gate._MAX_FORK_DELAY_S = limit_s
         has_begun.clear()
         view.on_change(lambda items: (has_begun.set(), threading.Event().wait()))
         has_begun.wait()
@@ -568,13 +568,13 @@ def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
     )
 
 
-@pytest.mark.parametrize("owner", ["view._unchecked", "WriteKeys()"])
+@pytest.mark.parametrize("owner", ["view._inner_unchecked", "IdempotencyKeyGenerator()"])
 def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, owner: str) -> None:
     """With a lock of gevent, it would wait until the greenlet that has released it yields."""
     program = f"""
         from gevent import monkey; monkey.patch_all()
         import sys, raftkv
-        from raftkv.client.http.idempotency import WriteKeys
+        from raftkv.client.http.idempotency import IdempotencyKeyGenerator
 
         view, steps = raftkv.Client(sys.argv[1], timeout=600).view("contended/"), []
         lock = {owner}._lock
@@ -660,7 +660,7 @@ def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
         url,
         """
         from raftkv.client.recipes import spare_leases
-        spare_leases.SOON_S = spare_leases.SNAPSHOT_S = spare_leases.MAX_TTL_S = 3600
+        spare_leases.SOON_S = spare_leases.SNAPSHOT_PAUSE_S = spare_leases.MAX_TTL_S = 3600
         client = raftkv.Client(URL, timeout=600)
 
         def lease():
@@ -756,7 +756,7 @@ def test_hundreds_of_leases_are_renewed_by_a_few_threads(url: str, patches: bool
         from raftkv.client.calls import leases as calls
 
         # Renewals are due each second, but no lease is lost on a busy machine.
-        calls._RENEWALS = 600
+        calls._RENEWALS_PER_TTL = 600
         with raftkv.Client(sys.argv[1], timeout=600, learn=False) as client:
             leases = [client.kept_lease(600) for _ in range(200)]
             for lease in leases:
@@ -774,18 +774,18 @@ def test_a_child_does_not_wait_for_the_calls_of_its_parent(url: str) -> None:
     run(
         url,
         """
-        from raftkv.client.http import admission, caller
+        from raftkv.client.http import admission, executor
 
         admission.INITIAL_CALLS = 1
-        admitted, forked, reply_to = threading.Event(), threading.Event(), caller.reply_to
+        admitted, forked, send_with_retries = threading.Event(), threading.Event(), executor.send_with_retries
 
         def held(*arguments):
-            caller.reply_to = reply_to
+            executor.send_with_retries = send_with_retries
             admitted.set()
             forked.wait()
-            return reply_to(*arguments)
+            return send_with_retries(*arguments)
 
-        caller.reply_to = held
+        executor.send_with_retries = held
         client = raftkv.Client(URL, timeout=600, learn=False)
         thread = threading.Thread(target=client.get, args=["absent"])
         thread.start()

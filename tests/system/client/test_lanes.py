@@ -1,4 +1,4 @@
-"""A signal handler may stop a thread at any line of a ``Lane``, and wait for the calls of other threads."""
+"""A signal handler may stop a thread at any line of a ``AdaptiveLimiter``, and wait for the calls of other threads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.http import admission
-from raftkv.client.http.admission import INITIAL_CALLS, Lane
+from raftkv.client.http.admission import INITIAL_CALLS, AdaptiveLimiter
 from raftkv.client.requests import Request
 from raftkv.client.runtime.threads import ThreadRuntime
 from tests.support.waiting import DEADLINE_S, block_until
@@ -20,13 +20,13 @@ from tests.support.waiting import DEADLINE_S, block_until
 @pytest.mark.parametrize("stop_at", range(12))
 def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> None:
     runtime = ThreadRuntime()
-    lane, lines = Lane(runtime, INITIAL_CALLS), 0
-    assert all(lane.try_enter(ticket) for ticket in range(INITIAL_CALLS))
+    lane, lines = AdaptiveLimiter(runtime, INITIAL_CALLS), 0
+    assert all(lane.try_acquire(ticket) for ticket in range(INITIAL_CALLS))
 
     def call() -> None:
         with suppress(RuntimeError):
-            runtime.run(lane.enter("waiting", Request("GET", "/"), DEADLINE_S))
-        lane.leave("waiting")
+            runtime.run(lane.acquire("waiting", Request("GET", "/"), DEADLINE_S))
+        lane.release("waiting")
 
     def end_call() -> None:
         runtime.close()
@@ -46,8 +46,8 @@ def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> 
     block_until(lambda: bool(lane._waiting))
     sys.settrace(trace)
     try:
-        lane.leave(0)
+        lane.release(0)
     finally:
         sys.settrace(former)
     end_call()
-    assert lane.try_enter("next")
+    assert lane.try_acquire("next")

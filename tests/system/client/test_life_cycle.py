@@ -72,7 +72,7 @@ def test_the_revision_of_a_watch_leaves_out_what_was_only_read_ahead(
         assert not is_together or next(steps) == ()
         assert not steps.poll(0)
         written = client.put("k", "v").revision
-        block_until(lambda: steps._step is None or steps._step.done())
+        block_until(lambda: steps._fetch_task is None or steps._fetch_task.done())
         assert watch.revision < written
         next(filter(None, steps))
         assert watch.revision == written

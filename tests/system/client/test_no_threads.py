@@ -14,8 +14,8 @@ from raftkv.client.runtime import threads
 from raftkv.testing import LocalCluster
 
 
-def plan_overdue(*arguments: Any, **options: Any) -> attempts.Attempt:
-    attempt = attempts.plan(*arguments, **options)
+def plan_overdue(*arguments: Any, **options: Any) -> attempts.RequestAttempt:
+    attempt = attempts.plan_attempt(*arguments, **options)
     attempt.overdue_at = attempt.clock()
     return attempt
 
@@ -35,7 +35,7 @@ def test_a_write_succeeds_although_it_cannot_be_hedged(
     key = f"without threads/{spare_threads}"
     with raftkv_cluster.client(timeout=60) as client:
         monkeypatch.setattr(threads, "start_thread", start_if_spare)
-        monkeypatch.setattr(retries, "plan", plan_overdue)
+        monkeypatch.setattr(retries, "plan_attempt", plan_overdue)
         assert [client.increment(key).value for _ in range(2)] == [1, 2]
 
 

@@ -13,8 +13,8 @@ import pytest
 
 from raftkv import AsyncClient, Client, Unreachable
 from raftkv.cli.admin.certificates import TrialCa
-from raftkv.client.http.proxies import proxy_for
-from raftkv.client.http.transport import NotSent
+from raftkv.client.http.proxies import find_proxy
+from raftkv.client.http.transport import RequestNotSent
 from raftkv.client.requests import Request
 from tests.support.client.raw_server import server
 from tests.support.client.transports import Exchange
@@ -49,16 +49,16 @@ def test_no_proxy(monkeypatch: pytest.MonkeyPatch, no_proxy: str, direct: str, p
     monkeypatch.setenv("HTTP_PROXY", "proxy:3128")
     monkeypatch.setenv("NO_PROXY", no_proxy)
     hosts = [*direct.split(), *proxied.split()]
-    assert [host for host in hosts if proxy_for(f"http://{host}")] == proxied.split()
+    assert [host for host in hosts if find_proxy(f"http://{host}")] == proxied.split()
 
 
 def test_which_variable_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTP_PROXY", "upper:1")
-    assert (proxy_for("http://a"), proxy_for("https://a")) == (("http://upper:1", {}), None)
+    assert (find_proxy("http://a"), find_proxy("https://a")) == (("http://upper:1", {}), None)
     monkeypatch.setenv("REQUEST_METHOD", "GET")
-    assert proxy_for("http://a") is None
+    assert find_proxy("http://a") is None
     monkeypatch.setenv("http_proxy", "http://lower:1/")
-    assert proxy_for("http://a") == ("http://lower:1", {})
+    assert find_proxy("http://a") == ("http://lower:1", {})
 
 
 @pytest.mark.parametrize("setting", ["socks5://me:secret@a:1", "http://me:secret/@a", "http://secret:1/@a"])
@@ -66,7 +66,7 @@ async def test_an_unusable_proxy_is_not_bypassed(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch, setting: str
 ) -> None:
     monkeypatch.setenv("HTTP_PROXY", setting)
-    with pytest.raises(NotSent, match="HTTP_PROXY can't be used") as raised:
+    with pytest.raises(RequestNotSent, match="HTTP_PROXY can't be used") as raised:
         await exchange(Request("GET", "/"), "http://node.test:1", DEADLINE_S)
     assert "secret" not in str(raised.value)
 
@@ -88,7 +88,7 @@ async def test_a_proxy_that_is_down_is_named(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
     monkeypatch.setenv(f"{scheme}_proxy", "me:secret@127.0.0.1:1")
-    with pytest.raises(NotSent, match=r"^through the proxy http://127.0.0.1:1: connection refused$"):
+    with pytest.raises(RequestNotSent, match=r"^through the proxy http://127.0.0.1:1: connection refused$"):
         await exchange(Request("GET", "/"), f"{scheme}://node.test:1", DEADLINE_S)
 
 
@@ -97,7 +97,7 @@ async def test_nothing_is_sent_if_a_tunnel_is_refused(
 ) -> None:
     async with server(b"HTTP/1.1 407 Who\r\nContent-Length: 0\r\n\r\n") as (url, _):
         monkeypatch.setenv("HTTPS_PROXY", url)
-        with pytest.raises(NotSent, match=r"through the proxy .*407"):
+        with pytest.raises(RequestNotSent, match=r"through the proxy .*407"):
             await exchange(Request("PUT", "/"), "https://node.test:1", DEADLINE_S)
 
 
@@ -131,11 +131,11 @@ async def test_tls_goes_through_a_tunnel_to_the_right_node(
         if isinstance(client, AsyncClient):
             async with client:
                 for _ in range(2):
-                    await client._caller.look("/v1/kv/k")
+                    await client._executor.get_json("/v1/kv/k")
         else:
             with client:
                 for _ in range(2):
-                    await asyncio.to_thread(client._runner.run, client._caller.look("/v1/kv/k"))
+                    await asyncio.to_thread(client._runner.run, client._executor.get_json("/v1/kv/k"))
 
     ca, tls = TrialCa(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*ca.issue_node(["node.test"])[1:])

@@ -142,7 +142,7 @@ def test_sigterm_is_orderly_after_the_main_threads_slot_has_ended(node: RestNode
         def function(job):
             together.wait()
             if threading.current_thread() is not threading.main_thread():
-                while len(client._life._activities) > 1:
+                while len(client._lifecycle._activities) > 1:
                     time.sleep(0.01)
                 os.kill(os.getpid(), signal.SIGTERM)
                 while not client.stopping:

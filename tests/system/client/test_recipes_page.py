@@ -26,7 +26,7 @@ PARTS = {
 }
 # No TTL and no timeout runs out here: the tests revoke the leases of programs that they have stopped.
 # Frequent renewals notice that soon. tests/unit/programs/test_recipes.py lets the leases expire.
-FREQUENT_RENEWALS = "from raftkv.client.calls import leases; leases._RENEWALS = 3000\n"
+FREQUENT_RENEWALS = "from raftkv.client.calls import leases; leases._RENEWALS_PER_TTL = 3000\n"
 OTHER_TIMES = {
     "TTL_S = 10": "TTL_S = 600",
     "Client()": "Client(timeout=600)",

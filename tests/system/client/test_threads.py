@@ -10,8 +10,8 @@ import pytest
 
 from raftkv import Client
 from raftkv.client.runtime import threads
-from raftkv.client.sync.iterators import Steps
-from raftkv.client.sync.runner import Runner
+from raftkv.client.sync.iterators import BlockingIterator
+from raftkv.client.sync.runner import CoroutineRunner
 from tests.support.client.stub import Answer, Stub
 from tests.support.waiting import until
 
@@ -27,8 +27,8 @@ def test_an_item_that_nobody_waits_for_any_more() -> None:
             await runner.runtime.sleep(0)  # such as closing a connection
             ended.append(True)
 
-    with closing(Runner()) as runner:
-        with Steps(runner, items()) as steps:
+    with closing(CoroutineRunner()) as runner:
+        with BlockingIterator(runner, items()) as steps:
             assert next(steps) == 1
             assert steps.poll(0) is None
         assert ended == [True]
@@ -45,7 +45,7 @@ def test_ctrl_c_while_a_thread_starts_loses_no_item(has_started: bool) -> None:
             run()
         raise KeyboardInterrupt
 
-    with closing(Runner()) as runner, Steps(runner, items()) as steps:
+    with closing(CoroutineRunner()) as runner, BlockingIterator(runner, items()) as steps:
         with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
             patch.setattr(threads, "start_thread", interrupted)
             next(steps)
@@ -73,7 +73,7 @@ async def test_a_thread_that_waits_for_a_lock_queues_again_when_its_lease_is_los
             lock = client.lock("l", ttl=3600)
             waiting = asyncio.ensure_future(asyncio.to_thread(lock.acquire))
             await until(lambda: len(node.requests) == 2)
-            lock._inner._kept._lose("no renewal was answered")
+            lock._inner._kept._mark_lost("no renewal was answered")
             assert await waiting == 9
 
 

@@ -18,8 +18,8 @@ from click.testing import CliRunner
 import raftkv
 from raftkv.base.certificate_names import get_common_name
 from raftkv.cli import main
-from raftkv.client.http.tls import why_no_tls
-from raftkv.client.http.transport import Absent
+from raftkv.client.http.tls import describe_tls_error
+from raftkv.client.http.transport import BadEndpoint
 from raftkv.client.requests import Request
 from tests.support.api.node import RestNode
 from tests.support.certificates import ca, certificates, node_files, user_files
@@ -141,8 +141,8 @@ def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> N
 async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestNode) -> None:
     other = ca("another").issue_user("mallory")
     async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
-        with pytest.raises(Absent, match="rejects this client's certificate"):
-            await client._caller.sender.exchange(Request("GET", "/livez"), url(node), DEADLINE_S)
+        with pytest.raises(BadEndpoint, match="rejects this client's certificate"):
+            await client._executor.sender.send_once(Request("GET", "/livez"), url(node), DEADLINE_S)
 
 
 def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,7 +161,7 @@ def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: 
 def test_an_expired_certificate_is_not_blamed_on_the_wrong_ca() -> None:
     error = ssl.SSLCertVerificationError()
     error.verify_code, error.verify_message = 10, "certificate has expired"
-    assert why_no_tls(error).endswith("this machine's clock")
+    assert describe_tls_error(error).endswith("this machine's clock")
 
 
 def test_replaced_files_are_used(node: RestNode, tmp_path: Path) -> None:

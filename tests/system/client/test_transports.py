@@ -14,9 +14,9 @@ import pytest
 
 from raftkv.client.http import urllib3_transport
 from raftkv.client.http.aiohttp_transport import AiohttpTransport
-from raftkv.client.http.exchanges import Exchanges
-from raftkv.client.http.sockets import Connection
-from raftkv.client.http.transport import Absent, NoReply, NotSent, Stale
+from raftkv.client.http.session import HttpSession
+from raftkv.client.http.sockets import InterruptibleSocket
+from raftkv.client.http.transport import BadEndpoint, IdleConnectionClosed, NoResponse, RequestNotSent
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.threads import ThreadRuntime
@@ -68,15 +68,15 @@ async def test_what_is_no_complete_response(
     exchange: Exchange, pieces: tuple[bytes, ...], reason: str
 ) -> None:
     async with server(*pieces) as (url, _):
-        with pytest.raises(NoReply, match=reason):
+        with pytest.raises(NoResponse, match=reason):
             await exchange(GET, url, DEADLINE_S)
 
 
 async def times_out(exchange: Exchange, url: str) -> bool:
     """Let a request time out, and return whether it was sent. On a busy machine, it may not get that far."""
-    with pytest.raises((NoReply, NotSent)) as caught:
+    with pytest.raises((NoResponse, RequestNotSent)) as caught:
         await exchange(GET, url, SHORT_S)
-    was_sent = isinstance(caught.value, NoReply)
+    was_sent = isinstance(caught.value, NoResponse)
     assert ("no response in time" if was_sent else "no connection in time") in str(caught.value)
     return was_sent
 
@@ -89,8 +89,8 @@ async def test_a_node_that_hangs(exchange: Exchange) -> None:
             assert was_sent or not heads
     async with server(head, hangs=True) as (url, _):
         connections = on_aiohttp()
-        response = await connections.open(GET, url, head_s=DEADLINE_S, stall_s=0.05)
-        with closing(response), pytest.raises(NoReply, match=r"sent nothing for 0\.05 s"):
+        response = await connections.open_stream(GET, url, head_s=DEADLINE_S, stall_s=0.05)
+        with closing(response), pytest.raises(NoResponse, match=r"sent nothing for 0\.05 s"):
             await response.read()
 
 
@@ -132,7 +132,7 @@ async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None
 async def test_a_connection_that_is_made_too_late() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listening,
-        pytest.raises(NotSent, match="no connection in time"),
+        pytest.raises(RequestNotSent, match="no connection in time"),
     ):
         await blocking(GET, f"http://127.0.0.1:{listening.getsockname()[1]}", 1e-9)
 
@@ -144,7 +144,7 @@ async def test_a_request_is_sent_once_and_directly(
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     put = Request("PUT", "/v1/kv/k")
     async with server() as (url, heads):
-        with pytest.raises(NoReply):
+        with pytest.raises(NoResponse):
             await exchange(put, url, DEADLINE_S)
         assert len(heads) == 1
     async with server(b"HTTP/1.1 307 Moved\r\nLocation: /x\r\nContent-Length: 0\r\n\r\n") as (url, heads):
@@ -156,14 +156,14 @@ async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
     """Linux ignores new connections while the listener's queue is full."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listening:
         host, port = listening.getsockname()
-        with socket.create_connection((host, port)), pytest.raises(NotSent) as caught:
+        with socket.create_connection((host, port)), pytest.raises(RequestNotSent) as caught:
             await exchange(GET, f"http://{host}:{port}", 0.2)
-    assert (type(caught.value), str(caught.value)) == (NotSent, "no connection in time")
+    assert (type(caught.value), str(caught.value)) == (RequestNotSent, "no connection in time")
 
 
 def test_connecting_ends_with_the_client() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        with pytest.raises(NotSent, match="no connection in time"):
+        with pytest.raises(RequestNotSent, match="no connection in time"):
             asyncio.run(blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))
         listening.setblocking(False)
         with suppress(BlockingIOError):
@@ -178,7 +178,7 @@ async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
     """The event loop may end right afterwards, and then nothing would close the socket."""
     files, tls = node_files(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(files.certificate, files.key)
-    exchanges = Exchanges(
+    exchanges = HttpSession(
         EventLoopRuntime(), AiohttpTransport(), lambda: ssl.create_default_context(cafile=files.ca)
     )
 
@@ -191,7 +191,7 @@ async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         url = f"https://127.0.0.1:{listening.getsockname()[1]}"
         accepted, response = await asyncio.gather(
-            asyncio.to_thread(begin_stream), exchanges.open(GET, url, head_s=DEADLINE_S)
+            asyncio.to_thread(begin_stream), exchanges.open_stream(GET, url, head_s=DEADLINE_S)
         )
     response.close()
     await exchanges.close()
@@ -212,17 +212,17 @@ async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in (1, 2)]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    with pytest.raises(Absent, match="unknown host name"):
+    with pytest.raises(BadEndpoint, match="unknown host name"):
         await exchange(GET, "http://unknown", DEADLINE_S)
-    with pytest.raises(Absent, match="connection refused"):
+    with pytest.raises(BadEndpoint, match="connection refused"):
         await exchange(GET, "http://two", DEADLINE_S)
-    with pytest.raises(NotSent, match="no connection in time"):
+    with pytest.raises(RequestNotSent, match="no connection in time"):
         await exchange(GET, "http://slow", 0.05)
     ended.set()
 
 
 async def test_no_connection(exchange: Exchange) -> None:
-    with pytest.raises(Absent, match="connection refused"):
+    with pytest.raises(BadEndpoint, match="connection refused"):
         await exchange(GET, "http://localhost:1", DEADLINE_S)
 
 
@@ -250,7 +250,7 @@ async def test_the_next_response_begins_after_a_chunked_one(trailer: bytes) -> N
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
     connections = on_aiohttp()
     for _ in range(3):
-        assert (await connections.exchange(GET, url, DEADLINE_S))[2] == b"ab"
+        assert (await connections.fetch(GET, url, DEADLINE_S))[2] == b"ab"
     assert connected == 1
     await connections.close()
     listening.close()
@@ -284,14 +284,14 @@ async def test_repeatable_requests_reuse_a_connection() -> None:
         connections = on_aiohttp()
         for expected in ([1], [2], [3, 1], [3, 1, 1]):
             if expected == [3, 1]:
-                with pytest.raises(Stale):
-                    await connections.exchange(GET, url, DEADLINE_S)
-            assert (await connections.exchange(GET, url, DEADLINE_S))[::2] == (200, b"ok")
+                with pytest.raises(IdleConnectionClosed):
+                    await connections.fetch(GET, url, DEADLINE_S)
+            assert (await connections.fetch(GET, url, DEADLINE_S))[::2] == (200, b"ok")
             assert served == expected
         once = GET._replace(repeatable=False)
-        assert (await connections.exchange(once, url, DEADLINE_S))[::2] == (200, b"ok")
+        assert (await connections.fetch(once, url, DEADLINE_S))[::2] == (200, b"ok")
         assert served == [3, 1, 1, 0]
-        both = (connections.exchange(GET, url, DEADLINE_S) for _ in range(2))
+        both = (connections.fetch(GET, url, DEADLINE_S) for _ in range(2))
         assert [reply[2] for reply in await asyncio.gather(*both)] == [b"ok", b"ok"]
         assert served == [3, 1, 2, 0, 1]
         await connections.close()
@@ -313,7 +313,7 @@ async def test_an_idle_connection_is_closed_when_the_node_closes_it() -> None:
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:
         connections = on_aiohttp()
         url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-        assert (await connections.exchange(GET, url, DEADLINE_S))[2] == b"ok"
+        assert (await connections.fetch(GET, url, DEADLINE_S))[2] == b"ok"
         await asyncio.wait_for(closed.wait(), DEADLINE_S)
 
 
@@ -330,16 +330,16 @@ async def test_a_node_that_dies_on_a_reused_connection(method: str) -> None:
 
     listening, connections = await asyncio.start_server(answer_once, "127.0.0.1", 0), on_aiohttp()
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-    await connections.exchange(GET, url, DEADLINE_S)
-    with pytest.raises(Stale):
-        await connections.exchange(GET._replace(method=method), url, DEADLINE_S)
+    await connections.fetch(GET, url, DEADLINE_S)
+    with pytest.raises(IdleConnectionClosed):
+        await connections.fetch(GET._replace(method=method), url, DEADLINE_S)
     await connections.close()
 
 
 def test_a_socket_stays_open_while_it_is_checked_for_reuse(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread may close the client at that moment."""
     ours, theirs = socket.socketpair()
-    kept, was_open = urllib3_transport._Socket(ours), list[bool]()
+    kept, was_open = urllib3_transport._HttpClientSocket(ours), list[bool]()
 
     def close_meanwhile(*_: object) -> bool:
         kept.abort()
@@ -359,7 +359,7 @@ def test_a_socket_stays_open_while_it_is_checked_for_reuse(monkeypatch: pytest.M
 def test_a_connection_that_nothing_refers_to_is_closed_without_a_warning() -> None:
     own, other = socket.socketpair()
     with other:
-        cycle: list[object] = [Connection(own)]
+        cycle: list[object] = [InterruptibleSocket(own)]
         cycle.append(cycle)
         del own, cycle
         gc.collect()

@@ -1,4 +1,4 @@
-"""The WebSockets of both clients, on real sockets. ``AsyncClient`` has more tests in virtual time."""
+"""The WebSocketPool of both clients, on real sockets. ``AsyncClient`` has more tests in virtual time."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from raftkv import AsyncClient, Client, Unreachable
 from raftkv.base.certificate_names import get_common_name
 from raftkv.client.http import attempts
 from raftkv.client.http.websocket import loop_websockets
-from raftkv.client.http.websocket.protocol import WebSocket
-from raftkv.client.http.websocket.socket_calls import MAX_CALL_BYTES
+from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES
+from raftkv.client.http.websocket.protocol import WebSocketProtocol
 from raftkv.errors import Outcome
 from tests.support.api.node import RestNode
 from tests.support.certificates import certificates, user_files
@@ -39,7 +39,7 @@ class InThreads:
     """Gives a ``Client`` the methods of an ``AsyncClient``."""
 
     def __init__(self, client: Client) -> None:
-        self.blocking, self._caller = client, client._caller
+        self.blocking, self._executor = client, client._executor
 
     def __getattr__(self, name: str) -> Any:
         return lambda *args, **options: asyncio.to_thread(getattr(self.blocking, name), *args, **options)
@@ -107,7 +107,7 @@ async def test_a_broken_socket_fails_no_call(
         link.close()
     elif fault == "dropped":
         link.drop()
-        monkeypatch.setattr(attempts, "_hedge_after_s", lambda *_: 1.0)
+        monkeypatch.setattr(attempts, "_compute_hedge_delay_s", lambda *_: 1.0)
     increment = asyncio.create_task(client.increment("n"))
     if fault == "closed after the write":
         await until(lambda: node.store.revision)
@@ -210,7 +210,7 @@ def test_each_event_loop_gets_a_socket_and_closes_it(secured: RestNode, new_loop
 
 def test_event_loops_for_one_call_each_do_not_keep_opening_sockets(node: RestNode) -> None:
     client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
-    with mock.patch.object(loop_websockets, "WebSocket", wraps=WebSocket) as opened_sockets:
+    with mock.patch.object(loop_websockets, "WebSocketProtocol", wraps=WebSocketProtocol) as opened_sockets:
         for _ in range(5):
             asyncio.run(client.get("k"))
     assert opened_sockets.call_count <= 1
@@ -386,10 +386,10 @@ def test_each_call_of_a_full_lane_gets_a_socket(node: RestNode) -> None:
         from raftkv.client.requests import Request
 
         warm_up()
-        (known,) = client._caller.sockets._known.values()
+        (known,) = client._executor.sockets._pools.values()
         busy = []
         for _ in range(20 * MAX_CALLS):
-            if call := known.sockets.send(Request("GET", "/v1/kv/k"), "/v1/kv/k", {}):
+            if call := known.pool.send(Request("GET", "/v1/kv/k"), "/v1/kv/k", {}):
                 busy.append(call)
             if len(busy) == MAX_CALLS:
                 break

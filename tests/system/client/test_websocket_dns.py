@@ -1,4 +1,4 @@
-"""How the WebSocket of ``AsyncClient`` resolves its endpoint."""
+"""How the WebSocketProtocol of ``AsyncClient`` resolves its endpoint."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.http.websocket.loop_websockets import LoopWebSockets
-from raftkv.client.http.websocket.socket_calls import Handshake
+from raftkv.client.http.websocket.dispatcher import HandshakeParams
+from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
 
 
 async def test_websocket_tries_all_addresses_of_shared_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,7 +30,7 @@ async def test_websocket_tries_all_addresses_of_shared_resolver(monkeypatch: pyt
     monkeypatch.setattr("raftkv.base.resolver.start_lookup", start_lookup)
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        websockets = LoopWebSockets(Handshake(f"http://node.invalid:{port}", {}, None))
+        websockets = AsyncWebSocketPool(HandshakeParams(f"http://node.invalid:{port}", {}, None))
         await websockets._open(asyncio.get_running_loop())
         await websockets.close()
     assert len(requests) == 1

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
 
 
@@ -147,7 +147,7 @@ async def test_a_second_process_on_a_copied_directory_is_rejected(is_live: bool,
             shutil.copytree(n3.data_dir, tmp_path / "copy")
             n3.start()
         await cluster.leader()
-        port, peer_port = free_ports(2)
+        port, peer_port = reserve_ports(2)
         copy = Node("n3", port, peer_port, tmp_path / "copy", n3.cluster)
         cluster.nodes.append(copy)
         copy.start()

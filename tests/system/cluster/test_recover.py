@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.load import Load, Writes
 from tests.support.cluster.members import add, start_new_node, until_voters
@@ -34,7 +34,7 @@ async def recover(survivor: Node, new: Node, *options: str) -> tuple[int, dict[s
 
 
 def new_node(cluster: Cluster, name: str) -> Node:
-    port, peer_port = free_ports(2)
+    port, peer_port = reserve_ports(2)
     path = cluster.directory
     own = f"{name}=127.0.0.1:{peer_port}"
     return Node(name, port, peer_port, path / f"new-{name}", own)

@@ -86,7 +86,7 @@ class Configuration(NamedTuple):
 
     @property
     def uses_sockets(self) -> bool:
-        """Whether the front end sends its calls over WebSockets."""
+        """Whether the front end sends its calls over WebSocketPool."""
         return self.has_python_client and self.websocket
 
     @property

@@ -27,7 +27,7 @@ from typing import IO, Any, TypeVar
 
 from raftkv.cli.admin.certificates import TrialCa
 from raftkv.cli.node.serve import serve
-from raftkv.launcher import HOST, NodeProcess, free_ports, kill_all
+from raftkv.launcher import HOST, NodeProcess, kill_all, reserve_ports
 from tests.support.cluster.forked import ForkedNode, forked_command
 from tests.support.metrics import metric_in
 from tests.support.waiting import DEADLINE_S, until
@@ -122,7 +122,7 @@ class Deployment:
             node.settings = dict.fromkeys(timeouts, LONG_TTL_S * 1000)
             node.settings["work_budget"] = 10_000  # so that a transaction can exceed it
             if self.configuration.api == Api.EMBEDDED:
-                (node.program_port,) = free_ports(1)
+                (node.program_port,) = reserve_ports(1)
             if self.configuration.is_secured:
                 node.settings["audit_log"] = node.log_path.with_suffix(".audit")
                 if name == "g1" or not self.configuration.has_tls:
@@ -180,7 +180,7 @@ class Deployment:
         return found[0]
 
     async def carried_calls(self) -> int:
-        """How many calls the nodes, which must all run, have answered over WebSockets since their start."""
+        """How many calls the nodes, which must all run, have answered over WebSocketPool since their start."""
         pages = [await self.rest(self.admin, node).request("GET", "/metrics") for node in self.nodes]
         return sum(int(metric_in(page.decode(), "raftkv_websocket_calls_total")) for page in pages)
 

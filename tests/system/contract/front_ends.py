@@ -94,7 +94,7 @@ class FrontEnd(ABC):
 
     @property
     def carried_calls(self) -> int:
-        """How many of its calls were answered over a WebSocket."""
+        """How many of its calls were answered over a WebSocketProtocol."""
         return 0
 
     def use_next_node(self) -> None:
@@ -324,7 +324,7 @@ class AsyncClient(FrontEnd):
         websocket: bool = True,
         opening_key: str | None = None,
     ) -> None:
-        """With ``opening_key``, the client reads that key before its first call, until it has a WebSocket.
+        """With ``opening_key``, the client reads that key before its first call, until it has a WebSocketProtocol.
 
         Most promises make so few calls that they would otherwise use only REST.
         """
@@ -421,7 +421,7 @@ class AsyncClient(FrontEnd):
             if (event := await self._call(poll, 0.05)) is not None:
                 yield Change(event.key, event.item and event.item.text)
                 continue
-            for error in self._client.setbacks.values():
+            for error in self._client.background_errors.values():
                 if isinstance(error, raftkv.PermissionDenied):
                     raise Failure(error.code, error.outcome, error.detail)
 

@@ -36,7 +36,7 @@ from django.views.decorators.cache import never_cache
 from raftkv.contrib.django import client, limits, rate_limit
 from raftkv.contrib.django.conf import current_client, options
 from raftkv.contrib.django.schedules import schedules as configured_schedules
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
 from raftkv.testing.isolation import isolated
 from tests.support.django_site import BACKEND, PATIENT, managing, set_up
@@ -60,7 +60,7 @@ def store(raftkv_endpoints: str) -> Iterator[None]:
 
 
 def nowhere() -> str:
-    return f"http://127.0.0.1:{free_ports(1)[0]}"
+    return f"http://127.0.0.1:{reserve_ports(1)[0]}"
 
 
 def page(request: HttpRequest) -> HttpResponse:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.launcher import is_free
+from raftkv.launcher import is_port_free
 from raftkv.testing import LocalCluster
 from tests.support.django_site import PATIENT, SETTINGS
 from tests.support.waiting import DEADLINE_S, block_until
@@ -175,7 +175,7 @@ def test_killed_runner_leaves_no_node_or_data(project: Project) -> None:
     project.run_isolated("manage.py", "test", status=-signal.SIGKILL, TMPDIR=str(project.directory))
     port = int((project.directory / "port").read_text())
     assert not list(project.directory.glob("raftkv-*/n1"))
-    block_until(lambda: is_free(port), "the node to exit")
+    block_until(lambda: is_port_free(port), "the node to exit")
 
 
 @pytest.mark.deep

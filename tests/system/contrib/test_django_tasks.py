@@ -32,7 +32,7 @@ from raftkv.contrib.django import client, rate_limit, records
 from raftkv.contrib.django.conf import current_client
 from raftkv.contrib.django.schedules import schedules
 from raftkv.contrib.django.tasks import GivenUp, TaskBackend
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
 from tests.support.cli.local import running
 from tests.support.client.recording import record_calls
@@ -549,7 +549,7 @@ def test_a_rollback_drops_only_the_tasks_of_its_block() -> None:
 
 
 def test_a_put_that_fails_at_the_commit_is_logged_and_raised(caplog: pytest.LogCaptureFixture) -> None:
-    nowhere = f"http://127.0.0.1:{free_ports(1)[0]}"
+    nowhere = f"http://127.0.0.1:{reserve_ports(1)[0]}"
     with using(nowhere, TIMEOUT=0.1), pytest.raises(raftkv.Unreachable), transaction.atomic():
         result = tasks.count.enqueue()
     assert f"enqueuing {COUNT} ({result.id}) failed" in caplog.text
@@ -569,7 +569,7 @@ def test_waiting_for_the_commit_can_be_turned_off() -> None:
 
 
 def test_a_backend_sends_nothing_until_it_is_used() -> None:
-    with using(f"http://127.0.0.1:{free_ports(1)[0]}", TIMEOUT=0.1), ThreadPoolExecutor(1) as threads:
+    with using(f"http://127.0.0.1:{reserve_ports(1)[0]}", TIMEOUT=0.1), ThreadPoolExecutor(1) as threads:
         threads.submit(tasks.echo.using, priority=1).result()
         assert client.state == "unknown"
         with pytest.raises(raftkv.Unreachable):

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import pytest
 
 from raftkv import AsyncClient
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.schedules import schedule_keys
 from tests.support.cluster.access import TOKEN_VARIABLE, credentials
@@ -130,7 +130,7 @@ class Backup(NamedTuple):
 @contextmanager
 def backup_with_bugs(directory: Path, node: Node) -> Iterator[Backup]:
     """Run a continuous backup to ``directory/backup``, with faults as in ``running_with_bugs``."""
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     command = [sys.executable, "-m", "tests.support.cluster.buggy", str(directory), "backup"]
     command += ["--follow", str(directory / "backup"), "--metrics-listen", f"127.0.0.1:{port}"]
     command += ["--endpoints", node.url, "--token-file", str(directory / "root.token")]

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from raftkv import Client, Permission
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.certificates import node_files
 from tests.support.cluster.harness import Node
@@ -55,7 +55,7 @@ def active_targets(address: str) -> list[dict[str, Any]]:
 
 
 def test_prometheus_follows_a_service_of_a_secured_cluster(tmp_path: Path, stack: ExitStack) -> None:
-    metrics, address = (f"127.0.0.1:{port}" for port in free_ports(2))
+    metrics, address = (f"127.0.0.1:{port}" for port in reserve_ports(2))
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
     options = ("--root-token-file", str(tmp_path / "root.token"), "--metrics-listen", metrics)
     (node,) = Node.plan_cluster(tmp_path, 1, options=options)

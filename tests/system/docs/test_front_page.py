@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.pages import ROOT, blocks, read, section
 from tests.support.waiting import DEADLINE_S, block_until
 
@@ -34,7 +34,7 @@ class Checkout:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.groups: list[int] = []
-        ports = [*free_ports(3), *free_ports(3)]
+        ports = [*reserve_ports(3), *reserve_ports(3)]
         self.ports = dict(zip(("8001", "8002", "8003", "8101", "8102", "8103"), map(str, ports), strict=True))
         first = self.ports["8001"]
         (directory / ".venv").symlink_to(sys.prefix)
@@ -104,7 +104,7 @@ def test_the_commands_work_in_order_in_one_shell(tmp_path: Path) -> None:
 
     # The playground is the last command. It replaces the shell, so that the test can interrupt it.
     assert script.endswith("raftkv playground\n")
-    playground = f"exec raftkv playground --no-open --port {free_ports(10)[0]}"
+    playground = f"exec raftkv playground --no-open --port {reserve_ports(10)[0]}"
     with checkout_in(tmp_path) as checkout:
         shell = checkout.start(script.replace("raftkv playground", playground))
         block_until(lambda: shell.poll() is not None or "Ctrl-C stops them" in checkout.output())

@@ -16,8 +16,8 @@ import pytest
 
 from raftkv import Node
 from raftkv.config import Address, Config
-from raftkv.errors import StartError
-from raftkv.launcher import free_ports
+from raftkv.errors import FatalNodeError
+from raftkv.launcher import reserve_ports
 from raftkv.server.os_environment import build_api_limits
 from raftkv.transport.tls.listener import MAX_HANDSHAKES
 from tests.support.certificates import user_files
@@ -27,7 +27,7 @@ from tests.support.waiting import DEADLINE_S
 
 
 def secured(directory: Path, **more: Any) -> tuple[Config, Address]:
-    address = Address("127.0.0.1", *free_ports(1))
+    address = Address("127.0.0.1", *reserve_ports(1))
     (config,) = requiring(directory, grpc_listen=address, **more)
     return config, address
 
@@ -113,12 +113,12 @@ def test_its_handshakes_have_descriptors_of_their_own(
 
 async def test_an_address_that_is_in_use(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
-    with pytest.raises(StartError, match="another address with --grpc-listen"):
+    with pytest.raises(FatalNodeError, match="another address with --grpc-listen"):
         async with Node(replace(config, grpc_listen=config.listen)):
             pass
 
 
 def test_it_needs_the_package_for_grpc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.config.find_spec", lambda name: None)
-    with pytest.raises(StartError, match=r"pip install '\.\[etcd\]'"):
+    with pytest.raises(FatalNodeError, match=r"pip install '\.\[etcd\]'"):
         secured(tmp_path)

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from raftkv import Node
 from raftkv.cli import main
-from raftkv.launcher import PROGRAM, free_ports
+from raftkv.launcher import PROGRAM, reserve_ports
 from raftkv.testing import LocalCluster
 from tests.support.certificates import node_files, user_files
 from tests.support.etcd.imports import content, revision_of, run_import
@@ -165,7 +165,7 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
 
 def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
     """Its JSON gateway would reject their certificates."""
-    (ca, cert, key), (plain, secure, peer) = node_files(), free_ports(3)
+    (ca, cert, key), (plain, secure, peer) = node_files(), reserve_ports(3)
     old, url = Server(plain), f"https://127.0.0.1:{secure}"
     options = (
         f"--listen-client-urls={old.url},{url} --advertise-client-urls={url} --bcrypt-cost=4 "

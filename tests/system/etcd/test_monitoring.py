@@ -14,9 +14,9 @@ from raftkv import Node
 from raftkv.api.app import ROUTES
 from raftkv.cli import main
 from raftkv.config import Address
-from raftkv.errors import NoQuorum, StartError
+from raftkv.errors import FatalNodeError, NoQuorum
 from raftkv.etcd.api.calls import JSON_METHODS
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import scraped
@@ -29,7 +29,7 @@ REMEDY = "etcdctl alarm disarm"
 
 
 def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
-    monitoring = Server(*free_ports(1))
+    monitoring = Server(*reserve_ports(1))
     with raftkv(tmp_path, "--quota-bytes=100000", f"--metrics-listen=127.0.0.1:{monitoring.port}") as server:
 
         def shown() -> tuple[bool, bool]:
@@ -83,7 +83,7 @@ def test_the_metrics_of_etcds_alert_rules(node: RestNode, rpc: Grpc) -> None:
 async def test_the_metrics_port_serves_nothing_else(tmp_path: Path, members: int) -> None:
     """It needs no TLS and no credentials. With two members, the cluster isn't created yet."""
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
-    address = Address("127.0.0.1", *free_ports(1))
+    address = Address("127.0.0.1", *reserve_ports(1))
     config, *_ = requiring(tmp_path, members, root_token_file=file, metrics_listen=address)
     asked = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
     asked |= {("POST", path) for path in JSON_METHODS}
@@ -109,6 +109,6 @@ async def test_the_metrics_port_serves_nothing_else(tmp_path: Path, members: int
 
 async def test_a_metrics_port_that_is_in_use(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
-    with pytest.raises(StartError, match="another address with --metrics-listen"):
+    with pytest.raises(FatalNodeError, match="another address with --metrics-listen"):
         async with Node(replace(config, metrics_listen=config.listen)):
             pass

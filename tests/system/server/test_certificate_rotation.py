@@ -18,7 +18,7 @@ import pytest
 from raftkv import AsyncClient, Node
 from raftkv.base.certificate_names import get_common_name
 from raftkv.config import Config
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.support.certificates import DAY_S, HOST, Minimal, install
@@ -151,7 +151,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Although its connection is never idle for long."""
-    monkeypatch.setattr("raftkv.client.http.exchanges._REJECTED_S", 0)
+    monkeypatch.setattr("raftkv.client.http.session._CERT_FALLBACK_S", 0)
     ca, new_ca = Minimal("ca"), Minimal("new ca")
     own, user = Minimal("node", ca), install(tmp_path / "u", [Minimal("old", ca)], [ca])
     (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca]))
@@ -198,5 +198,5 @@ async def test_a_node_waits_for_its_certificate_to_become_valid(
     assert (await NodeSecrets.load(config)).certificates is not None
     install(tmp_path / "node", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
     monkeypatch.setattr("raftkv.server.secrets._RETRY_S", 0)
-    with pytest.raises(StartError, match=r"not yet valid.*\. Check this machine's clock"):
+    with pytest.raises(FatalNodeError, match=r"not yet valid.*\. Check this machine's clock"):
         await NodeSecrets.load(config)

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.api.app import ROUTES
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
 from raftkv.etcd.api.server import SERVICES
 from raftkv.server.bootstrap.discovery import http_discovery
@@ -153,7 +153,7 @@ async def test_groups_reach_each_other(tmp_path: Path) -> None:
 
 
 def test_it_needs_tls(tmp_path: Path) -> None:
-    with pytest.raises(StartError, match="--client-cert-auth needs TLS"):
+    with pytest.raises(FatalNodeError, match="--client-cert-auth needs TLS"):
         configs(tmp_path, 1, client_cert_auth=True)
 
 

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from raftkv import Node
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.reports import encode_hello
 from tests.support.certificates import certificates, node_files, user_files
@@ -40,5 +40,5 @@ async def test_only_node_certificate_can_report_conflict(tmp_path: Path) -> None
             await send_hello("https", certificates().current.outgoing, "verified")
             await node.wait()
 
-    with pytest.raises(StartError, match="according to verified"):
+    with pytest.raises(FatalNodeError, match="according to verified"):
         await run_node()

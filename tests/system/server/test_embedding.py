@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.waiting import DEADLINE_S
 
 # In a process of its own: pytest has set up logging in this one.
@@ -32,7 +32,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_path: Path) -> None:
-    listen, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+    listen, peer = (f"127.0.0.1:{port}" for port in reserve_ports(2))
     done = subprocess.run(
         [sys.executable, "-c", QUIET, str(tmp_path), listen, peer],
         capture_output=True,
@@ -61,7 +61,7 @@ def example(text: str, marker: str) -> str:
 def test_three_member_example_adds_a_member(tmp_path: Path) -> None:
     text = DOCUMENT.read_text()
     addresses = set(re.findall(r":[89]00\d", text))
-    ports = dict(zip(addresses, free_ports(len(addresses)), strict=True))
+    ports = dict(zip(addresses, reserve_ports(len(addresses)), strict=True))
     text = re.sub(r":[89]00\d", lambda match: f":{ports[match[0]]}", text)
     (tmp_path / "accounts.py").write_text(example(text, "class Accounts"))
     (tmp_path / "members.py").write_text(example(text, "add_self"))
@@ -72,7 +72,7 @@ def test_three_member_example_adds_a_member(tmp_path: Path) -> None:
 
 
 async def test_the_documents_examples_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    ports = free_ports(2)
+    ports = reserve_ports(2)
     text = DOCUMENT.read_text().replace(":8001", f":{ports[0]}").replace(":9001", f":{ports[1]}")
     program = example(text, "class Accounts")
     check = example(text, "test_accounts_can_be_replicated")

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.cli.admin.certificates import TrialCa
 from raftkv.client.http.proxies import Proxy
-from raftkv.client.http.transport import NoReply, NotSent
+from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from tests.support.server.other_group import GET, PUT, Node
@@ -44,7 +44,7 @@ async def test_a_write_whose_connection_breaks_is_sent_once(
     """By itself, aiohttp would repeat it. It doesn't get the idle connection either."""
     await body_of(connections, node, GET)
     node.status = 0
-    with pytest.raises(NoReply):
+    with pytest.raises(NoResponse):
         await body_of(connections, node, PUT._replace(method=method))
     assert (len(node.asked), len(node.writers)) == (2, 2)
 
@@ -69,7 +69,7 @@ async def test_proxies_of_the_environment_are_ignored(
 ) -> None:
     """Local addresses never have a proxy, so the test must replace the function that finds it."""
     async with Node().listening() as proxy:
-        monkeypatch.setattr("raftkv.client.http.aiohttp_transport.proxy_for", lambda _: Proxy(proxy.url, {}))
+        monkeypatch.setattr("raftkv.client.http.aiohttp_transport.find_proxy", lambda _: Proxy(proxy.url, {}))
         await body_of(connections, node, GET)
     assert (len(node.asked), proxy.asked) == (1, [])
 
@@ -83,6 +83,6 @@ async def test_a_node_needs_a_trusted_certificate(connections: GroupConnectionPo
     async with Node().listening(incoming) as node:
         assert await body_of(trusting, node, GET) == b"\x07"
         await trusting.close()
-        with pytest.raises(NotSent, match="certificate is rejected") as rejected:
+        with pytest.raises(RequestNotSent, match="certificate is rejected") as rejected:
             await body_of(connections, node, PUT)
     assert "--ca" not in str(rejected.value), "that option is for clients"

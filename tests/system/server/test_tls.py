@@ -12,8 +12,8 @@ import pytest
 
 from raftkv import AsyncClient, Node, node_config
 from raftkv.cli.admin.certificates import TrialCa
-from raftkv.errors import StartError
-from raftkv.launcher import free_ports
+from raftkv.errors import FatalNodeError
+from raftkv.launcher import reserve_ports
 from tests.support.certificates import HOST, ca
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
@@ -56,7 +56,7 @@ async def test_a_cluster_whose_certificates_are_replaced_under_load(
                     before = written
                     await until(lambda: written >= before + 10 and _count(lines, LOADED) >= 3 * round_)  # noqa: B023
             assert not _count(lines, REJECTED)
-            ports = free_ports(2)
+            ports = reserve_ports(2)
             joining = node_config(
                 "n4",
                 tmp_path / "n4",
@@ -82,6 +82,6 @@ def _count(lines: Sequence[Mapping[str, object]], event: str) -> int:
 async def test_a_node_does_not_start_with_files_that_others_would_reject(tmp_path: Path) -> None:
     user = ca().issue_user("bob")
     (config,) = configs(tmp_path, 1, tls_cert=user.certificate, tls_key=user.key, tls_ca=user.ca)
-    with pytest.raises(StartError, match=r"tls\.crt can't be used") as error:
+    with pytest.raises(FatalNodeError, match=r"tls\.crt can't be used") as error:
         await Node(config).start()
     assert error.value.exit_code == 78

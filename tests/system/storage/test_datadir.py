@@ -15,10 +15,10 @@ from tests.support.waiting import DEADLINE_S
 def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path) -> None:
     first = lock_data_dir(OsFileSystem(), tmp_path)
     program = (
-        "import sys; from pathlib import Path; from raftkv.errors import StartError\n"
+        "import sys; from pathlib import Path; from raftkv.errors import FatalNodeError\n"
         "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFileSystem\n"
         "try: lock_data_dir(OsFileSystem(), Path(sys.argv[1]))\n"
-        "except StartError as error: print(error); sys.exit(error.exit_code)\n"
+        "except FatalNodeError as error: print(error); sys.exit(error.exit_code)\n"
     )
     second = subprocess.run(
         [sys.executable, "-c", program, str(tmp_path)],

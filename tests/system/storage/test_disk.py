@@ -13,7 +13,7 @@ from queue import Empty, SimpleQueue
 import pytest
 
 from raftkv.consensus.types import Index
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.replica import interfaces
 from raftkv.storage.disk import OsFileSystem, WalWriterThread
 from raftkv.storage.recovery import RecoveredLog
@@ -199,7 +199,7 @@ def test_after_the_first_failure_nothing_is_acknowledged(
     owner.run_rest()
     assert owner.done == list(range(1, nth)), "what was acknowledged before, and no more"
     (failure,) = owner.failures
-    assert isinstance(failure, StartError)
+    assert isinstance(failure, FatalNodeError)
     assert failure.exit_code == 74
     assert message in str(failure)
     assert files.syncs == syncs, "a failed fsync is not tried again"

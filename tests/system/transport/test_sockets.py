@@ -18,7 +18,7 @@ import uvloop
 
 from raftkv.consensus.messages import Propose
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.transport.wire.codec import encode_envelopes
 from tests.support.transport.nodes import (
     NOWHERE,
@@ -101,7 +101,7 @@ async def test_a_taken_port_is_a_start_error() -> None:
     one = Node("n1", {})
     async with running(one):
         other = Node("n2", {}, port=one.port)
-        with pytest.raises(StartError, match=f"127.0.0.1:{one.port}") as caught:
+        with pytest.raises(FatalNodeError, match=f"127.0.0.1:{one.port}") as caught:
             await other.network.start()
         assert caught.value.exit_code == 73
         assert "\n" not in str(caught.value)

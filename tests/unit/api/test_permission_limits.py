@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.errors import TooCostly
+from raftkv.errors import WorkBudgetExceeded
 from tests.support.api.node import RestNode
 
 
@@ -27,7 +27,7 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
     def give(*roles: str) -> None:
         node.run(accounts.put_user("ann", roles=roles, password=None, deadline=inf))
 
-    with pytest.raises(TooCostly, match="role large would have 1001 permissions"):
+    with pytest.raises(WorkBudgetExceeded, match="role large would have 1001 permissions"):
         put_role("large", MAX_ROLE_PERMISSIONS + 1)
     full = [f"full{number}" for number in range(MAX_USER_PERMISSIONS // MAX_ROLE_PERMISSIONS)]
     for name in full:
@@ -36,9 +36,9 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
     put_role("empty", 0)
     give(*full, "empty")
     changes = accounts.change_count
-    with pytest.raises(TooCostly, match="user ann would have 3001 permissions"):
+    with pytest.raises(WorkBudgetExceeded, match="user ann would have 3001 permissions"):
         give(*full, "one")
-    with pytest.raises(TooCostly, match="user ann would have 3001 permissions"):
+    with pytest.raises(WorkBudgetExceeded, match="user ann would have 3001 permissions"):
         put_role("empty", 1)
     assert accounts.change_count == changes
     put_role("one", 2)
@@ -63,4 +63,4 @@ def test_roles_that_grow_at_the_same_time(node: RestNode, monkeypatch: pytest.Mo
         return await asyncio.gather(*puts, return_exceptions=True)
 
     monkeypatch.setattr(node.service.database, "execute", later)
-    assert sum(isinstance(each, TooCostly) for each in node.run(fill_all())) == 2
+    assert sum(isinstance(each, WorkBudgetExceeded) for each in node.run(fill_all())) == 2

@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from raftkv.database.auth.usage import UsageLimiter, UserLimits
-from raftkv.errors import UserLimit
+from raftkv.errors import UserLimitExceeded
 from tests.support.api.accounts import ROOT_TOKEN, Accounts, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -40,7 +40,7 @@ def test_requests_are_allowed_at_a_rate() -> None:
     for now_s, allowed in ((5.0, 8), (5.125, 1), (5.1875, 0), (5.25, 1), (60.0, 8)):
         for _ in range(allowed):
             usage.admit_request("a", now_s)
-        with pytest.raises(UserLimit) as caught:
+        with pytest.raises(UserLimitExceeded) as caught:
             usage.admit_request("a", now_s)
         assert caught.value.retry_after_ms in (62, 125)
 

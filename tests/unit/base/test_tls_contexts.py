@@ -7,7 +7,7 @@ import ssl
 from pathlib import Path
 
 import raftkv
-from raftkv.client.http.tls import Tls, TlsSettings
+from raftkv.client.http.tls import TlsContextLoader, TlsSettings
 from raftkv.transport.tls.certificates import load
 from tests.support.certificates import files_of, node_files
 
@@ -15,7 +15,7 @@ from tests.support.certificates import files_of, node_files
 def test_no_context_has_the_defaults_of_this_python() -> None:
     """They differ between versions, so a test with real connections would only fail on some."""
     contexts = load(files_of(node_files()))
-    of_clients = [Tls(TlsSettings(ca)).context() for ca in ("", str(node_files().ca))]
+    of_clients = [TlsContextLoader(TlsSettings(ca)).get_context() for ca in ("", str(node_files().ca))]
     for context in (contexts.clients, contexts.grpc, contexts.peers, contexts.outgoing, *of_clients):
         assert context.verify_flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
         assert context.minimum_version == ssl.TLSVersion.TLSv1_2

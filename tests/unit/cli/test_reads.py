@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftkv.cli.data import kv as kv_commands
 from raftkv.cli.output import printable
-from raftkv.client.encoding import key_path
+from raftkv.client.encoding import build_key_path
 from raftkv.errors import NoQuorum, Outcome, TimedOut
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import CUT, DEAD_URL, GARBAGE, HALF, HANG, Fault, FaultyNode, StartNode, page
@@ -155,4 +155,4 @@ def test_printable_is_one_line_and_can_be_told_back(raw: bytes) -> None:
     ],
 )
 def test_keys_in_the_path(key: bytes, path: str) -> None:
-    assert key_path(key) == path
+    assert build_key_path(key) == path

@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from raftkv import AsyncClient, ConnectionState, LeaseLost, RaftkvError
-from raftkv.client.http.availability import Availability
+from raftkv.client.http.availability import AvailabilityTracker
 from tests.support.client.streams import progress, read, sent
 from tests.support.client.stub import LOST, Answer, Stream, Stub, problem
 from tests.support.waiting import until
@@ -78,10 +78,10 @@ async def test_the_error_of_a_proxy_is_no_answer() -> None:
 
 
 def test_a_call_that_fails_while_others_succeed_is_no_outage() -> None:
-    availability = Availability()
-    before = availability.answers
-    availability.answered()
-    availability.failed("one group is down", before)
+    availability = AvailabilityTracker()
+    before = availability.response_count
+    availability.record_response()
+    availability.record_unavailable("one group is down", before)
     assert availability.state == CONNECTED
 
 

@@ -12,12 +12,12 @@ from typing import NoReturn
 import pytest
 
 from raftkv import AsyncClient, Client, Outcome, RaftkvError, Unreachable
-from raftkv.client.errors import BadAnswer
-from raftkv.client.http.attempts import Attempt
-from raftkv.client.http.exchanges import Exchanges
-from raftkv.client.http.sending import Sender
-from raftkv.client.http.streams import follow
-from raftkv.client.http.transport import NotSent
+from raftkv.client.errors import InvalidResponse
+from raftkv.client.http.attempts import RequestAttempt
+from raftkv.client.http.sender import RequestSender
+from raftkv.client.http.session import HttpSession
+from raftkv.client.http.streams import stream_events
+from raftkv.client.http.transport import RequestNotSent
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NoQuorum
 from tests.support.client.stub import HANGS, LOST, Answer, Stub, foreign, problem
@@ -168,17 +168,17 @@ async def test_an_error_from_before_the_log_does_not_say_what_became_of_an_earli
 
 async def test_a_watch_survives_any_number_of_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are made in an outage of ten minutes."""
-    monkeypatch.setattr("raftkv.client.http.retries._PAUSES_S", (0.0,))
+    monkeypatch.setattr("raftkv.client.http.retries._BACKOFF_S", (0.0,))
     attempts = 0
 
-    async def attempt(_: Attempt) -> str | RaftkvError:
+    async def attempt(_: RequestAttempt) -> str | RaftkvError:
         nonlocal attempts
         attempts += 1
         return "done" if attempts > 2_500 else Unreachable("no answer")
 
     async with AsyncClient("http://127.0.0.1:1,http://127.0.0.1:2", learn=False) as client:
         request = Request("GET", "/v1/watch", wait_s=float("inf"))
-        assert await client._caller.first_success(request, 10.0, attempt) == "done"
+        assert await client._executor.run_with_retries(request, 10.0, attempt) == "done"
 
 
 async def test_too_many_leases_are_reported_at_once() -> None:
@@ -227,7 +227,7 @@ async def test_members_are_not_asked_where_only_those_given_may_be() -> None:
 async def test_who_is_no_node_is_said_to_be_none() -> None:
     html = Answer({}, 200, "text/html")
     async with Stub([html]) as node, AsyncClient(node.url) as client:
-        with pytest.raises(BadAnswer, match="may not be from a raftkv node"):
+        with pytest.raises(InvalidResponse, match="may not be from a raftkv node"):
             await client.put("k", "v")
     async with Stub([foreign(500)]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError, match="client port of a raftkv node") as caught:
@@ -294,9 +294,12 @@ async def test_wrong_endpoints_are_reported_soon_and_all_of_them(
 
     monkeypatch.setattr(loop, "create_connection", connect)
     endpoints = [NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"]
-    caller = AsyncClient(endpoints, timeout=60.0)._caller
+    caller = AsyncClient(endpoints, timeout=60.0)._executor
     began_s = asyncio.get_running_loop().time()
-    for ask in (caller.call(Request("GET", "/v1/kv/k")), anext(follow(caller, "a watch", "/v1/watch"))):
+    for ask in (
+        caller.call(Request("GET", "/v1/kv/k")),
+        anext(stream_events(caller, "a watch", "/v1/watch")),
+    ):
         with pytest.raises(Unreachable) as caught:
             await ask
         assert caught.value.outcome == Outcome.NOT_APPLIED
@@ -339,12 +342,14 @@ async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
 async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     reasons = []
 
-    async def reject(_: Exchanges, request: Request, url: str, timeout_s: float, __: Attempt) -> NoReturn:
+    async def reject(
+        _: HttpSession, request: Request, url: str, timeout_s: float, __: RequestAttempt
+    ) -> NoReturn:
         await advance(1000 * min(timeout_s, 0.5))
         reasons.append("certificate rejected" if timeout_s > 0.5 else "no connection in time")
-        raise NotSent(reasons[-1])
+        raise RequestNotSent(reasons[-1])
 
-    monkeypatch.setattr(Exchanges, "exchange", reject)
+    monkeypatch.setattr(HttpSession, "fetch", reject)
     async with AsyncClient(NOBODY, timeout=2, learn=False) as client:
         with pytest.raises(Unreachable, match="certificate rejected"):
             await client.get("k")
@@ -354,13 +359,13 @@ async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch:
 async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its response would come too late, and the outcome would be unknown."""
 
-    async def reject(self: Sender, attempt: Attempt) -> RaftkvError:
+    async def reject(self: RequestSender, attempt: RequestAttempt) -> RaftkvError:
         await advance(1000 * min(attempt.limit_s, 0.02))
         return (
             NoQuorum("no leader") if attempt.limit_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
         )
 
-    monkeypatch.setattr(Sender, "attempt", reject)
+    monkeypatch.setattr(RequestSender, "send_attempt", reject)
     async with AsyncClient(NOBODY, learn=False) as client:
         with pytest.raises(NoQuorum) as caught:
             await client.put("k", "v", timeout=0.42)  # the fourth attempt would begin after 0.41 s

@@ -15,7 +15,7 @@ TOKEN, OTHER = "0123456789abcdef0123", "3210fedcba9876543210"
 
 
 def sent(credentials: Credentials) -> str | None:
-    return credentials.headers().get("Authorization")
+    return credentials.get_headers().get("Authorization")
 
 
 def test_given_ones_come_before_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -36,7 +36,7 @@ def test_a_replaced_file_is_read_again(monkeypatch: pytest.MonkeyPatch, tmp_path
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
     credentials = Credentials()
     with pytest.raises(BadRequest, match=f"cannot read the token in {file}: No such file"):
-        credentials.headers()
+        credentials.get_headers()
     file.write_text(TOKEN)
     assert sent(credentials) == f"Bearer {TOKEN}"
     file.unlink()
@@ -54,7 +54,7 @@ def test_they_are_a_token_or_a_user(given: tuple[str | None, str | None, str | N
 
 def test_a_copied_client_has_them_but_does_not_show_them() -> None:
     client = AsyncClient("http://127.0.0.1:1", user="ada", password="secret")
-    assert sent(copy.copy(client)._caller.credentials) == sent(client._caller.credentials)
+    assert sent(copy.copy(client)._executor.credentials) == sent(client._executor.credentials)
     assert "secret" not in repr(client)
 
 
@@ -64,10 +64,10 @@ def test_a_scheduled_command_remembers_its_former_token(
     (file := tmp_path / "token").write_text(TOKEN)
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
     client = AsyncClient("http://127.0.0.1:1")
-    assert sent(client.with_endpoints("a:1")._caller.credentials) == f"Bearer {TOKEN}"
+    assert sent(client.with_endpoints("a:1")._executor.credentials) == f"Bearer {TOKEN}"
     file.write_text(f"{OTHER}\n")
     tried = [
         each["Authorization"].split()[1]
-        for each in client.with_endpoints("a:1")._caller.credentials.alternatives()
+        for each in client.with_endpoints("a:1")._executor.credentials.iter_fallback_headers()
     ]
     assert tried == [OTHER, TOKEN, OTHER]

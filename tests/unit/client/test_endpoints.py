@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.transport import NotSent
+from raftkv.client.http.endpoints import EndpointPool
+from raftkv.client.http.transport import RequestNotSent
 
 
 def test_endpoints_are_urls_or_hosts_with_ports() -> None:
-    given = Endpoints("http://a:1/, b:2,").given
-    assert given == Endpoints(["http://a:1", "b:2"]).given == ("http://a:1", "http://b:2")
-    assert Endpoints("a/my kv/,https://b/x/%20").given == ("http://a/my%20kv", "https://b/x/%20")
+    given = EndpointPool("http://a:1/, b:2,").configured
+    assert given == EndpointPool(["http://a:1", "b:2"]).configured == ("http://a:1", "http://b:2")
+    assert EndpointPool("a/my kv/,https://b/x/%20").configured == ("http://a/my%20kv", "https://b/x/%20")
 
 
 @pytest.mark.parametrize(
@@ -33,20 +33,23 @@ def test_endpoints_are_urls_or_hosts_with_ports() -> None:
 )
 def test_other_endpoints_are_rejected(given: Any, error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
-        Endpoints(given)
+        EndpointPool(given)
 
 
 def test_a_common_reason_is_given_once() -> None:
-    endpoints = Endpoints("http://a:1,http://b:1,http://c:1")
+    endpoints = EndpointPool("http://a:1,http://b:1,http://c:1")
     for endpoint, reason in (("http://a:1", "refused"), ("http://b:1", "hangs"), ("http://c:1", "refused")):
-        endpoints.failed(endpoint, NotSent(reason))
-    assert "no node answered: http://a:1, http://c:1 (refused); http://b:1 (hangs). " in endpoints.failures
+        endpoints.record_failure(endpoint, RequestNotSent(reason))
+    assert (
+        "no node answered: http://a:1, http://c:1 (refused); http://b:1 (hangs). "
+        in endpoints.failure_summary
+    )
 
 
 def test_members_without_tls_are_not_learned_with_it() -> None:
     """They would get the client's credentials."""
     members = ("http://b:1", "https://c:1")
     for given, learned in (("https://a:1", ("https://c:1",)), ("http://a:1", members)):
-        endpoints = Endpoints(given)
-        endpoints.learn(members)
+        endpoints = EndpointPool(given)
+        endpoints.set_discovered(members)
         assert endpoints.all == (given, *learned)

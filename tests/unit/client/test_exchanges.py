@@ -7,8 +7,8 @@ import ssl
 
 import pytest
 
-from raftkv.client.http.exchanges import Exchanges
-from raftkv.client.http.transport import NoReply
+from raftkv.client.http.session import HttpSession
+from raftkv.client.http.transport import NoResponse
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.sim.world.transport import SimulatedTransport
@@ -19,10 +19,10 @@ from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub
     "step", [HANGS, Slow(Answer({"key": "long enough"}), head_s=5, body_s=20)], ids=["head", "body"]
 )
 async def test_the_timeout_is_for_the_whole_response(step: Step) -> None:
-    exchanges = Exchanges(EventLoopRuntime(), SimulatedTransport(), ssl.create_default_context)
+    exchanges = HttpSession(EventLoopRuntime(), SimulatedTransport(), ssl.create_default_context)
     loop = asyncio.get_running_loop()
     async with Stub([step]) as node:
         began_s = loop.time()
-        with pytest.raises(NoReply, match="no response in time"):
-            await exchanges.exchange(Request("GET", "/"), node.url, 10)
+        with pytest.raises(NoResponse, match="no response in time"):
+            await exchanges.fetch(Request("GET", "/"), node.url, 10)
         assert loop.time() - began_s == pytest.approx(10, abs=0.01)

@@ -13,8 +13,8 @@ from raftkv.base.cluster_id import ClusterIdTracker
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
+from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.client.setbacks import Setbacks
 from tests.support.client.stub import HANGS, LOST, Answer, Slow, Stub, problem
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
@@ -153,13 +153,13 @@ class SlowCalls:
             raise Unreachable("no answer in time") from None
         return LeaseInfo(lease, 1.0)
 
-    def _setbacks_of(self, what: str) -> Setbacks:
-        return Setbacks(what, time.monotonic, {})
+    def _new_retry_state(self, what: str) -> RetryState:
+        return RetryState(what, time.monotonic, {})
 
-    def _group_of(self, lease: int) -> str:
+    def _get_lease_group(self, lease: int) -> str:
         return "g1"
 
-    def _releasing(self) -> nullcontext[None]:
+    def _limit_release_time(self) -> nullcontext[None]:
         return nullcontext()
 
     async def revoke(self, lease: int, *, timeout: float | None = None) -> DeleteResult:  # noqa: ASYNC109

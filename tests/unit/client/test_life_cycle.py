@@ -16,8 +16,8 @@ import pytest
 
 from raftkv import AsyncClient, PermissionDenied, Put, RaftkvError
 from raftkv.client.recipes.life_cycle import GRACE_S
+from raftkv.client.retry_state import compute_backoff_s
 from raftkv.client.runtime.releasing import RELEASE_S
-from raftkv.client.setbacks import backoff_s
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
 from tests.support.client.growth import size_of_clients
@@ -359,7 +359,7 @@ async def test_the_delays_grow(kind: Kind, node: RestNode) -> None:
 
 
 def test_delays_have_jitter_and_a_ceiling() -> None:
-    delays_s = {backoff_s(10_000) for _ in range(5)}
+    delays_s = {compute_backoff_s(10_000) for _ in range(5)}
     assert len(delays_s) > 1
     assert all(45 <= each <= 60 for each in delays_s)
 
@@ -457,12 +457,12 @@ async def test_a_part_outlasts_a_wrong_role(
         await account.allow(prefix="elsewhere/")
         await kind.offer(account.admin)
         await asyncio.sleep(for_s)
-        assert PermissionDenied in map(type, process.client.setbacks.values())
+        assert PermissionDenied in map(type, process.client.background_errors.values())
         assert 1 <= caplog.text.count("Trying again for") <= 6
         await account.allow()
         await works_again(kind, process, account.admin)
         await asyncio.sleep(2 * TTL_S)
-        assert process.client.setbacks == {}
+        assert process.client.background_errors == {}
 
 
 @for_parts()
@@ -475,7 +475,7 @@ async def test_a_refusal_at_the_start_is_an_error(kind: Kind, missing: str, acco
     async with account.client() as client, asyncio.timeout(1):
         with pytest.raises(PermissionDenied):
             await kind.run(client, lambda: pytest.fail("it has begun to work"))
-        assert client.setbacks == {}
+        assert client.background_errors == {}
 
 
 @pytest.mark.deep

@@ -28,7 +28,15 @@ from raftkv import (
     exists,
 )
 from raftkv.client import requests
-from raftkv.client.encoding import data_bytes, duration_text, field, key_bytes, key_path, key_text, read_field
+from raftkv.client.encoding import (
+    build_key_path,
+    decode_field,
+    decode_key,
+    encode_duration,
+    encode_field,
+    encode_key,
+    encode_value,
+)
 from raftkv.client.operations import Compare, Operation
 
 ONE = {"key": "k"}
@@ -36,45 +44,45 @@ ONE = {"key": "k"}
 
 @given(st.binary())
 def test_keys_come_back_as_they_went(key: bytes) -> None:
-    assert key_bytes(key_text(key)) == key
-    assert read_field(field("key", key), "key") == key
+    assert encode_key(decode_key(key)) == key
+    assert decode_field(encode_field("key", key), "key") == key
 
 
 @pytest.mark.parametrize("key", [{"a": 1}, [1, 2]])
 def test_a_key_is_never_json(key: Any) -> None:
     with pytest.raises(TypeError, match="text or bytes"):
-        key_bytes(key)
+        encode_key(key)
 
 
 def test_a_value_is_never_invalid_json() -> None:
     with pytest.raises(ValueError, match="not JSON compliant"):
-        data_bytes([float("nan")])
+        encode_value([float("nan")])
 
 
 def test_only_what_a_path_may_hold_stays_as_it_is() -> None:
-    assert key_path("a/b c?#%ä".encode()) == "/v1/kv/a/b%20c%3F%23%25%C3%A4"
-    assert key_path(b"\xff.") == "/v1/kv/%FF."
+    assert build_key_path("a/b c?#%ä".encode()) == "/v1/kv/a/b%20c%3F%23%25%C3%A4"
+    assert build_key_path(b"\xff.") == "/v1/kv/%FF."
 
 
 @pytest.mark.parametrize("value", [5, True, 1.5, None, {1, 2}, (1, 2)])
 def test_a_value_is_not_made_of_what_is_neither_text_nor_bytes(value: Any) -> None:
     """``bytes(5)`` is five NUL bytes."""
     with pytest.raises(TypeError, match="text or bytes"):
-        data_bytes(value)
+        encode_value(value)
     with pytest.raises(TypeError, match="text or bytes"):
-        key_bytes(value)
+        encode_key(value)
 
 
 def test_what_holds_bytes_is_a_value() -> None:
-    assert [data_bytes(each) for each in ("ä", b"\xff", bytearray(b"a"), memoryview(b"b"))] == [
+    assert [encode_value(each) for each in ("ä", b"\xff", bytearray(b"a"), memoryview(b"b"))] == [
         "ä".encode(), b"\xff", b"a", b"b"
     ]  # fmt: skip
 
 
 def test_a_duration_is_at_least_a_millisecond() -> None:
-    assert duration_text(1.5) == "1500ms"
+    assert encode_duration(1.5) == "1500ms"
     with pytest.raises(ValueError, match="at least 1 ms"):
-        duration_text(0.0001)
+        encode_duration(0.0001)
 
 
 @pytest.mark.parametrize(
@@ -165,7 +173,10 @@ def test_what_is_no_operation_is_named() -> None:
 
 def test_a_mistaken_condition_does_not_make_a_write_unconditional() -> None:
     """As in ``if_revision=exists and revision``. The node rejects it."""
-    for request in (requests.put("k", b"", if_revision=False), requests.delete("k", if_revision=False)):
+    for request in (
+        requests.build_put("k", b"", if_revision=False),
+        requests.build_delete("k", if_revision=False),
+    ):
         assert request.query == (("if_revision", "False"),)
 
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from raftkv import AsyncClient, BadAnswer, Outcome, RaftkvError
+from raftkv import AsyncClient, InvalidResponse, Outcome, RaftkvError
 from raftkv.client.errors import is_outage
-from raftkv.client.http.streams import follow
+from raftkv.client.http.streams import stream_events
 from raftkv.client.requests import Request
 from raftkv.errors import BadRequest
 from tests.support.client.stub import LOST, Answer, Step, Stream, Stub, foreign, problem
@@ -34,11 +34,11 @@ async def test_a_call_goes_on_at_the_next_node(kind: str, status: int) -> None:
         if kind == "write":
             assert (await client.put("k", "v")).revision == 7
         elif kind == "read":
-            assert (await client._caller.call(Request("GET", "/v1/kv/k", absent_ok=True))).status == 201
+            assert (await client._executor.call(Request("GET", "/v1/kv/k", not_found_ok=True))).status == 201
         elif kind == "download":
             assert b"revision" in b"".join([piece async for piece in client.backup()])
         else:
-            assert (await anext(follow(client._caller, "the watch", "/v1/watch"))).id == "1"
+            assert (await anext(stream_events(client._executor, "the watch", "/v1/watch"))).id == "1"
         assert (len(other.requests), len(node.requests)) == (1, 1)
 
 
@@ -49,7 +49,9 @@ async def test_a_write_without_a_key_is_not_repeated_but_the_next_one_goes_elsew
         Stub([PUT]) as node,
         AsyncClient([other.url, node.url], idempotent=False) as client,
     ):
-        with pytest.raises(BadAnswer, match=f"{other.url} answered with HTTP status {status}") as caught:
+        with pytest.raises(
+            InvalidResponse, match=f"{other.url} answered with HTTP status {status}"
+        ) as caught:
             await client.put("k", "v")
         assert (caught.value.outcome, node.requests) == (Outcome.UNKNOWN, [])
         assert is_outage(caught.value)
@@ -92,7 +94,7 @@ async def test_a_call_only_waits_if_that_may_help(steps: list[Step], gives_up_ea
         for _ in steps[1:]:
             await client.put("k", "v")
         began_s = time()
-        with pytest.raises(BadAnswer):
+        with pytest.raises(InvalidResponse):
             await client.put("k", "v")
         assert (time() - began_s < 5) == gives_up_early
 
@@ -103,7 +105,7 @@ async def test_the_error_says_what_the_other_server_and_the_nodes_have_answered(
         Stub([problem(503, "no_quorum")]) as node,
         AsyncClient([other.url, node.url, NOBODY], timeout=1) as client,
     ):
-        with pytest.raises(BadAnswer, match=r"status 404.*it is no_quorum"):
+        with pytest.raises(InvalidResponse, match=r"status 404.*it is no_quorum"):
             await client.put("k", "v")
         with pytest.raises(RaftkvError, match=r"^it is no_quorum"):
             await client.get("k")

@@ -12,8 +12,8 @@ from urllib.parse import quote, unquote_to_bytes
 import pytest
 
 from raftkv import AsyncClient
-from raftkv.client.encoding import key_text, read_field
-from raftkv.client.http.transport import Response, SendProgress, target_of
+from raftkv.client.encoding import decode_field, decode_key
+from raftkv.client.http.transport import SendProgress, StreamingResponse, build_request_target
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NotFound, Outcome
 from raftkv.sim.world.transport import SimulatedTransport
@@ -40,7 +40,7 @@ class Proxy:
         self.targets: list[str] = []
 
     def pass_on(self, request: Request) -> Request:
-        self.targets.append(target_of(request))
+        self.targets.append(build_request_target(request))
         path, _, query = self.targets[-1].partition("?")
         rest = f"?{query}" if query and self.keeps_query else ""
         return request._replace(path=self.change(path) + rest, query=())
@@ -56,7 +56,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Proxy:
         endpoint: str,
         tls: ssl.SSLContext | None,
         progress: SendProgress,
-    ) -> Response:
+    ) -> StreamingResponse:
         return await send(self, proxy.pass_on(request), endpoint, tls, progress)
 
     monkeypatch.setattr(SimulatedTransport, "send", send_through_proxy)
@@ -68,8 +68,8 @@ async def keys_of(client: AsyncClient) -> list[str]:
 
 
 async def locks_of(client: AsyncClient) -> list[str]:
-    listed = (await client._caller.look("/v1/locks"))["locks"]
-    return [key_text(read_field(each, "name")) for each in listed]
+    listed = (await client._executor.get_json("/v1/locks"))["locks"]
+    return [decode_key(decode_field(each, "name")) for each in listed]
 
 
 async def check_key(client: AsyncClient, key: str) -> None:
@@ -125,7 +125,7 @@ async def test_plain_keys_stay_in_the_path(client: AsyncClient, proxy: Proxy) ->
 
 
 async def test_a_proxy_that_drops_the_query_changes_no_key(node: RestNode, proxy: Proxy) -> None:
-    # A proxy can't change the calls on a WebSocket.
+    # A proxy can't change the calls on a WebSocketProtocol.
     async with AsyncClient(node.url, learn=False, websocket=False) as client:
         for key in ("/a", "a", "-"):
             await client.put(key, "kept")

@@ -124,7 +124,7 @@ async def test_the_named_permission_makes_a_recipe_work(account: Account, name: 
     await account.admin.roles.set("shop", [parsed(needed)])
     async with account.client() as user, asyncio.timeout(600):
         await recipe(user, account.admin)
-        assert user.setbacks == {}
+        assert user.background_errors == {}
 
 
 @pytest.mark.parametrize(

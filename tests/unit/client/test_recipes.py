@@ -21,7 +21,7 @@ from raftkv import (
     Put,
     RateLimited,
 )
-from raftkv.client.requests import json_bytes
+from raftkv.client.requests import encode_json
 from tests.support.api.node import RestNode
 from tests.support.waiting import until
 
@@ -311,7 +311,7 @@ async def test_idle_workers_of_the_first_release_that_have_died_cost_no_attempt(
     for place in "123":
         dead.append((await client.grant(600)).lease)
         claim = {"lease": dead[-1], "prefix": f"queues/{{{NAME}}}/jobs/", "waiter": place}
-        assert (await client.batch(json_bytes({"ops": [{"claim": claim}]}))).results == (None,)
+        assert (await client.batch(encode_json({"ops": [{"claim": claim}]}))).results == (None,)
     living = asyncio.create_task(queue.get())
     job_id = await queue.put("a")
     for lease in dead[:2]:
@@ -335,7 +335,7 @@ async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClien
     queue = client.queue(NAME, ttl=600)
     waiting = asyncio.create_task(queue.get())
     await asyncio.sleep(0.1)
-    queue._source.leases._latest.kept._lose("no renewal was answered")
+    queue._source.leases._latest.kept._mark_lost("no renewal was answered")
     await queue.put("a")
     assert ((await waiting).lost, (await waiting).attempt) == (False, 1)
     await (await waiting).ack()

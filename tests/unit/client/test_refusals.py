@@ -8,8 +8,8 @@ import logging
 import pytest
 
 from raftkv import AsyncClient, BadRequest, LockHeld, PermissionDenied, WrongCluster
-from raftkv.client.errors import BadAnswer
-from raftkv.client.setbacks import Setbacks
+from raftkv.client.errors import InvalidResponse
+from raftkv.client.retry_state import RetryState
 from tests.support.client.account import Account
 from tests.support.client.streams import progress, sent
 from tests.support.client.stub import Answer, Stream, Stub, foreign, problem
@@ -28,12 +28,16 @@ async def test_a_view_says_that_it_is_refused_and_then_catches_up(
         await account.allow(("read",))
         await account.admin.put("k", "new")
         await asyncio.sleep(3600)
-        assert (view.copy(), view.is_current, list(client.setbacks)) == ({}, False, ["the watch of 'k'"])
+        assert (view.copy(), view.is_current, list(client.background_errors)) == (
+            {},
+            False,
+            ["the watch of 'k'"],
+        )
         with pytest.raises(TimeoutError, match=r"view 'k' is still at revision \d+, and receives no changes"):
             await view.changed(1)
         await account.allow()
         await asyncio.sleep(6)
-        assert (view["k"].text, view.is_current, client.setbacks) == ("new", True, {})
+        assert (view["k"].text, view.is_current, client.background_errors) == ("new", True, {})
     assert [each.levelname for each in caplog.records if "watch of" in each.message] == ["WARNING", "INFO"]
 
 
@@ -41,7 +45,7 @@ async def test_a_view_outlasts_a_refusal_while_it_reads_again() -> None:
     script = [EMPTY, Stream(progress(9)), problem(410, "compacted"), problem(403, "permission_denied")]
     async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
         await asyncio.sleep(60)
-        assert (view.is_current, list(client.setbacks)) == (False, ["the view ''"])
+        assert (view.is_current, list(client.background_errors)) == (False, ["the view ''"])
         node.script = [EMPTY, Stream(progress(9), ends=False)]
         await until(lambda: view.is_current)
 
@@ -51,11 +55,11 @@ async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
 ) -> None:
     known = account.node.service.cluster_id
     async with account.client() as client, client.view("k") as view:
-        client._caller.cluster.id = "another"
+        client._executor.cluster.id = "another"
         loop.sockets.reset_all(loop)
         with pytest.raises(WrongCluster):
             await view.changed(60)
-        client._caller.cluster.id = known
+        client._executor.cluster.id = known
         await until(lambda: view.is_current)
 
 
@@ -70,12 +74,12 @@ async def test_a_wait_for_a_lock_goes_on_and_a_holder_loses_it(account: Account,
             await account.allow(prefix="elsewhere/")
             await asyncio.sleep(for_s)
             assert (holder.lost, waiting.done()) == (for_s > TTL_S, False)
-            assert for_s < TTL_S or "the lock 'wanted'" in client.setbacks
+            assert for_s < TTL_S or "the lock 'wanted'" in client.background_errors
             await account.allow()
         await asyncio.wait_for(waiting, 10)
         await holder.release()
         await waiter.release()
-        assert client.setbacks == {}
+        assert client.background_errors == {}
 
 
 async def test_a_refused_wait_with_its_own_lease_keeps_its_place(account: Account) -> None:
@@ -112,10 +116,10 @@ async def test_a_registration_says_why_it_is_not_listed(account: Account) -> Non
     async with account.client() as client, client.register("web", "h:80", id="a", ttl=TTL_S) as instance:
         await account.allow(prefix="elsewhere/")
         await asyncio.sleep(60)
-        assert (instance.listed, list(client.setbacks)) == (False, ["the instance 'a' of 'web'"])
+        assert (instance.listed, list(client.background_errors)) == (False, ["the instance 'a' of 'web'"])
         await account.allow()
         await asyncio.sleep(6)
-        assert (instance.listed, client.setbacks) == (True, {})
+        assert (instance.listed, client.background_errors) == (True, {})
 
 
 async def test_a_refused_renewal_is_reported_although_the_lease_survives_outages(account: Account) -> None:
@@ -125,7 +129,7 @@ async def test_a_refused_renewal_is_reported_although_the_lease_survives_outages
         await client.put("k", "v", lease=lease.id)
         await account.allow(prefix="elsewhere/")
         await asyncio.sleep(TTL_S / 2)
-        assert list(client.setbacks) == [f"the renewal of lease {lease.id}"]
+        assert list(client.background_errors) == [f"the renewal of lease {lease.id}"]
         await lease.stop()
 
 
@@ -153,23 +157,23 @@ async def test_a_watch_outlasts_the_answers_of_a_proxy(status: int) -> None:
     async with Stub(script) as node, AsyncClient(node.url) as client, client.watch("k") as watch:
         event = asyncio.ensure_future(anext(aiter(watch)))
         await asyncio.sleep(120)
-        assert list(client.setbacks) == ["the watch of 'k'"]
+        assert list(client.background_errors) == ["the watch of 'k'"]
         node.script = [Stream(sent("10", 10, "k"), ends=False)]
         assert (await event).revision == 10
 
 
 async def test_a_refusal_by_a_proxy_at_the_start_is_an_error() -> None:
     async with Stub([foreign(403)]) as node, AsyncClient(node.url) as client, asyncio.timeout(60):
-        with pytest.raises(BadAnswer):
+        with pytest.raises(InvalidResponse):
             await client.queue("q").work(asyncio.sleep)
         node.script = [EMPTY, *node.script]
-        with pytest.raises(BadAnswer):
+        with pytest.raises(InvalidResponse):
             await client.view("").start()
 
 
 @pytest.mark.parametrize("error", [BadRequest("wrong"), LockHeld("held"), WrongCluster("replaced")])
 def test_an_error_that_only_the_program_can_correct_is_raised(error: BadRequest) -> None:
-    setbacks = Setbacks("a worker", lambda: 0.0, {})
-    setbacks.succeeded()
+    setbacks = RetryState("a worker", lambda: 0.0, {})
+    setbacks.record_success()
     with pytest.raises(type(error)):
-        setbacks.outlast(error)
+        setbacks.backoff_or_raise(error)

@@ -112,7 +112,7 @@ def test_running_view_switches_to_polling(loop: MemoryLoop, groups: Groups, clie
         assert MOVED_KEY in await anext(states)
         await asyncio.sleep(5)
         assert view.is_current
-        assert not client.setbacks
+        assert not client.background_errors
         await states.aclose()
         await view.stop()
 

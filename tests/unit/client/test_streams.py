@@ -9,8 +9,8 @@ from unittest.mock import ANY
 import pytest
 
 from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachable
-from raftkv.client.calls import watching
-from raftkv.client.errors import BadAnswer
+from raftkv.client.calls import watches
+from raftkv.client.errors import InvalidResponse
 from tests.support.client.streams import progress, read, sent
 from tests.support.client.stub import LOST, Answer, Step, Stream, Stub, problem
 from tests.support.waiting import DEADLINE_S, until
@@ -125,7 +125,7 @@ async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
 
 async def test_what_is_no_stream_of_a_node_is_said_to_be_none() -> None:
     async with Stub([Stream("id: 4\ndata: 7\n\n")]) as node, AsyncClient(node.url) as client:
-        with pytest.raises(BadAnswer, match="without a JSON object"):
+        with pytest.raises(InvalidResponse, match="without a JSON object"):
             await read(client, 1, key="a")
 
 
@@ -142,7 +142,7 @@ async def test_a_node_gives_up_before_the_client_does_and_so_can_say_that_there_
 
 
 async def test_other_tasks_run_while_a_large_revision_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    loop, convert, size = asyncio.get_running_loop(), watching._event, 2_000
+    loop, convert, size = asyncio.get_running_loop(), watches._parse_event, 2_000
     in_this_pass, counts = list[object](), list[int]()
 
     def counted(event: Any) -> Any:
@@ -151,7 +151,7 @@ async def test_other_tasks_run_while_a_large_revision_is_read(monkeypatch: pytes
         loop.call_soon(in_this_pass.clear)
         return event
 
-    monkeypatch.setattr(watching, "_event", lambda given: counted(convert(given)))
+    monkeypatch.setattr(watches, "_parse_event", lambda given: counted(convert(given)))
     text = "".join(sent(f"4.{number}", 4, "a") for number in range(1, size)) + sent("4", 4, "last")
     async with (
         Stub([Stream(text, ends=False)]) as one,

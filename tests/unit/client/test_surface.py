@@ -12,12 +12,15 @@ import pytest
 
 import raftkv
 from raftkv import AsyncClient, Client, Put, RaftkvError, Txn
-from raftkv.client.calls.imports import AsyncImports
-from raftkv.client.sync.runner import Runner
+from raftkv.client.calls.imports import AsyncImportApi
+from raftkv.client.sync.runner import CoroutineRunner
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
-ASYNC_TYPES = [AsyncImports, *(getattr(raftkv, name) for name in raftkv.__all__ if name.startswith("Async"))]
+ASYNC_TYPES = [
+    AsyncImportApi,
+    *(getattr(raftkv, name) for name in raftkv.__all__ if name.startswith("Async")),
+]
 KINDS = {each.__name__.removeprefix("Async"): each for each in ASYNC_TYPES}
 
 # These have no ``timeout``, although they are coroutines.
@@ -108,7 +111,9 @@ async def test_both_clients_have_the_same_attributes(loop: MemoryLoop) -> None:
         await ours["Job"].ack()
     with Client(node.url) as blocking:
         theirs = objects_of(blocking)
-    theirs |= {kind: getattr(raftkv, kind)(Runner(), ours[kind]) for kind in ("Job", "SnapshotDownload")}
+    theirs |= {
+        kind: getattr(raftkv, kind)(CoroutineRunner(), ours[kind]) for kind in ("Job", "SnapshotDownload")
+    }
     assert set(ours) == set(theirs) == set(KINDS)
 
     # ``contextlib.aclosing`` needs this other name of ``close``.

@@ -1,4 +1,4 @@
-"""``AsyncClient`` sends frequent calls over a WebSocket, and their callers can't tell."""
+"""``AsyncClient`` sends frequent calls over a WebSocketProtocol, and their callers can't tell."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ import pytest
 from raftkv import AsyncClient, Get, Increment, RaftkvError, Txn, Unauthenticated, Unreachable
 from raftkv.api.http import call_socket
 from raftkv.client.http import allowed_endpoints
-from raftkv.client.http.connecting import CONNECT_S
-from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, SILENT_S
-from raftkv.client.http.websocket.socket_calls import MAX_CALL_BYTES, REFUSED_S
+from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
+from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES, OPEN_BACKOFF_S
+from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, STALL_TIMEOUT_S
 from raftkv.errors import NoQuorum, Outcome
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
@@ -209,14 +209,14 @@ async def test_only_frequent_calls_open_a_socket(relay: Relay) -> None:
 async def test_only_the_first_message_of_a_node_opens_a_socket(relay: Relay, name: str) -> None:
     relay.impostor = IMPOSTORS[name]
     async with AsyncClient(relay.url, learn=False) as client:
-        for count in range(1, round(CONNECT_S) + 5):
+        for count in range(1, round(CONNECT_TIMEOUT_S) + 5):
             began = now()
             assert (await client.increment("n")).value == count == len(relay.requests)
             assert now() - began < 0.01
             await advance(1000)
         assert (relay.handshakes, relay.sockets) == (1, [])
         relay.impostor = None
-        await advance(1000 * REFUSED_S)
+        await advance(1000 * OPEN_BACKOFF_S)
         await relay.warm_up(lambda: client.get("n"))
 
 
@@ -289,7 +289,7 @@ async def test_a_broken_socket_fails_no_call(relay: Relay, client: AsyncClient, 
 async def test_a_silent_socket_gets_no_further_calls(relay: Relay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     first = asyncio.create_task(client.get("k"))
-    await advance(1000 * SILENT_S + 10)
+    await advance(1000 * STALL_TIMEOUT_S + 10)
     await client.get("k")
     assert not first.done()
     await first
@@ -375,7 +375,7 @@ async def test_slow_calls_do_not_pile_up_sockets(node: RestNode, relay: Relay, c
     released, writes = hold_writes(node), []
     for _ in range(3 * MAX_SOCKETS):
         writes.append(asyncio.create_task(client.put("slow", "v", timeout=600)))
-        await advance(1000 * SILENT_S + 10)
+        await advance(1000 * STALL_TIMEOUT_S + 10)
         await client.get("k")
         await advance(10)
     assert len(relay.sockets) == MAX_SOCKETS

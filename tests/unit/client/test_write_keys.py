@@ -10,9 +10,9 @@ from itertools import count
 
 import pytest
 
-from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys, Unreachable
+from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyIdempotencyKeys, Unreachable
 from raftkv.client.http import idempotency
-from raftkv.client.http.idempotency import WriteKeys
+from raftkv.client.http.idempotency import IdempotencyKeyGenerator
 from raftkv.state_machine.commands.commands import MAX_SEQ_WINDOW
 from raftkv.state_machine.idempotency.numbered_keys import MAX_SEQ, NumberedKey, parse_numbered_key
 from tests.support.client.stub import LOST, Answer, Stub, problem
@@ -27,13 +27,13 @@ def parsed(key: str) -> NumberedKey:
 
 
 def test_a_key_says_which_writes_are_settled() -> None:
-    keys = WriteKeys(draw_gap=lambda: 100, now_s=lambda: 0.0)
-    with keys.one() as first, keys.one() as second:
+    keys = IdempotencyKeyGenerator(draw_gap=lambda: 100, now_s=lambda: 0.0)
+    with keys.allocate_key() as first, keys.allocate_key() as second:
         pass
-    with keys.one() as third:
-        with keys.one() as fourth:
+    with keys.allocate_key() as third:
+        with keys.allocate_key() as fourth:
             pass
-        with keys.one() as fifth:
+        with keys.allocate_key() as fifth:
             pass
     said = [(parsed(each).seq, parsed(each).low_watermark) for each in (first, second, third, fourth, fifth)]
     assert said == [(1, 1), (2, 1), (103, 103), (104, 103), (105, 103)]
@@ -41,64 +41,67 @@ def test_a_key_says_which_writes_are_settled() -> None:
 
 
 def test_a_write_that_hangs_holds_up_no_others() -> None:
-    keys = WriteKeys()
-    with keys.one() as hangs:
+    keys = IdempotencyKeyGenerator()
+    with keys.allocate_key() as hangs:
         for _ in range(MAX_SEQ_WINDOW + 10):
-            with keys.one() as key:
+            with keys.allocate_key() as key:
                 assert parse_numbered_key(key) is not None
     assert parsed(key).client != parsed(hangs).client
-    with keys.one() as key:
+    with keys.allocate_key() as key:
         assert parsed(key).low_watermark == parsed(key).seq
 
 
 def test_a_forked_process_is_another_client() -> None:
-    keys = WriteKeys()
-    with keys.one() as parents:
+    keys = IdempotencyKeyGenerator()
+    with keys.allocate_key() as parents:
         keys.after_fork()
-        with keys.one() as childs:
+        with keys.allocate_key() as childs:
             assert parsed(childs).client != parsed(parents).client
 
 
 def test_copies_of_a_process_keep_the_id_but_use_other_numbers() -> None:
-    keys = WriteKeys(now_s=lambda: 0.0)
-    with keys.one() as original:
+    keys = IdempotencyKeyGenerator(now_s=lambda: 0.0)
+    with keys.allocate_key() as original:
         pass
     later = []
     for _ in range(10):
-        with copy(keys).one() as key:
+        with copy(keys).allocate_key() as key:
             later.append(parsed(key))
     assert {each.client for each in later} == {parsed(original).client}
     assert len({each.seq for each in later}) == 10
 
 
-def ids_of(keys: WriteKeys, writes: int) -> set[str]:
+def ids_of(keys: IdempotencyKeyGenerator, writes: int) -> set[str]:
     found = set()
     for _ in range(writes):
-        with keys.one() as key:
+        with keys.allocate_key() as key:
             found.add(parsed(key).client)
     return found
 
 
 def test_an_id_lasts_until_its_numbers_are_used_up() -> None:
-    assert len(ids_of(WriteKeys(now_s=count().__next__), 20_000)) == 1
-    assert len(ids_of(WriteKeys(draw_gap=lambda: MAX_SEQ // 2 - 1, now_s=count().__next__), 6)) == 2
+    assert len(ids_of(IdempotencyKeyGenerator(now_s=count().__next__), 20_000)) == 1
+    assert (
+        len(ids_of(IdempotencyKeyGenerator(draw_gap=lambda: MAX_SEQ // 2 - 1, now_s=count().__next__), 6))
+        == 2
+    )
 
 
 def test_a_busy_client_keeps_its_id_for_longer() -> None:
     """Once the nodes have forgotten an id, a paused node could apply one of its writes again."""
-    assert len(ids_of(WriteKeys(now_s=count(0, 0.001).__next__), 40_000)) == 1
+    assert len(ids_of(IdempotencyKeyGenerator(now_s=count(0, 0.001).__next__), 40_000)) == 1
 
 
 @pytest.mark.parametrize(("pause_s", "ids"), [(299, 1), (300, 3)])
 def test_only_a_long_pause_leads_to_a_new_id(pause_s: int, ids: int) -> None:
-    assert len(ids_of(WriteKeys(now_s=count(0, pause_s).__next__), 3)) == ids
+    assert len(ids_of(IdempotencyKeyGenerator(now_s=count(0, pause_s).__next__), 3)) == ids
 
 
 def test_a_pause_during_a_write_leads_to_a_new_id_once_a_minute() -> None:
     """A copy can't skip numbers then."""
-    keys = WriteKeys(now_s=count().__next__)
+    keys = IdempotencyKeyGenerator(now_s=count().__next__)
     with ExitStack() as writes:
-        ids = [parsed(writes.enter_context(keys.one())).client for _ in range(62)]
+        ids = [parsed(writes.enter_context(keys.allocate_key())).client for _ in range(62)]
     assert list(Counter(ids).values()) == [1, 60, 1]
 
 
@@ -146,7 +149,7 @@ async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
 
 async def test_no_room_for_a_users_key_is_told_at_once() -> None:
     async with Stub([problem(429, "too_many_idempotency_keys")]) as node, AsyncClient(node.url) as client:
-        with pytest.raises(TooManyKeys):
+        with pytest.raises(TooManyIdempotencyKeys):
             await client.put("k", "v", idempotency_key="mine")
         assert len(node.requests) == 1
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import __version__
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tests.support.cluster.harness import running
 from tests.support.cluster.load import Load, Writes
 from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
@@ -72,7 +72,7 @@ async def test_all_nodes_change_their_addresses(tmp_path: Path) -> None:
         assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
         for node in cluster.nodes:
             node.kill()
-        for node, port in zip(cluster.nodes, free_ports(3), strict=True):
+        for node, port in zip(cluster.nodes, reserve_ports(3), strict=True):
             node.peer_port = port
         addresses = {node.name: node.peer_address for node in cluster.nodes}
         for node in cluster.nodes:

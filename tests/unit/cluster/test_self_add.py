@@ -14,7 +14,7 @@ import pytest
 import raftkv
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from raftkv.server.driver import Driver
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
@@ -30,7 +30,7 @@ ENOUGH_S = 15
 
 def start_successor(cluster: Cluster, name: str, by: Node) -> Node:
     """Start a node with the id of a member, but with other addresses and an empty directory."""
-    port, peer_port = free_ports(2)
+    port, peer_port = reserve_ports(2)
     directory = cluster.directory / f"{name}-{port}"
     node = Node(name, port, peer_port, directory, options=("--add-self",), join=by.url)
     cluster.nodes.append(node)
@@ -45,7 +45,7 @@ async def create_anew(cluster: Cluster, node: Node) -> None:
     node.cluster = f"{node.name}={node.peer_address}"
 
     # The first run uses another peer port, because a hello from the former cluster would stop it.
-    with patch.object(node, "peer_port", free_ports(1)[0]):
+    with patch.object(node, "peer_port", reserve_ports(1)[0]):
         node.start()
         await cluster.leader(among=[node])
         await node.terminate()
@@ -145,7 +145,7 @@ async def test_no_change_is_forced(tmp_path: Path) -> None:
 async def test_a_node_that_was_added_at_another_address_before_it_had_data(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
-        assert (await add(cluster, Node("n2", *free_ports(2), tmp_path / "never"), n1)).status == 200
+        assert (await add(cluster, Node("n2", *reserve_ports(2), tmp_path / "never"), n1)).status == 200
         await until_voters(cluster, start_successor(cluster, "n2", n1), "n1", "n2")
 
 
@@ -236,7 +236,7 @@ async def test_only_a_node_without_data_follows_to_another_cluster(tmp_path: Pat
 async def test_an_embedded_node_follows_to_another_cluster(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
-        listen, peer_listen = (Address("127.0.0.1", port) for port in free_ports(2))
+        listen, peer_listen = (Address("127.0.0.1", port) for port in reserve_ports(2))
         config = Config(NodeId("n2"), tmp_path / "n2", listen, peer_listen, join=(n1.url,), add_self=True)
         async with raftkv.Node(config) as node:
             former_id = node.status()["cluster_id"]

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
-from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
+from raftkv.errors import ChangeRefused, GroupNotInStore, RaftkvError, ShardMoved
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import Grant, encode
 from raftkv.state_machine.commands.operations import Delete, Put
@@ -103,7 +103,7 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
     live, copy = (store.services[address].database.sharding for address in ("g2", "copy of g3"))
     live.check_sender(store.table.group_identity("g3"))
     for receiver, sender in ((live, copy), (copy, live)):
-        with pytest.raises(NotInStore):
+        with pytest.raises(GroupNotInStore):
             receiver.check_sender(sender.identity)
 
 
@@ -186,7 +186,7 @@ async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) ->
     home, addresses = ("new", {}) if name == HOME_GROUP_NAME else (HOME_GROUP_NAME, {name: ["new"]})
     await store.admins[home].confirm_restore(store.deadline, replace=True, addresses=addresses)
     assert status(store, name) is (GroupStatus.REPLACED if is_reached else GroupStatus.MEMBER)
-    with pytest.raises(NotInStore):
+    with pytest.raises(GroupNotInStore):
         store.services["g3"].database.sharding.check_sender(store.services[name].database.sharding.identity)
 
     store.cut_off = set()
@@ -552,7 +552,7 @@ async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reach
     await store.admins["g2"].report_to_home_cluster()
     sharding = store.services["g2"].database.sharding
     assert not sharding.has_store_accounts
-    with pytest.raises(NotInStore, match="was removed from the store"):
+    with pytest.raises(GroupNotInStore, match="was removed from the store"):
         sharding.require_member()
 
     store.cut_off = set()

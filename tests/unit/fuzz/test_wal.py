@@ -15,7 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.consensus import Log
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.inspect import dump_wal, verify_data_dir
 from raftkv.storage.record import (
     COMMIT_RECORD_BYTES,
@@ -57,11 +57,11 @@ def check(files: FaultyFiles) -> bool:
     dumped = refusal = None
     try:
         dumped = list(dump_wal(DIRECTORY, files))
-    except StartError as error:
+    except FatalNodeError as error:
         refusal = error
     try:
         _, recovered = open_wal(files)
-    except StartError as refused:
+    except FatalNodeError as refused:
         told = refused
     else:
         assert report["damage"] is None
@@ -222,7 +222,7 @@ def test_records_that_no_node_wrote(record: Any, words: str) -> None:
     files, data, salt = small_log()
     (path,) = segments_in(files)
     files.put(path, data + record(salt) + encode_commit(salt, CommitPayload(3, 1, 0)))
-    with pytest.raises(StartError, match=words) as refused:
+    with pytest.raises(FatalNodeError, match=words) as refused:
         open_wal(files)
     assert refused.value.exit_code == 65
     assert not check(files)
@@ -233,7 +233,7 @@ def test_records_that_no_node_wrote(record: Any, words: str) -> None:
 )
 def test_a_header_whose_owner_has_no_name(length: int, name: bytes) -> None:
     files = segment(b"", encoded(encode_header(HEADER)[:48] + bytes([length]) + name))
-    with pytest.raises(StartError, match="damaged at byte 48: the node id is invalid") as refused:
+    with pytest.raises(FatalNodeError, match="damaged at byte 48: the node id is invalid") as refused:
         open_wal(files)
     assert refused.value.exit_code == 65
 

@@ -1,4 +1,4 @@
-"""The clients of simulated programs use WebSockets, as real clients do."""
+"""The clients of simulated programs use WebSocketPool, as real clients do."""
 
 from __future__ import annotations
 
@@ -59,8 +59,10 @@ def test_calls_use_a_socket_if_the_proxy_lets_them(passes_upgrade: bool) -> None
         sim._run.sockets.proxy = Proxy({"test"}, 60_000.0, "answers", passes_upgrade)
         async with AsyncClient(learn=False) as client:
             over_rest: list[Any] = []
-            attempt = client._caller.sender.attempt
-            vars(client._caller.sender)["attempt"] = lambda each: over_rest.append(each) or attempt(each)  # type: ignore[func-returns-value]
+            send_attempt = client._executor.sender.send_attempt
+            vars(client._executor.sender)["send_attempt"] = lambda each: (
+                over_rest.append(each) or send_attempt(each)
+            )  # type: ignore[func-returns-value]
             for number in range(1, 11):
                 assert (await client.increment("count")).value == number
                 await asyncio.sleep(0.1)

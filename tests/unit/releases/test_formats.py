@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage.segment import StartError
+from raftkv.storage.segment import FatalNodeError
 from tests.support.backup.commands import run
 from tests.support.backup.files import started
 from tests.support.releases import OLDER
@@ -16,7 +16,7 @@ from tests.support.releases import OLDER
 def test_the_data_of_an_older_build_is_refused_and_left_untouched(tmp_path: Path) -> None:
     data = shutil.copytree(OLDER / "n1", tmp_path / "n1")
     before = {path.name: path.read_bytes() for path in data.iterdir()}
-    with pytest.raises(StartError, match="older build"):
+    with pytest.raises(FatalNodeError, match="older build"):
         started(data)
     assert {path.name: path.read_bytes() for path in data.iterdir() if path.name != "LOCK"} == before
 

@@ -28,8 +28,8 @@ from raftkv import (
 )
 from raftkv.api.http.cursors import PageCursor
 from raftkv.backup.parts import read_keys
-from raftkv.client.encoding import key_bytes
-from raftkv.client.requests import Request, json_bytes
+from raftkv.client.encoding import encode_key
+from raftkv.client.requests import Request, encode_json
 from raftkv.database.history.reading import KeyQuery, PageQuery
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportChanges
@@ -59,7 +59,7 @@ def test_the_translation_preserves_order_prefixes_and_shards() -> None:
 
 
 def keys_of(found: Iterable[Any]) -> list[bytes]:
-    return [key_bytes(each.key) for each in found]
+    return [encode_key(each.key) for each in found]
 
 
 async def reserved_rows(nodes: list[Node]) -> list[Any]:
@@ -125,7 +125,7 @@ async def check_lists(client: AsyncClient) -> None:
                 cursor=cursor,
                 at=at,
             )
-            found += sorted([*keys_of(page.items), *map(key_bytes, page.prefixes)], reverse=reverse)
+            found += sorted([*keys_of(page.items), *map(encode_key, page.prefixes)], reverse=reverse)
             cursor = page.cursor
         assert found == sorted(expected, reverse=reverse)
     assert keys_of((await client.page(start=KEYS[1], end=KEYS[11])).items) == KEYS[1:11]
@@ -145,7 +145,7 @@ async def check_operations(client: AsyncClient) -> None:
         assert (await client.txn().when(Version(prefix, prefix + "z") == 1).commit()).succeeded
         one, many = (await client.batch([Get(key), GetRange(prefix)])).results
         claim = {"lease": lease, "prefix": prefix}
-        [claimed] = (await client.batch(json_bytes({"ops": [{"claim": claim}]}))).results
+        [claimed] = (await client.batch(encode_json({"ops": [{"claim": claim}]}))).results
         assert [one.key, many.items[0].key, claimed.key] == [key] * 3
         await client.revoke(lease)
         assert sorted([(await anext(events)).key for _ in range(5)]) == [key] * 3 + [key + "/claim"] * 2
@@ -243,7 +243,9 @@ async def test_requests_with_stored_keys_reject_reserved_ones(tmp_path: Path) ->
     async with Node(with_token(tmp_path)[0]) as node, node.client(timeout=DEADLINE_S) as client:
         for question in (KeyQuery(key, None, 2), PageQuery(key, None, (), 2)):
             with pytest.raises(BadRequest, match="reserved"):
-                await client._caller.call(Request("POST", "/v1/history/part", body=msgpack.encode(question)))
+                await client._executor.call(
+                    Request("POST", "/v1/history/part", body=msgpack.encode(question))
+                )
         await client.imports.send(encode(EtcdImport(1, 1, BeginImport())))
         with pytest.raises(RaftkvError, match="reserved"):
             await client.imports.send(encode(EtcdImport(1, 2, ImportChanges([(2, key, None)]))))

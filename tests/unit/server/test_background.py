@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import Node
 from raftkv.consensus.types import InvariantBroken
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from tests.support.logs import capture_logs
@@ -99,6 +99,6 @@ async def test_a_broken_invariant_in_a_task_stops_the_node(
 
     monkeypatch.setattr(LeaderHousekeeper, "run", run)
     (config,) = configs(tmp_path, 1)
-    with pytest.raises(StartError, match="a broken invariant: two leaders"):
+    with pytest.raises(FatalNodeError, match="a broken invariant: two leaders"):
         async with asyncio.timeout(DEADLINE_S), Node(config, Words()) as node:
             await node.wait()

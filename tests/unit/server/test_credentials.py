@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.discovery import http_discovery
 from tests.support.server.embedded import configs, create_token, put, role
 from tests.support.virtual_time import advance
@@ -119,7 +119,7 @@ def test_a_node_without_its_token_does_not_start(tmp_path: Path, content: str | 
     if content is not None:
         file.write_text(content, encoding="latin-1")
     (config,) = configs(tmp_path, 1)
-    with pytest.raises(StartError, match="--root-token-file: ") as caught:
+    with pytest.raises(FatalNodeError, match="--root-token-file: ") as caught:
         replace(config, root_token_file=file)
     assert caught.value.exit_code == 78
     assert not content or content not in str(caught.value)

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import Node, backup
 from raftkv.config import EXIT_CONFIG, Config
-from raftkv.errors import BadRequest, StartError
+from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.state_machine.engine.custom_chunks import encode_custom_chunks
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
@@ -58,7 +58,7 @@ async def test_mismatched_node_refuses_restored_data(tmp_path: Path, has_custom_
     path = await save_backup(tmp_path, Words() if has_custom_state else None, words)
     (config,) = configs(tmp_path, 1)
     restore(path, config)
-    with pytest.raises(StartError, match=r"custom state machine, but this node .* intact") as raised:
+    with pytest.raises(FatalNodeError, match=r"custom state machine, but this node .* intact") as raised:
         await Node(config, None if has_custom_state else Words()).start()
     assert raised.value.exit_code == EXIT_CONFIG
     machine = Words()

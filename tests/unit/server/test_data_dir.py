@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import Node, node_config
-from raftkv.errors import ShuttingDown, StartError
+from raftkv.errors import FatalNodeError, ShuttingDown
 from tests.support.server.embedded import configs, running
 from tests.support.virtual_time import after
 
@@ -46,7 +46,7 @@ async def test_a_node_without_its_log_stops(tmp_path: Path, lose: Callable[[Path
     await node.barrier()
     await node.database.put(b"k", b"1", deadline=after(1_000))
     lose(config.data_dir)
-    with pytest.raises(StartError, match="deleted, moved or replaced while the node ran") as stopped:
+    with pytest.raises(FatalNodeError, match="deleted, moved or replaced while the node ran") as stopped:
         await asyncio.wait_for(node.wait(), NOTICE_S)
     assert stopped.value.exit_code == 65
     with pytest.raises(ShuttingDown):

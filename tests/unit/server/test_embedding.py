@@ -11,7 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv import Node, RaftkvError
-from raftkv.errors import BadRequest, StartError
+from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.server.bootstrap.force_new_cluster import read_surviving_node
 from raftkv.storage.disk import OsFileSystem
 from tests.support.server.embedded import configs
@@ -62,14 +62,14 @@ async def test_a_recovery_refuses_to_leave_out_the_programs_state(tmp_path: Path
         await node.propose(b"one", idempotency_key="key")
         if has_snapshot:
             await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
-    with pytest.raises(StartError, match=r"only support keys\. Nothing was changed"):
+    with pytest.raises(FatalNodeError, match=r"only support keys\. Nothing was changed"):
         read_surviving_node(OsFileSystem(), config.data_dir)
 
 
 async def test_a_node_that_can_not_start_says_why_and_lets_its_directory_go(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config):
-        with pytest.raises(StartError, match="in use by process"):
+        with pytest.raises(FatalNodeError, match="in use by process"):
             await Node(config).start()
     async with Node(config) as node:
         assert node.status()["node"] == node.id == "n1"
@@ -112,7 +112,7 @@ async def test_a_machine_with_a_bug_stops_the_node_and_says_so(tmp_path: Path) -
     await node.barrier(timeout=DEADLINE_S)
     with pytest.raises(RaftkvError):
         await node.propose(b"one")
-    with pytest.raises(StartError, match="a bug in it"):
+    with pytest.raises(FatalNodeError, match="a bug in it"):
         await node.wait()
 
 

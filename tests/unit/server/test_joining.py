@@ -15,8 +15,8 @@ from aiohttp import web
 
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
-from raftkv.errors import StartError
-from raftkv.launcher import free_ports
+from raftkv.errors import FatalNodeError
+from raftkv.launcher import reserve_ports
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.server.bootstrap.joining import parse_cluster_response
@@ -87,7 +87,7 @@ async def test_a_lone_initial_member_creates_its_cluster_once(tmp_path: Path) ->
         {"cluster": {}, "join": (NOWHERE,)},
     ):
         assert await enter(config(tmp_path, **options)) == identity
-    with pytest.raises(StartError, match="this data directory belongs to node 'n1'") as refused:
+    with pytest.raises(FatalNodeError, match="this data directory belongs to node 'n1'") as refused:
         await enter(config(tmp_path, node_id=NodeId("n2")))
     assert refused.value.exit_code == 78
 
@@ -95,7 +95,7 @@ async def test_a_lone_initial_member_creates_its_cluster_once(tmp_path: Path) ->
 async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_they_wait_for(
     tmp_path: Path,
 ) -> None:
-    ports = free_ports(4)
+    ports = reserve_ports(4)
     cluster = parse_cluster(f"n1=127.0.0.1:{ports[0]},n2=127.0.0.1:{ports[1]}")
     files, waiting = OsFileSystem(), asyncio.Event()
 

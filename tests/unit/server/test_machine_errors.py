@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import Node
 from raftkv.config import Config
-from raftkv.errors import RaftkvError, ShuttingDown, StartError
+from raftkv.errors import FatalNodeError, RaftkvError, ShuttingDown
 from tests.support.server.embedded import configs
 from tests.support.state_machine.words import Words
 from tests.support.virtual_time import after
@@ -31,7 +31,7 @@ async def take_snapshot(node: Node) -> None:
 
 
 async def wait_for_cause(node: Node, method: str) -> BaseException | None:
-    with pytest.raises(StartError, match=rf"Words\.{method}\(\) failed") as raised:
+    with pytest.raises(FatalNodeError, match=rf"Words\.{method}\(\) failed") as raised:
         await asyncio.wait_for(node.wait(), DEADLINE_S)
     assert raised.value.exit_code == 70
     return raised.value.__cause__
@@ -68,7 +68,7 @@ async def test_text_snapshot_fails_start_before_cluster_exists(
 ) -> None:
     machine: Any = Words()
     monkeypatch.setattr(machine, "snapshot", lambda: "text")
-    with pytest.raises(StartError, match="must return bytes, not str"):
+    with pytest.raises(FatalNodeError, match="must return bytes, not str"):
         async with Node(configs(tmp_path, 3)[0], machine):
             pass
 
@@ -101,7 +101,7 @@ async def test_restore_error_at_startup_is_not_corruption(
         await node.propose(b"one")
         await take_snapshot(node)
         await node.propose(b"two")
-    with pytest.raises(StartError, match=r"Words\.restore\(\) failed") as raised:
+    with pytest.raises(FatalNodeError, match=r"Words\.restore\(\) failed") as raised:
         await Node(config, break_method(Words(), "restore", error)).start()
     assert raised.value.__cause__ is error
     assert "in buggy_method" in caplog.text

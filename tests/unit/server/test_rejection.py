@@ -14,7 +14,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.rejection import RejectionMonitor
 from raftkv.transport.hello import CloseCode
@@ -33,7 +33,7 @@ class Process:
         )
         self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
         self.statuses: dict[NodeId, dict[str, Any]] = {}
-        self.failures: list[StartError] = []
+        self.failures: list[FatalNodeError] = []
         self.removed = 0
         replica = SimpleNamespace(node=self.node, on_removal_reported=lambda index: None)
         core: Any = SimpleNamespace(replica=replica, network=self)

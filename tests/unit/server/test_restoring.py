@@ -15,7 +15,7 @@ import pytest
 
 from raftkv import Node, backup
 from raftkv.config import Config
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap import restoring
 from raftkv.storage.cluster_conflict import record_conflict
 from raftkv.storage.disk import OsFileSystem
@@ -39,7 +39,7 @@ class GrowingBackup:
         self.reads += 1
         await asyncio.sleep(1)
         if self.is_lost:
-            raise StartError("there is no backup", restoring.EXIT_NO_BACKUP)
+            raise FatalNodeError("there is no backup", restoring.EXIT_NO_BACKUP)
         keys = int(moment) if moment.isdigit() else next(self._moments)
         (file := self._directory / "backup.snap").write_bytes(content(sample(keys)))
         backup.restore(file, directory, node_id=config.node_id, cluster=f"{config.node_id}=a:1")
@@ -139,7 +139,7 @@ async def test_a_restore_that_fails_or_is_withdrawn_changes_nothing(members: Mem
     await members.put("old")
     members.backup.is_lost = True
     await members.restart(2, restore_from="backup")
-    with pytest.raises(StartError, match="no backup"):
+    with pytest.raises(FatalNodeError, match="no backup"):
         await members.nodes.pop(2).wait()
     members.backup.is_lost = False
     for _ in range(2):
@@ -156,7 +156,7 @@ async def test_the_options_of_an_earlier_restore_do_not_restore_again(members: M
     await members.put("old")
     await members.restart(0, 1, 2, restore_from="tuesday")
     await members.put("new")
-    with pytest.raises(StartError, match="restored it before"):
+    with pytest.raises(FatalNodeError, match="restored it before"):
         await members.restart(2, restore_from="monday")
     del members.nodes[2]
     await members.restart(2)
@@ -200,7 +200,7 @@ async def test_restored_data_is_not_given_up_to_join_a_cluster(members: Members)
     shutil.rmtree(config.data_dir)
     await members.backup.read(config, config.data_dir, "1")
     await members.restart(0, join=(members.nodes[1].url,))
-    with pytest.raises(StartError, match="exists already"):
+    with pytest.raises(FatalNodeError, match="exists already"):
         await asyncio.wait_for(members.nodes[0].wait(), 10)
     del members.nodes[0]
     identity = read_identity(OsFileSystem(), config.data_dir)

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import Node
 from raftkv.database.consistency import Consistency
-from raftkv.errors import NotReached, Outcome, ShardMoved, ShuttingDown, TooManyRequests
+from raftkv.errors import Outcome, RevisionNotReached, ShardMoved, ShuttingDown, TooManyRequests
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
@@ -57,7 +57,7 @@ async def test_the_time_is_up() -> None:
     machine = Machine()
     loop = asyncio.get_running_loop()
     began_s = loop.time()
-    with pytest.raises(NotReached, match="is at revision 5 and did not get to 7") as caught:
+    with pytest.raises(RevisionNotReached, match="is at revision 5 and did not get to 7") as caught:
         await machine.waiters.wait_for_revision(7, after(40))
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert 0.04 <= loop.time() - began_s < 0.05

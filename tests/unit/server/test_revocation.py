@@ -67,7 +67,7 @@ async def test_while_no_key_can_be_written(
             else:
                 token_id = tokens[user].partition("~")[2].rpartition("~")[0]
                 path = f"/v1/tokens/{token_id}" if user == "ada" else f"/v1/users/{user}"
-                await admin._caller.call(Request("DELETE", path))
+                await admin._executor.call(Request("DELETE", path))
 
         for user, token in tokens.items():
             # A watch waits for new credentials until its patience ends.

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.consensus import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.divergence import EXIT_DIVERGED, DivergenceMonitor
 from raftkv.state_machine.commands.commands import BatchId
@@ -25,7 +25,7 @@ class Compared:
 
     def __init__(self, *voters: str) -> None:
         self.machine = KvMachine()
-        self.stops: list[StartError] = []
+        self.stops: list[FatalNodeError] = []
         node = ConsensusNode(N1, Membership.from_voters(*voters), uniform=lambda least, _: least, now_ms=0.0)
         self.node = node
         core: Any = SimpleNamespace(replica=SimpleNamespace(node=node), machine=self.machine)

@@ -1,4 +1,4 @@
-"""Simulated stores whose real clients are shared by many tasks, whose calls go over WebSockets."""
+"""Simulated stores whose real clients are shared by many tasks, whose calls go over WebSocketPool."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.commands.results import (
     CompactResult,
@@ -204,7 +204,7 @@ def test_the_machine_does_what_the_model_does(seed: int, monkeypatch: pytest.Mon
 
 def test_a_level_that_this_release_lacks_stops_the_machine() -> None:
     driven = Driven()
-    with pytest.raises(StartError, match="features of a newer release") as raised:
+    with pytest.raises(FatalNodeError, match="features of a newer release") as raised:
         driven.do(encode_level(FEATURE_LEVEL + 1))
     assert raised.value.exit_code == 78
     assert driven.machine.feature_level == FEATURE_LEVEL

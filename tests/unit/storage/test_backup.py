@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import SimFiles
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
@@ -95,7 +95,7 @@ def test_a_backup_with_any_byte_changed_is_refused(first: int) -> None:
     ids=["gzip", "etcd", "text"],
 )
 def test_another_kind_of_file_is_not_called_damaged(content: bytes, hint: str) -> None:
-    with pytest.raises(StartError, match=f"{hint}$"):
+    with pytest.raises(FatalNodeError, match=f"{hint}$"):
         checked(files_with(content))
 
 

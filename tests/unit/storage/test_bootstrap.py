@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import EntryKind, HardState, Index, Membership, NodeId, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import (
@@ -81,7 +81,7 @@ def test_the_log_begins_alike_for_all_initial_members() -> None:
     log = opened.recovery.log
     assert [(each.index, each.term, each.kind) for each in log.entries] == [(1, 1, 1 + 1), (2, 1, 1)]
     assert log.hard_state == HardState(Term(1), None)
-    with pytest.raises(StartError, match="belongs to node 'n1', and this is node 'n2'"):
+    with pytest.raises(FatalNodeError, match="belongs to node 'n1', and this is node 'n2'"):
         load_or_create_identity(files, DIRECTORY, N2)
 
 
@@ -200,7 +200,7 @@ def test_no_node_starts_from_half_a_restore(tear: Tear) -> None:
         if IDENTITY_NAME in names:
             assert load_or_create_identity(files, DIRECTORY, N1).starting_data is not None
         elif SEED_DATA_NAME in names:
-            with pytest.raises(StartError, match="raftkv restore did not finish") as refused:
+            with pytest.raises(FatalNodeError, match="raftkv restore did not finish") as refused:
                 load_or_create_identity(files, DIRECTORY, N1)
             assert refused.value.exit_code == 65
 
@@ -208,7 +208,7 @@ def test_no_node_starts_from_half_a_restore(tear: Tear) -> None:
 def test_a_log_without_an_identity_is_not_taken_for_an_empty_directory() -> None:
     files = new_files()
     open_wal(files)[0].close()
-    with pytest.raises(StartError, match=r"no IDENTITY file.*raftkv backup") as refused:
+    with pytest.raises(FatalNodeError, match=r"no IDENTITY file.*raftkv backup") as refused:
         load_or_create_identity(files, DIRECTORY, N1)
     assert refused.value.exit_code == 78
 
@@ -219,7 +219,7 @@ def test_only_an_empty_directory_is_taken() -> None:
         files.put(DIRECTORY / name, b"")
     check_directory_empty(files, DIRECTORY)
     files.put(DIRECTORY / "notes.txt", b"")
-    with pytest.raises(StartError, match=r"isn't empty \(it has 'notes.txt'\)") as refused:
+    with pytest.raises(FatalNodeError, match=r"isn't empty \(it has 'notes.txt'\)") as refused:
         check_directory_empty(files, DIRECTORY)
     assert refused.value.exit_code == 73
 
@@ -236,5 +236,5 @@ def test_a_leftover_that_cannot_be_removed_is_named(monkeypatch: pytest.MonkeyPa
             raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(SimFiles, "unlink", unlink)
-    with pytest.raises(StartError, match=f"{second}: removing the file failed"):
+    with pytest.raises(FatalNodeError, match=f"{second}: removing the file failed"):
         initialize_log(files, DIRECTORY, identity, BEGINNING)

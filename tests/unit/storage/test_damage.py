@@ -20,7 +20,7 @@ import google_crc32c
 import pytest
 
 from raftkv.consensus.types import Entry, StorageWrite
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.record import (
     CommitPayload,
     RecordType,
@@ -96,8 +96,8 @@ def recovery_of(files: FaultyFiles) -> WalRecovery:
     return recover(files, DIRECTORY, FileOwner(CLUSTER, NODE))
 
 
-def refusal(files: FaultyFiles) -> StartError:
-    with pytest.raises(StartError) as refused:
+def refusal(files: FaultyFiles) -> FatalNodeError:
+    with pytest.raises(FatalNodeError) as refused:
         recovery_of(files)
     return refused.value
 

@@ -11,15 +11,15 @@ from typing import BinaryIO
 
 import pytest
 
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import SimLock
 from raftkv.storage.datadir import lock_data_dir, renew_data_dir_lock
 from raftkv.storage.disk import OsFileSystem
 from tests.support.storage.faulty_files import FaultyFiles
 
 
-def refusal(path: Path, files: OsFileSystem | FaultyFiles | None = None) -> StartError:
-    with pytest.raises(StartError) as refused:
+def refusal(path: Path, files: OsFileSystem | FaultyFiles | None = None) -> FatalNodeError:
+    with pytest.raises(FatalNodeError) as refused:
         lock_data_dir(files or OsFileSystem(), path)
     assert refused.value.exit_code == 73
     assert "\n" not in str(refused.value)
@@ -75,7 +75,7 @@ def test_the_first_release_is_excluded_in_both_directions(tmp_path: Path) -> Non
 def test_a_lock_that_another_process_has_taken_is_not_renewed(tmp_path: Path) -> None:
     lock = lock_data_dir(OsFileSystem(), tmp_path)
     (tmp_path / "LOCK").unlink()
-    with lock_as_the_first_release(tmp_path), pytest.raises(StartError, match="in use"):
+    with lock_as_the_first_release(tmp_path), pytest.raises(FatalNodeError, match="in use"):
         renew_data_dir_lock(lock, tmp_path)
     lock.release()
 

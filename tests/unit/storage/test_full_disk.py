@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFiles
 from raftkv.storage.bootstrap import (
     InitialClusterState,
@@ -112,7 +112,7 @@ def test_a_start_is_noted_on_a_disk_that_fills_at_that_moment() -> None:
     write_identity(files, DIRECTORY, identity)
     assert read_identity(files, DIRECTORY) == identity
     files.is_full = True
-    with pytest.raises(StartError, match="No space left"):
+    with pytest.raises(FatalNodeError, match="No space left"):
         write_identity(files, DIRECTORY, identity)
 
 
@@ -168,12 +168,12 @@ def restore_and_start(files: SimFiles) -> None:
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT], ids=errno.errorcode.get)
 def test_each_write_of_a_restore_and_a_first_start_names_a_lack_of_space(code: int) -> None:
-    failures: list[StartError] = []
+    failures: list[FatalNodeError] = []
     while True:
         try:
             restore_and_start(RunningOut(code, appends=len(failures)))
             break
-        except StartError as error:
+        except FatalNodeError as error:
             failures.append(error)
     assert {(error.exit_code, NO_SPACE_ADVICE in str(error)) for error in failures} == {(73, True)}
     for name in ("IDENTITY", "MANIFEST", "snapshot-", "wal-"):
@@ -196,7 +196,7 @@ def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
     writer.finish()
     snapshots.verify(position(1))
     assert len(snapshots.space_reserve.file_sizes()) == 5
-    with pytest.raises(StartError, match=NO_SPACE_ADVICE):
+    with pytest.raises(FatalNodeError, match=NO_SPACE_ADVICE):
         snapshots.create_writer(position(2), b"").append(bytes(5 * file_bytes))
     assert snapshots.space_reserve.file_sizes() == [file_bytes]
 

@@ -10,7 +10,7 @@ import google_crc32c
 import pytest
 
 from raftkv.consensus.types import Index, NodeId, Run, SnapshotMeta, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import (
     IDENTITY_NAME,
@@ -48,7 +48,7 @@ def test_each_start_is_noted_with_an_id_of_its_own(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [1, 4])
 def test_a_log_that_counts_fewer_starts_is_an_older_copy(number: int, tmp_path: Path) -> None:
-    with pytest.raises(StartError, match=r"older copy.*raftkv member replace n1") as refused:
+    with pytest.raises(FatalNodeError, match=r"older copy.*raftkv member replace n1") as refused:
         record_incarnation(OsFileSystem(), tmp_path, IDENTITY, number)
     assert refused.value.exit_code == 65
     assert OsFileSystem().list_directory(tmp_path) == []
@@ -58,19 +58,19 @@ def test_every_damaged_byte_is_found(tmp_path: Path) -> None:
     files, path = OsFileSystem(), tmp_path / IDENTITY_NAME
     write_identity(files, tmp_path, IDENTITY)
     sound = path.read_bytes()
-    complaints: list[StartError] = []
+    complaints: list[FatalNodeError] = []
     for position in range(len(sound)):
         for value in (sound[position] ^ 1, 0xFF):
             path.write_bytes(sound[:position] + bytes([value]) + sound[position + 1 :])
             try:
                 found = read_identity(files, tmp_path)
-            except StartError as error:
+            except FatalNodeError as error:
                 complaints.append(error)
             else:
                 assert found == IDENTITY  # a blank between the fields
         path.write_bytes(sound[:position])
         if position < len(sound) - 1:  # the last is a line's end
-            with pytest.raises(StartError):
+            with pytest.raises(FatalNodeError):
                 read_identity(files, tmp_path)
     assert len(complaints) > len(sound)
     assert all(error.exit_code == 65 and str(path) in str(error) for error in complaints)
@@ -84,11 +84,11 @@ def test_one_of_a_newer_release(tmp_path: Path) -> None:
     plain = json.dumps(document["identity"], sort_keys=True, separators=(",", ":")).encode()
     document["crc32c"] = google_crc32c.value(plain)
     path.write_text(json.dumps(document))
-    with pytest.raises(StartError, match="version 2"):
+    with pytest.raises(FatalNodeError, match="version 2"):
         read_identity(files, tmp_path)
 
 
 def test_a_directory_that_cannot_be_written(tmp_path: Path) -> None:
-    with pytest.raises(StartError, match="can't be written") as caught:
+    with pytest.raises(FatalNodeError, match="can't be written") as caught:
         write_identity(OsFileSystem(), tmp_path / "missing", IDENTITY)
     assert caught.value.exit_code == 73

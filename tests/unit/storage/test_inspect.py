@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.consensus.types import StorageWrite
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.inspect import dump_wal, verify_data_dir
 from raftkv.storage.record import RecordType
@@ -91,14 +91,14 @@ def test_verify_reports_the_first_damage_in_the_words_of_a_refused_start(directo
     data = bytearray(first.read_bytes())
     data[600] ^= 1
     first.write_bytes(data)
-    with pytest.raises(StartError) as refused:
+    with pytest.raises(FatalNodeError) as refused:
         open_wal(OsFileSystem(), directory)
     report = verify_data_dir(directory)
     assert report["damage"] == str(refused.value)
     assert (report["segments"], report["batches"], report["total_bytes"]) == (1, 1, 576)
     lines = dump_wal(directory)
     assert [next(lines).type, next(lines).type] == [RecordType.BOOT, RecordType.COMMIT]
-    with pytest.raises(StartError, match="damaged at byte 576"):
+    with pytest.raises(FatalNodeError, match="damaged at byte 576"):
         next(lines)
 
 
@@ -109,5 +109,5 @@ def test_a_directory_that_holds_no_log(tmp_path: Path) -> None:
     missing = verify_data_dir(tmp_path / "missing")
     assert missing["damage"] is not None
     assert "No such file or directory" in missing["damage"]
-    with pytest.raises(StartError):
+    with pytest.raises(FatalNodeError):
         list(dump_wal(tmp_path / "missing"))

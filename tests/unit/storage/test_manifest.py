@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import NO_MEMBERS, Entry, Index, LogEnd, NodeId, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.force_new_cluster import read_surviving_node
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.bootstrap import (
@@ -280,7 +280,7 @@ def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
             other = node.on(damaged)
             try:
                 other.check_keeps_promises()
-            except StartError:
+            except FatalNodeError:
                 assert path == IDENTITY
                 assert other.contents == damaged
                 assert verify_data_dir(DIRECTORY, other.files)["damage"]
@@ -439,7 +439,7 @@ def test_a_second_crash_at_any_call_of_the_next_start_is_no_damage(
     def start(node: Node) -> None:
         if is_full:
             node.disk.fill(700)
-        with suppress(StartError):
+        with suppress(FatalNodeError):
             node.start()
 
     for calls, _ in enumerate(interrupted(script, new_node)):
@@ -466,7 +466,7 @@ def test_a_failure_of_any_call_is_no_damage(call: str, restarts: bool) -> None:
     for number in range(1, getattr(complete.disk, f"{call}s") + 1):
         node = new_node(number)
         setattr(node.disk, f"fail_{call}_at", number)
-        with suppress(StartError):
+        with suppress(FatalNodeError):
             live(node)
         if restarts:
             node.end(None)

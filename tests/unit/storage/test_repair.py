@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import NO_MEMBERS, Entry, HardState, Index, LogEnd, NodeId, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify_data_dir
@@ -275,7 +275,7 @@ def test_a_repair_without_space_changes_nothing_and_succeeds_later() -> None:
     files = damage(disk(intact()), b"<9@3>")
     before = files.copy()
     files.fill(700)
-    with pytest.raises(StartError, match="more disk space") as refusal:
+    with pytest.raises(FatalNodeError, match="more disk space") as refusal:
         start(files)
     assert refusal.value.exit_code == 73
     assert files.copy() == before

@@ -13,7 +13,7 @@ import google_crc32c
 import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.segment import FileOwner
@@ -87,7 +87,7 @@ def test_metas_are_by_index_and_then_by_term() -> None:
     for meta in reversed(metas):
         taken(found, meta)
     assert found.list_metadata() == metas
-    with pytest.raises(StartError, match="reading a snapshot failed: No such file"):
+    with pytest.raises(FatalNodeError, match="reading a snapshot failed: No such file"):
         found.open(position(9, 5))
 
 
@@ -183,7 +183,7 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
         if message is None:
             found.verify(META)
             continue
-        with pytest.raises(StartError, match=re.escape(message)) as refused:
+        with pytest.raises(FatalNodeError, match=re.escape(message)) as refused:
             found.verify(META)
         assert refused.value.exit_code == exit_code
 
@@ -205,7 +205,7 @@ def test_a_header_that_is_whole_and_wrong(at: int, new: bytes, message: str, exi
     data = files.read(path)
     header = data[:at] + new + data[at + len(new) : 508]
     files.put(path, header + google_crc32c.value(header).to_bytes(4, "little") + data[512:])
-    with pytest.raises(StartError, match=message) as refused:
+    with pytest.raises(FatalNodeError, match=message) as refused:
         snapshots(files).verify(META)
     assert refused.value.exit_code == exit_code
 
@@ -264,7 +264,9 @@ def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
     for chunk in CHUNKS[:nth]:
         writer.append(chunk)
     files.fail_writes = 1
-    with pytest.raises(StartError, match=r"\.tmp: writing a snapshot failed: Input/output error") as failed:
+    with pytest.raises(
+        FatalNodeError, match=r"\.tmp: writing a snapshot failed: Input/output error"
+    ) as failed:
         writer.append(CHUNKS[nth])
     assert failed.value.exit_code == 74
     with pytest.raises(ValueError, match="aborted or failed"):
@@ -280,7 +282,7 @@ def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
 def test_one_that_can_t_be_begun_leaves_nothing() -> None:
     files = FaultyFiles()
     files.is_full = True
-    with pytest.raises(StartError, match="writing a snapshot failed: No space left on device"):
+    with pytest.raises(FatalNodeError, match="writing a snapshot failed: No space left on device"):
         snapshots(files).create_writer(META, EXTRA)
     assert files.list_directory(DIRECTORY) == []
 
@@ -290,7 +292,7 @@ def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
     found = snapshots(files)
     for chunks in ([b"small"], [bytes(SYNC_BYTES)]):
         files.fail_syncs = 1
-        with pytest.raises(StartError, match="writing a snapshot failed: Input/output error"):
+        with pytest.raises(FatalNodeError, match="writing a snapshot failed: Input/output error"):
             taken(found, chunks=chunks)
         assert (files.fail_syncs, found.list_metadata()) == (0, [])
 
@@ -360,7 +362,7 @@ def test_a_read_that_fails_is_not_damage() -> None:
     taken(snapshots(files))
     with snapshots(files).open(META) as reader:
         files.fail_reads = 1
-        with pytest.raises(StartError, match="reading a snapshot failed: Input/output error") as failed:
+        with pytest.raises(FatalNodeError, match="reading a snapshot failed: Input/output error") as failed:
             next(reader)
     assert failed.value.exit_code == 74
     assert not isinstance(failed.value, CorruptSnapshotError)
@@ -369,7 +371,7 @@ def test_a_read_that_fails_is_not_damage() -> None:
 def test_another_node_s_snapshot_is_refused() -> None:
     files = SimFiles(Random(1))
     taken(snapshots(files))
-    with pytest.raises(StartError, match="belongs to node 'n1', but this is node 'n2'"):
+    with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'"):
         SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NodeId("n2"))).open(META)
 
 

@@ -12,7 +12,7 @@ import google_crc32c
 import pytest
 
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.recovery import RecoveredLog
@@ -62,10 +62,10 @@ def contents(files: SimFiles) -> dict[str, bytes]:
     return {name: files.read(DIRECTORY / name) for name in files.list_directory(DIRECTORY)}
 
 
-def refusal(files: SimFiles) -> StartError:
+def refusal(files: SimFiles) -> FatalNodeError:
     """... which changes nothing."""
     before = contents(files)
-    with pytest.raises(StartError) as refused:
+    with pytest.raises(FatalNodeError) as refused:
         start(files)
     assert contents(files) == before
     return refused.value
@@ -185,7 +185,7 @@ def test_another_node_s_snapshot_is_refused() -> None:
         files.unlink(DIRECTORY / name)
     files.unlink(DIRECTORY / MANIFEST_NAME)
     open_wal(files, node_id=NodeId("n2"))
-    with pytest.raises(StartError, match="belongs to node 'n1', but this is node 'n2'"):
+    with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'"):
         open_storage(files, DIRECTORY, CLUSTER, NodeId("n2"))
 
 

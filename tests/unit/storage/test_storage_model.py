@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, StorageWrite, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify_data_dir
@@ -209,7 +209,7 @@ class StorageModel(RuleBasedStateMachine):
             self.start([])
             assert self.opened.quarantined
             return
-        with pytest.raises(StartError, match=f"^{path}: damaged at byte "):
+        with pytest.raises(FatalNodeError, match=f"^{path}: damaged at byte "):
             start(self.files, self.segment_bytes)
         self.files.put(path, sound)
         self.start([])

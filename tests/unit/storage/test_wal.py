@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.consensus.types import HardState, NodeId, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.inspect import dump_wal
 from raftkv.storage.manifest import MANIFEST_NAME
@@ -97,10 +97,10 @@ def test_a_gap_is_refused_and_final(index: int) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     wal.commit([write(entry(1))])
-    with pytest.raises(StartError, match=f"broken invariant: entry {index} .* follow entry 1") as refused:
+    with pytest.raises(FatalNodeError, match=f"broken invariant: entry {index} .* follow entry 1") as refused:
         wal.commit([write(entry(index))])
     assert refused.value.exit_code == 70
-    with pytest.raises(StartError, match="closed or has failed"):
+    with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.commit([write(entry(2))])
     files.crash(Tear.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
@@ -143,7 +143,7 @@ def test_a_missing_segment_is_refused(victim: int) -> None:
     for index in range(1, 11):
         wal.commit([write(entry(index, bytes(300)))])
     files.unlink(DIRECTORY / segments(files)[victim])
-    with pytest.raises(StartError, match=f"segment {victim + 1} is missing") as refused:
+    with pytest.raises(FatalNodeError, match=f"segment {victim + 1} is missing") as refused:
         open_wal(files)
     assert refused.value.exit_code == 65
 
@@ -152,7 +152,7 @@ def test_a_renamed_segment_is_refused() -> None:
     files = FaultyFiles()
     open_wal(files)
     files.rename(DIRECTORY / segments(files)[0], DIRECTORY / "wal-0000000001-00000000000000000009.log")
-    with pytest.raises(StartError, match="the name of the file is"):
+    with pytest.raises(FatalNodeError, match="the name of the file is"):
         open_wal(files)
 
 
@@ -164,7 +164,7 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
     files.put(DIRECTORY / "notes.tmp", b"not ours")
     sound = files.read(DIRECTORY / segments(files)[0])
     files.put(DIRECTORY / segments(files)[0], sound[:HEADER_BYTES] + b"x" + sound[HEADER_BYTES + 1 :])
-    with pytest.raises(StartError):
+    with pytest.raises(FatalNodeError):
         open_wal(files)
     assert temporary in files.paths
     files.put(DIRECTORY / segments(files)[0], sound)
@@ -175,11 +175,11 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
 def test_another_node_s_or_cluster_s_directory_is_refused() -> None:
     files = FaultyFiles()
     open_wal(files)
-    with pytest.raises(StartError, match="belongs to node 'n1', but this is node 'n2'") as refused:
+    with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'") as refused:
         open_wal(files, node_id=NodeId("n2"))
     assert refused.value.exit_code == 78
     with pytest.raises(
-        StartError, match=f"cluster {CLUSTER}, but this node is configured for cluster {'f' * 16}"
+        FatalNodeError, match=f"cluster {CLUSTER}, but this node is configured for cluster {'f' * 16}"
     ):
         open_wal(files, cluster_id="f" * 16)
 
@@ -191,12 +191,12 @@ def test_the_rewritten_segment_survives_a_failed_fsync_of_the_life_before() -> N
     wal, _ = open_wal(files)
     wal.commit([write(entry(1))])
     files.fail_sync_at = files.syncs + 1
-    with pytest.raises(StartError, match="fdatasync failed: Input/output error"):
+    with pytest.raises(FatalNodeError, match="fdatasync failed: Input/output error"):
         wal.commit([write(entry(2))])
     syncs = files.syncs
-    with pytest.raises(StartError, match="closed or has failed"):
+    with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.commit([write(entry(2))])
-    with pytest.raises(StartError, match="closed or has failed"):
+    with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.sync()
     assert files.syncs == syncs
     files.kill()
@@ -233,7 +233,7 @@ def test_an_open_that_fails_changes_nothing_and_may_be_repeated(fault: str) -> N
     wal.commit([write(entry(1))])
     files.kill()
     setattr(files, fault, 1)
-    with pytest.raises(StartError) as failed:
+    with pytest.raises(FatalNodeError) as failed:
         open_wal(files)
     assert failed.value.exit_code == 74
     files.crash(Tear.LOST)
@@ -246,7 +246,7 @@ def test_a_full_disk_while_rolling_stops_the_log() -> None:
     wal, _ = open_wal(files, segment_bytes=600)
     wal.commit([write(entry(1))])
     files.fail_write_at, files.write_errno = files.writes + 1, errno.ENOSPC
-    with pytest.raises(StartError, match="writing a new segment failed: No space left on device"):
+    with pytest.raises(FatalNodeError, match="writing a new segment failed: No space left on device"):
         wal.commit([write(entry(2))])
     files.crash(Tear.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
@@ -277,6 +277,6 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
 
 def test_a_directory_that_can_t_be_read_is_refused(tmp_path: Path) -> None:
     (tmp_path / "wal-0000000001-00000000000000000001.log").mkdir()
-    with pytest.raises(StartError, match="reading the log failed: Is a directory") as refused:
+    with pytest.raises(FatalNodeError, match="reading the log failed: Is a directory") as refused:
         open_wal(OsFileSystem(), tmp_path)
     assert refused.value.exit_code == 74

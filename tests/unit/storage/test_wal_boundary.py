@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.types import NO_SNAPSHOT, Index, NodeId, SnapshotMeta
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.inspect import dump_wal
 from raftkv.storage.record import CommitPayload, RecordType, encode_commit
@@ -98,7 +98,7 @@ def test_what_is_final_is_not_replaced() -> None:
     for bad in (write(entry(3, term=9)), write(boundary=position(2)), write(boundary=position(3, 9))):
         files, wal = log(5)
         wal.drop_before(Index(3))
-        with pytest.raises(StartError, match="broken invariant") as refused:
+        with pytest.raises(FatalNodeError, match="broken invariant") as refused:
             wal.commit([bad])
         assert refused.value.exit_code == 70
     files, wal = log(5)
@@ -133,10 +133,12 @@ def test_a_disk_that_fails_while_segments_go_stops_the_log(monkeypatch: pytest.M
 
     files, wal = log(4)
     monkeypatch.setattr(files, "sync_directory", fail)
-    with pytest.raises(StartError, match=r"0001\.log: removing a segment failed: Input/output") as refused:
+    with pytest.raises(
+        FatalNodeError, match=r"0001\.log: removing a segment failed: Input/output"
+    ) as refused:
         wal.drop_before(Index(3))
     assert refused.value.exit_code == 74
-    with pytest.raises(StartError, match="closed or has failed"):
+    with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.drop_before(Index(3))
 
 
@@ -176,7 +178,7 @@ def test_a_boundary_at_an_entry_that_is_there_leaves_the_log_as_it_is(index: int
     assert state(reopened(files)) == (position(gone) if gone else NO_SNAPSHOT, [1, 2, 3, 4][gone:])
     files, wal = log(3)
     wal.commit([write(boundary=position(index))])
-    with pytest.raises(StartError, match=f"entry {index}"):
+    with pytest.raises(FatalNodeError, match=f"entry {index}"):
         wal.commit([write(entry(index, term=9))])
 
 
@@ -221,14 +223,14 @@ def test_after_a_boundary_the_old_segments_can_go() -> None:
 def test_a_boundary_below_the_last_one_is_refused(boundary: SnapshotMeta) -> None:
     _, wal = log(2)
     wal.commit([write(boundary=position(4, 2))])
-    with pytest.raises(StartError, match=f"a boundary at {boundary.index}@{boundary.term}"):
+    with pytest.raises(FatalNodeError, match=f"a boundary at {boundary.index}@{boundary.term}"):
         wal.commit([write(boundary=boundary)])
 
 
 def test_entries_must_follow_a_boundary() -> None:
     for bad in (4, 6):
         _, wal = log(2)
-        with pytest.raises(StartError, match=f"entry {bad} would follow entry 4"):
+        with pytest.raises(FatalNodeError, match=f"entry {bad} would follow entry 4"):
             wal.commit([write(entry(bad), boundary=position(4, 2))])
 
 
@@ -260,12 +262,12 @@ def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_d
     assert wal.drop_before(Index(5)) == 0, "the second couldn't be the first if the power went then"
     assert indexes(reopened(files)) == [1, 2, 3, 4, 5]
     files.unlink(segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[0])
-    with pytest.raises(StartError, match="begins at index 2, but the previous segment ends at 0"):
+    with pytest.raises(FatalNodeError, match="begins at index 2, but the previous segment ends at 0"):
         open_wal(files)
 
 
 def test_the_first_segment_left_says_whose_it_is() -> None:
     files, wal = log(3)
     wal.drop_before(Index(2))
-    with pytest.raises(StartError, match=f"belongs to node '{NODE}'"):
+    with pytest.raises(FatalNodeError, match=f"belongs to node '{NODE}'"):
         open_wal(files, node_id=NodeId("n2"))

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
-from raftkv.errors import StartError
+from raftkv.errors import FatalNodeError
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.recovery import RecoveredLog, WalRecovery, recover
@@ -93,7 +93,7 @@ class WalModel(RuleBasedStateMachine):
         setattr(self.files, fails, done + after)
         try:
             self.wal.commit(writes)
-        except StartError:
+        except FatalNodeError:
             self.under_way, self.wal = model, None
         else:
             self.files.fail_write_at = self.files.fail_sync_at = -1
@@ -122,7 +122,7 @@ class WalModel(RuleBasedStateMachine):
     def fail_to_start(self, fails: str, tear: Tear | None) -> None:
         self.files.kill()
         setattr(self.files, fails, 1)
-        with pytest.raises(StartError, match="writing a new segment failed"):
+        with pytest.raises(FatalNodeError, match="writing a new segment failed"):
             self.open()
         self.files.kill() if tear is None else self.files.crash(tear)
         self.start()

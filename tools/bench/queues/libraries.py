@@ -18,7 +18,7 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 from raftkv import Client
-from raftkv.launcher import free_ports
+from raftkv.launcher import reserve_ports
 from tools.bench.common.wrk import require_tools
 from tools.bench.queues.tally import run_job
 
@@ -108,7 +108,7 @@ def redis_version() -> str:
 @contextmanager
 def running_redis(parent: Path, *options: str) -> Iterator[int]:
     """One server, with its default settings except for ``options``. Yields its port."""
-    (port,) = free_ports(1)
+    (port,) = reserve_ports(1)
     directory = tempfile.mkdtemp(prefix="redis-", dir=parent)
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *options]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:

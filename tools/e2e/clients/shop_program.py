@@ -56,7 +56,7 @@ def report(kind: str, **fields: object) -> None:
 
 
 def report_health(client: Client | AsyncClient) -> None:
-    report("health", setbacks=list(client.setbacks))
+    report("health", setbacks=list(client.background_errors))
 
 
 def keep_reporting_health(client: Client) -> None:

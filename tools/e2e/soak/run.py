@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 
 from raftkv import AsyncClient, Put, __version__, backup
-from raftkv.launcher import HOST, PROGRAM, free_ports
+from raftkv.launcher import HOST, PROGRAM, reserve_ports
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.cluster import access
 from tests.support.cluster.harness import Cluster, Node
@@ -131,7 +131,7 @@ class Soak:
         await self._until_working()
 
     async def _start_backup(self, build: Build) -> None:
-        address = f"{HOST}:{free_ports(1)[0]}"
+        address = f"{HOST}:{reserve_ports(1)[0]}"
         options = ("--follow", str(self._backups), "--metrics-listen", address, *self._periods.backup_options)
         await self._shop.start(BACKUP, build, options)
         self._backup_metrics = f"http://{address}/metrics"

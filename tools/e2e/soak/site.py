@@ -11,7 +11,7 @@ from pathlib import Path
 
 import aiohttp
 
-from raftkv.launcher import HOST, free_ports, stop_all
+from raftkv.launcher import HOST, reserve_ports, stop_all
 from tests.support.cluster import access
 from tests.support.cluster.disk_faults import mount_tmpfs, unmount
 from tests.support.cluster.harness import Node
@@ -43,7 +43,7 @@ class Site:
         self.cluster = self.plan_cluster(directory, options)
         self.lasting = self.cluster.nodes[0]
         self.lasting.data_dir = self._disk / self.lasting.name
-        (self.port,) = free_ports(1)
+        (self.port,) = reserve_ports(1)
         self.url = f"https://{HOST}:{self.port}{EXAMPLE.prefix}"
         self._proxy = stack.enter_context(Programs(directory))
 

@@ -1,4 +1,4 @@
-"""The WebSockets of a blocking client. Each call takes a socket for itself, so no thread reads for another.
+"""The WebSocketPool of a blocking client. Each call takes a socket for itself, so no thread reads for another.
 
 No thread opens them, either. An idle REST connection gets the handshake, and a later call finds the response.
 Threads share the sockets without a lock, because a signal handler may make a call at any time.
@@ -13,14 +13,20 @@ from math import inf
 from weakref import WeakSet, finalize
 
 from raftkv.base.socket_messages import CallRequest
-from raftkv.client.forks import notify_after_fork
-from raftkv.client.http.connecting import CONNECT_S
+from raftkv.client.forks import register_fork_listener
 from raftkv.client.http.limits import MAX_CALLS
-from raftkv.client.http.sockets import Connection
-from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
-from raftkv.client.http.websocket.protocol import WebSocket
-from raftkv.client.http.websocket.socket_calls import REFUSED_S, TICK_S, Handshake
-from raftkv.client.requests import Reply, Request
+from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
+from raftkv.client.http.sockets import InterruptibleSocket
+from raftkv.client.http.transport import (
+    CLOSED_MESSAGE,
+    MAX_IDLE_S,
+    IdleConnectionClosed,
+    NoResponse,
+    RequestNotSent,
+)
+from raftkv.client.http.websocket.dispatcher import OPEN_BACKOFF_S, TICK_S, HandshakeParams
+from raftkv.client.http.websocket.protocol import WebSocketProtocol
+from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
 
 # These limits are for each endpoint. Each call of a full lane needs a socket: REST takes several times the
@@ -32,59 +38,61 @@ _MAX_OPENING = 8
 _MAX_IDLE_READS = 16
 
 # A socket that has had an answer within this time isn't checked: it could just as well break during the call.
-_JUST_USED_S = 0.0005
+_RECENTLY_USED_S = 0.0005
 
 
-class _Unused:
+class _SocketFreeList:
     """The sockets that carry no call. Once ``is_retired``, they are closed instead of kept."""
 
     def __init__(self) -> None:
-        self.idle: list[_Socket] = []
-        self.opening: list[_Socket] = []
+        self.idle: list[_BlockingWebSocket] = []
+        self.opening: list[_BlockingWebSocket] = []
         self.is_retired = False
 
-    def keep(self, socket: _Socket) -> None:
+    def put(self, socket: _BlockingWebSocket) -> None:
         (self.idle if socket.websocket.max_calls else self.opening).append(socket)
 
         # NB: This check comes last, because another thread may be retiring the sockets.
         if self.is_retired:
-            self.abort()
+            self.abort_all()
 
-    def abort(self) -> None:
+    def abort_all(self) -> None:
         for sockets in (self.idle, self.opening):
             with suppress(IndexError):
                 while True:
                     sockets.pop().abort()
 
 
-class _Socket:
-    """A socket, and the ``socket_calls.SentCall`` that it carries."""
+class _BlockingWebSocket:
+    """A socket, and the ``socket_calls.WebSocketCall`` that it carries."""
 
-    has_left = True
+    was_sent = True
 
-    def __init__(self, connection: Connection, handshake: Handshake, unused: _Unused) -> None:
-        self.websocket = WebSocket(handshake)
-        self.used_s = time.monotonic()
-        self.result: Reply | NotSent | NoReply | None = None
+    def __init__(
+        self, connection: InterruptibleSocket, handshake: HandshakeParams, unused: _SocketFreeList
+    ) -> None:
+        self.websocket = WebSocketProtocol(handshake)
+        self.last_used_s = time.monotonic()
+        self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
-        self._unused = unused
-        self._number = 0
-        connection.send(self.websocket.unsent())
+        self._free_list = unused
+        self._call_number = 0
+        connection.send(self.websocket.data_to_send())
 
     def is_usable(self) -> bool:
         """Reads what has arrived while the socket was idle. Returns whether it can carry a call."""
-        if self._number and time.monotonic() - self.used_s < _JUST_USED_S:
+        if self._call_number and time.monotonic() - self.last_used_s < _RECENTLY_USED_S:
             return True
         for _ in range(_MAX_IDLE_READS):
             if self.websocket.is_closed or not self._read(0.0):
-                return not self.websocket.is_closed and time.monotonic() - self.used_s < MAX_IDLE_S
+                return not self.websocket.is_closed and time.monotonic() - self.last_used_s < MAX_IDLE_S
         self.websocket.is_closed = True
         return False
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> None:
         self.result = None
-        self._number += 1
-        call = CallRequest(self._number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
+        self._call_number += 1
+        call = CallRequest(self._call_number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
         self._connection.send(self.websocket.encode((call,)))
 
     async def wait(self, until: float = inf) -> None:
@@ -97,8 +105,8 @@ class _Socket:
         if self.result is None or self.websocket.is_closed or self.websocket.is_retired:
             self.abort()
         else:
-            self.result, self.used_s = None, time.monotonic()
-            self._unused.keep(self)
+            self.result, self.last_used_s = None, time.monotonic()
+            self._free_list.put(self)
 
     def abort(self) -> None:
         self._connection.abort()
@@ -112,40 +120,42 @@ class _Socket:
             websocket.is_closed = True
         else:
             for answer in websocket.receive(data):
-                if answer.number == self._number:
-                    self.result = websocket.result_of(answer)
-            if unsent := websocket.unsent():
+                if answer.number == self._call_number:
+                    self.result = websocket.convert_response(answer)
+            if unsent := websocket.data_to_send():
                 self._connection.send(unsent)
         if websocket.is_closed and self.result is None:
-            self.result = Stale(CLOSED)
+            self.result = IdleConnectionClosed(CLOSED_MESSAGE)
         return True
 
 
-class BlockingWebSockets:
-    """A ``socket_calls.WebSockets``. ``take_idle`` removes an idle connection from the pool of REST."""
+class BlockingWebSocketPool:
+    """A ``socket_calls.WebSocketPool``. ``take_idle`` removes an idle connection from the pool of REST."""
 
-    def __init__(self, handshake: Handshake, take_idle: Callable[[], Connection | None]) -> None:
+    def __init__(
+        self, handshake: HandshakeParams, take_idle: Callable[[], InterruptibleSocket | None]
+    ) -> None:
         self._handshake = handshake
-        self._take_idle = take_idle
-        self._refused_until = -inf
-        self._all: WeakSet[_Socket] = WeakSet()
-        self._unused = _Unused()
-        notify_after_fork(self)
+        self._pop_idle_connection = take_idle
+        self._backoff_until = -inf
+        self._sockets: WeakSet[_BlockingWebSocket] = WeakSet()
+        self._free_list = _SocketFreeList()
+        register_fork_listener(self)
 
         # If the client is garbage, its sockets must be closed before they are finalized, or they would warn.
-        finalize(self, self._unused.abort)
+        finalize(self, self._free_list.abort_all)
 
     def after_fork(self) -> None:
         """Forgets the sockets. The transport disconnects those that are in use."""
-        self._all = WeakSet()
-        self._unused.abort()
+        self._sockets = WeakSet()
+        self._free_list.abort_all()
 
-    def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _Socket | None:
-        if self._unused.opening and not self._unused.idle:
+    def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _BlockingWebSocket | None:
+        if self._free_list.opening and not self._free_list.idle:
             self._finish_opening()
         while True:
             try:
-                socket = self._unused.idle.pop()
+                socket = self._free_list.idle.pop()
             except IndexError:
                 return None
             if socket.is_usable():
@@ -154,34 +164,37 @@ class BlockingWebSockets:
             socket.abort()
 
     def open(self) -> None:
-        unused = self._unused
-        if len(unused.opening) >= _MAX_OPENING or len(self._all) >= MAX_SOCKETS:
+        unused = self._free_list
+        if len(unused.opening) >= _MAX_OPENING or len(self._sockets) >= MAX_SOCKETS:
             return
-        if time.monotonic() >= self._refused_until and (connection := self._take_idle()) is not None:
-            socket = _Socket(connection, self._handshake, unused)
-            self._all.add(socket)
-            unused.keep(socket)
+        if (
+            time.monotonic() >= self._backoff_until
+            and (connection := self._pop_idle_connection()) is not None
+        ):
+            socket = _BlockingWebSocket(connection, self._handshake, unused)
+            self._sockets.add(socket)
+            unused.put(socket)
 
     @property
     def is_in_use(self) -> bool:
-        return bool(self._all)
+        return bool(self._sockets)
 
     def retire(self) -> None:
-        self._unused.is_retired = True
-        self._unused.abort()
+        self._free_list.is_retired = True
+        self._free_list.abort_all()
 
     async def close(self) -> None:
         self.retire()
 
     def _finish_opening(self) -> None:
         try:
-            socket = self._unused.opening.pop(0)
+            socket = self._free_list.opening.pop(0)
         except IndexError:
             return
         socket.is_usable()
-        has_failed = socket.websocket.is_closed or time.monotonic() - socket.used_s >= CONNECT_S
+        has_failed = socket.websocket.is_closed or time.monotonic() - socket.last_used_s >= CONNECT_TIMEOUT_S
         if has_failed and not socket.websocket.max_calls:
-            self._refused_until = time.monotonic() + REFUSED_S
+            self._backoff_until = time.monotonic() + OPEN_BACKOFF_S
             socket.abort()
         else:
-            self._unused.keep(socket)
+            self._free_list.put(socket)

@@ -1,4 +1,4 @@
-"""The client's side of a WebSocket that carries calls (``base/socket_messages.py``). It does no I/O."""
+"""The client's side of a WebSocketProtocol that carries calls (``base/socket_messages.py``). It does no I/O."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from raftkv.base.socket_messages import (
     CallResponse,
     ServerHello,
 )
-from raftkv.client.http.transport import NoReply, NotSent
-from raftkv.client.http.websocket.socket_calls import Handshake, NeedsRest
-from raftkv.client.requests import Reply
+from raftkv.client.http.transport import NoResponse, RequestNotSent
+from raftkv.client.http.websocket.dispatcher import HandshakeParams, RestFallbackRequired
+from raftkv.client.requests import BufferedResponse
 
 # At the level DEBUG, the library would log credentials and values. This logger belongs to no hierarchy.
-_SILENT = logging.Logger(__name__, logging.CRITICAL + 1)
+_NULL_LOGGER = logging.Logger(__name__, logging.CRITICAL + 1)
 
 # A server that sends more than this before its first message is complete isn't a node.
 _MAX_OPENING_BYTES = 64 << 10
@@ -33,10 +33,10 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[CallResponse]).decode
 
 
-class WebSocket:
+class WebSocketProtocol:
     """Turns calls into bytes, and bytes into answers. It begins with the bytes of the handshake."""
 
-    def __init__(self, handshake: Handshake) -> None:
+    def __init__(self, handshake: HandshakeParams) -> None:
         # This is 0 until the node's first message has arrived, which opens the socket.
         self.max_calls = 0
 
@@ -49,7 +49,7 @@ class WebSocket:
         self._fragments: list[bytes] = []
         self._opening_bytes = 0
         uri = parse_uri(f"ws{handshake.endpoint.removeprefix('http')}{SOCKET_PATH}")
-        self._protocol = ClientProtocol(uri, max_size=None, logger=_SILENT)
+        self._protocol = ClientProtocol(uri, max_size=None, logger=_NULL_LOGGER)
         request = self._protocol.connect()
         request.headers.update(handshake.headers)
         self._protocol.send_request(request)
@@ -57,9 +57,9 @@ class WebSocket:
     def encode(self, calls: Sequence[CallRequest | int]) -> bytes:
         """Returns the bytes of a message. A number cancels its call."""
         self._protocol.send_binary(_encode(calls))
-        return self.unsent()
+        return self.data_to_send()
 
-    def unsent(self) -> bytes:
+    def data_to_send(self) -> bytes:
         """Returns the bytes that must be sent: the handshake, or the answer to a ping."""
         return b"".join(self._protocol.data_to_send())
 
@@ -75,7 +75,7 @@ class WebSocket:
                 ):
                     self._fragments.append(event.data)  # type: ignore[arg-type]
                     if event.fin:
-                        answers += self._answers_in_message()
+                        answers += self._decode_message()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             self.is_closed = True
         if protocol.state is not State.OPEN or not self.max_calls:
@@ -84,7 +84,7 @@ class WebSocket:
             self.is_closed |= has_failed or self._opening_bytes > _MAX_OPENING_BYTES
         return answers
 
-    def _answers_in_message(self) -> list[CallResponse]:
+    def _decode_message(self) -> list[CallResponse]:
         message = b"".join(self._fragments)
         self._fragments = []
         if self.max_calls:
@@ -92,11 +92,11 @@ class WebSocket:
         self.max_calls = msgspec.msgpack.decode(message, type=ServerHello).max_calls
         return []
 
-    def result_of(self, answer: CallResponse) -> Reply | NotSent | NoReply:
+    def convert_response(self, answer: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
         if answer.status == STATUS_USE_REST:
-            return NeedsRest()
+            return RestFallbackRequired()
         if answer.status == STATUS_CANCELLED:
-            return NoReply("the node has given up the call")
+            return NoResponse("the node has given up the call")
         if "connection" in answer.headers:
             self.is_retired = True
-        return Reply(self._endpoint, answer.status, answer.headers, answer.body)
+        return BufferedResponse(self._endpoint, answer.status, answer.headers, answer.body)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from raftkv.client.forks import notify_after_fork
+from raftkv.client.forks import register_fork_listener
 from raftkv.client.runtime.interface import Runtime, Signal, Timeout, cut_short
 
 T = TypeVar("T")
@@ -28,7 +28,7 @@ class WorkerLock:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self.after_fork()
-        notify_after_fork(self)
+        register_fork_listener(self)
 
     def after_fork(self) -> None:
         self._holders: set[object] = set()

@@ -17,11 +17,11 @@ from contextlib import suppress
 from math import inf
 
 from raftkv.base.queues import escape_surrogates
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
-from raftkv.client.calls.queues import QueueCalls
-from raftkv.client.forks import SNAPSHOT_S
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient
+from raftkv.client.calls.queues import QueueApiClient
+from raftkv.client.forks import SNAPSHOT_PAUSE_S
 from raftkv.client.recipes.permissions import needing
-from raftkv.client.requests import Request, query_of
+from raftkv.client.requests import Request, build_query
 from raftkv.client.runtime.interface import Pause, Runtime, Signal, Task
 from raftkv.errors import JobLost, RaftkvError
 
@@ -109,7 +109,7 @@ class WorkerLease:
         """Releases all jobs that this process doesn't work on, if a node answers soon."""
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
-            async with self._owner.leases._releasing():
+            async with self._owner.leases._limit_release_time():
                 await self._check(is_patient=False)
 
     async def end_if_unused(self) -> None:
@@ -132,7 +132,7 @@ class WorkerLease:
     @property
     def _is_idle(self) -> bool:
         # The monotonic clock may stand still while a process is saved.
-        return not self._users and abs(time.time() - self._used_s) >= SNAPSHOT_S
+        return not self._users and abs(time.time() - self._used_s) >= SNAPSHOT_PAUSE_S
 
     async def _step(self) -> Pause | None:
         if self._is_idle or self._is_retired:
@@ -148,8 +148,10 @@ class WorkerLease:
 
     async def _check(self, *, is_patient: bool) -> None:
         """With ``is_patient``, a delivery that may be on its way is left to the next check."""
-        timeout_s = min(self._calls.caller.timeout_s, inf if is_patient else self.kept.ttl_s)
-        request = Request("GET", "/jobs", query_of(lease=self.kept.id), is_frequent=True, is_release=True)
+        timeout_s = min(self._calls.executor.timeout_s, inf if is_patient else self.kept.ttl_s)
+        request = Request(
+            "GET", "/jobs", build_query(lease=self.kept.id), allows_websocket=True, is_release=True
+        )
         found = await self._calls.send(request, timeout_s)
         receipts = [each["receipt"] for each in found["jobs"]]
         earlier, self._unknown = self._unknown, {each for each in receipts if each not in self._is_held}
@@ -166,7 +168,7 @@ class WorkerLease:
 class WorkerLeases:
     """The leases of one client for one queue. Only the latest one gets new jobs."""
 
-    def __init__(self, runtime: Runtime, leases: LeaseCalls, calls: QueueCalls, ttl_s: float) -> None:
+    def __init__(self, runtime: Runtime, leases: LeaseClient, calls: QueueApiClient, ttl_s: float) -> None:
         self.runtime = runtime
         self.leases = leases
         self.calls = calls

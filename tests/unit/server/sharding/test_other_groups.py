@@ -11,7 +11,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from raftkv.base.cluster_id import FORWARDED_HEADER
-from raftkv.client.http.transport import NoReply, NotSent, Response
+from raftkv.client.http.transport import NoResponse, RequestNotSent, StreamingResponse
 from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
 from raftkv.server.os_environment import max_connections, max_group_connections
@@ -210,7 +210,7 @@ async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
 ) -> None:
     async def open_one(
         connections: GroupConnectionPool, url: str, request: ForwardedRequest, timeout_s: float
-    ) -> Response:
+    ) -> StreamingResponse:
         if url == group.second.url and request.method == "PUT":
             raise Overloaded("no connection is free")
         return await original(connections, url, request, timeout_s)
@@ -284,9 +284,9 @@ async def test_a_write_that_is_cut_off_by_a_stop_has_an_unknown_outcome(group: G
     writing = asyncio.create_task(four.send_request(group.first.url, REPEATABLE, 60))
     await asyncio.sleep(1)
     await four.close()
-    with pytest.raises(NoReply, match="stopping"):
+    with pytest.raises(NoResponse, match="stopping"):
         await writing
-    with pytest.raises(NotSent, match="stopping"):
+    with pytest.raises(RequestNotSent, match="stopping"):
         await four.send_request(group.first.url, PUT, 60)
 
 
@@ -296,7 +296,11 @@ async def test_a_write_has_an_unknown_outcome_only_once_it_has_a_connection(
     four = GroupConnectionPool(None, 4)
     loop.sockets.cuts[str(urlsplit(group.first.url).port)] += 1
     group.second.hangs = True
-    for url, failure in ((group.first.url, NotSent), ("http://[", NotSent), (group.second.url, NoReply)):
+    for url, failure in (
+        (group.first.url, RequestNotSent),
+        ("http://[", RequestNotSent),
+        (group.second.url, NoResponse),
+    ):
         with pytest.raises(failure):
             await four.send_request(url, PUT, 5)
     await four.close()

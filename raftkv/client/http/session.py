@@ -15,22 +15,22 @@ from typing import TypeVar
 from raftkv.base.cluster_id import CLUSTER_HEADER as CLUSTER
 from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
 from raftkv.base.packed_headers import PACKED_HEADER
-from raftkv.client.http.attempts import Attempt
+from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.credentials import HEADER as CREDENTIALS
 from raftkv.client.http.endpoints import split_endpoint
-from raftkv.client.http.limits import Limits
-from raftkv.client.http.tls import CurrentContext
+from raftkv.client.http.limits import ConcurrencyLimits
+from raftkv.client.http.tls import TlsContextProvider
 from raftkv.client.http.transport import (
-    NO_CONNECTION_IN_TIME,
-    NO_REPLY_IN_TIME,
+    CONNECT_TIMEOUT_MESSAGE,
+    RESPONSE_TIMEOUT_MESSAGE,
     CertificateRejected,
-    Closed,
-    Foreign,
-    NoReply,
-    NotSent,
-    Response,
+    ConnectionClosed,
+    IdleConnectionClosed,
+    NonNodeResponse,
+    NoResponse,
+    RequestNotSent,
     SendProgress,
-    Stale,
+    StreamingResponse,
     Transport,
 )
 from raftkv.client.requests import Request
@@ -40,34 +40,34 @@ from raftkv.errors import BadRequest
 T = TypeVar("T")
 
 # For this long, a node that has rejected a new client certificate gets the former certificate.
-_REJECTED_S = 1.0
+_CERT_FALLBACK_S = 1.0
 
 # The responses of a node have one of these headers.
-_CLUSTER = CLUSTER.lower()
-_PACKED = PACKED_HEADER.lower()
+_CLUSTER_HEADER = CLUSTER.lower()
+_PACKED_HEADER = PACKED_HEADER.lower()
 
 # They are missing while a node waits for its cluster, and when it says that its port expects TLS. Then the
 # body is an error, the node's status, or the answer to a probe.
-_WAITING_BODY = re.compile(
+_NODE_BODY_PATTERN = re.compile(
     rb'{"type": ?"urn:raftkv:error:'
     rb'|{"node":"[^"]+","role":"bootstrapping"'
     rb'|{"status":"(ok|waiting for members)","node":"'
 )
 _JSON_TYPES = ("application/json", "application/problem+json")
-_MAX_WAITING_BODY_BYTES = 64 << 10
+_MAX_SNIFFED_BYTES = 64 << 10
 
 
-class Exchanges:
+class HttpSession:
     def __init__(
         self,
         runtime: Runtime,
         transport: Transport,
-        tls: CurrentContext,
+        tls: TlsContextProvider,
         *,
         only_nodes: bool = False,
-        limits: Limits | None = None,
+        limits: ConcurrencyLimits | None = None,
     ) -> None:
-        """With ``only_nodes``, a response of another server raises ``Foreign``.
+        """With ``only_nodes``, a response of another server raises ``NonNodeResponse``.
 
         With ``limits``, a request may have to wait for others, which counts as connecting.
         """
@@ -75,47 +75,49 @@ class Exchanges:
         self._only_nodes = only_nodes
         self._runtime = runtime
         self._transport = transport
-        self._current_context = tls
+        self._get_tls_context = tls
         # This is the last TLS context with which a node has responded.
-        self._accepted: ssl.SSLContext | None = None
+        self._last_accepted_context: ssl.SSLContext | None = None
         self._rejected_until: dict[str, float] = {}  # by endpoint
         self._is_closed = False
 
-    async def exchange(
-        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None = None
+    async def fetch(
+        self, request: Request, endpoint: str, timeout_s: float, attempt: RequestAttempt | None = None
     ) -> tuple[int, Mapping[str, str], bytes]:
         """Sends a request, and returns the status, the headers and the body of the response.
 
-        ``attempt`` limits the time to connect, and is told of progress. Raises ``NotSent`` or ``NoReply``.
+        ``attempt`` limits the time to connect, and is told of progress. Raises ``RequestNotSent`` or ``NoResponse``.
         """
 
-        async def read(response: Response) -> tuple[int, Mapping[str, str], bytes]:
+        async def read(response: StreamingResponse) -> tuple[int, Mapping[str, str], bytes]:
             pieces = []
             try:
-                async for piece in response.pieces:
+                async for piece in response.chunks:
                     pieces.append(piece)
                     if attempt is not None:
-                        attempt.note_progress()
+                        attempt.postpone_hedge()
             finally:
                 response.close()
             return response.status, response.headers, b"".join(pieces)
 
-        connect_s, after_wait = (inf, None) if attempt is None else (attempt.connect_s, attempt.after_wait)
+        connect_s, after_wait = (
+            (inf, None) if attempt is None else (attempt.connect_timeout_s, attempt.after_wait)
+        )
         return await self._request(request, endpoint, read, timeout_s, connect_s, after_wait=after_wait)
 
-    async def open(
+    async def open_stream(
         self, request: Request, endpoint: str, *, head_s: float, connect_s: float = inf, stall_s: float = inf
-    ) -> Response:
+    ) -> StreamingResponse:
         """Sends a request, and returns the response as soon as its head arrives.
 
         The head must arrive within ``head_s``, of which connecting may take ``connect_s``. Then each piece of
-        the body may take ``stall_s``. Raises ``NotSent`` or ``NoReply``.
+        the body may take ``stall_s``. Raises ``RequestNotSent`` or ``NoResponse``.
         """
 
-        async def keep(response: Response) -> Response:
+        async def keep(response: StreamingResponse) -> StreamingResponse:
             if stall_s == inf:
                 return response
-            return response._replace(pieces=self._unless_stalled(response, stall_s))
+            return response._replace(chunks=self._iter_with_stall_timeout(response, stall_s))
 
         return await self._request(request, endpoint, keep, head_s, connect_s)
 
@@ -130,7 +132,7 @@ class Exchanges:
         self,
         request: Request,
         endpoint: str,
-        take: Callable[[Response], Awaitable[T]],
+        take: Callable[[StreamingResponse], Awaitable[T]],
         limit_s: float,
         connect_s: float,
         *,
@@ -139,7 +141,7 @@ class Exchanges:
         """Sends a request, and returns the result of ``take`` for its response, all within ``limit_s``."""
         _check_headers(request.headers)
         endpoint, prefix = split_endpoint(endpoint)
-        place = nullcontext() if self._limits is None else self._limits.request(request, endpoint)
+        place = nullcontext() if self._limits is None else self._limits.new_request_permit(request, endpoint)
         if not is_proxy_safe(request.path):
             request = request._replace(path=move_names_to_query(request.path))
         if prefix:
@@ -169,19 +171,19 @@ class Exchanges:
                         response = await self._transport.send(request, endpoint, None, progress)
                     if (
                         self._only_nodes
-                        and _PACKED not in response.headers
-                        and _CLUSTER not in response.headers
+                        and _PACKED_HEADER not in response.headers
+                        and _CLUSTER_HEADER not in response.headers
                     ):
-                        response = await _unless_foreign(response)
+                        response = await _require_node_response(response)
                     return await take(response)
-        except Closed as error:
+        except ConnectionClosed as error:
             if progress.is_reused:
-                raise Stale(str(error)) from error
+                raise IdleConnectionClosed(str(error)) from error
             raise
         except TimeoutError:
             if progress.is_connected:
-                raise NoReply(NO_REPLY_IN_TIME) from None
-            raise NotSent(NO_CONNECTION_IN_TIME) from None
+                raise NoResponse(RESPONSE_TIMEOUT_MESSAGE) from None
+            raise RequestNotSent(CONNECT_TIMEOUT_MESSAGE) from None
         finally:
             if timer is not None:
                 timer.cancel()
@@ -190,15 +192,17 @@ class Exchanges:
         if self._is_closed:
             raise RuntimeError("this client is closed")
 
-    async def _send_with_tls(self, request: Request, endpoint: str, progress: SendProgress) -> Response:
+    async def _send_with_tls(
+        self, request: Request, endpoint: str, progress: SendProgress
+    ) -> StreamingResponse:
         """Sends a request over TLS. If the node rejects a new certificate, the former one is tried.
 
         The node may lack the new CA yet, or its clock may be behind. But the former context isn't used if it
         trusts a CA that was removed since.
         """
-        tls = self._current_context()
-        former = self._accepted
-        if former is tls or (former is not None and not _cas_of(former) <= _cas_of(tls)):
+        tls = self._get_tls_context()
+        former = self._last_accepted_context
+        if former is tls or (former is not None and not _get_trusted_cas(former) <= _get_trusted_cas(tls)):
             former = None
         if former is None or self._runtime.time() >= self._rejected_until.get(endpoint, -inf):
             try:
@@ -206,44 +210,46 @@ class Exchanges:
             except CertificateRejected:
                 if former is None:
                     raise
-                self._rejected_until[endpoint] = self._runtime.time() + _REJECTED_S
+                self._rejected_until[endpoint] = self._runtime.time() + _CERT_FALLBACK_S
                 progress.is_connected = False
             else:
-                self._accepted = tls
+                self._last_accepted_context = tls
                 return response
         return await self._transport.send(request, endpoint, former, progress)
 
-    async def _unless_stalled(self, response: Response, stall_s: float) -> AsyncGenerator[bytes]:
+    async def _iter_with_stall_timeout(
+        self, response: StreamingResponse, stall_s: float
+    ) -> AsyncGenerator[bytes]:
         while True:
             try:
                 async with self._runtime.timeout(stall_s):
-                    piece = await anext(response.pieces, None)
+                    piece = await anext(response.chunks, None)
             except TimeoutError:
-                raise NoReply(f"the node has sent nothing for {stall_s:g} s") from None
+                raise NoResponse(f"the node has sent nothing for {stall_s:g} s") from None
             if piece is None:
                 return
             yield piece
 
 
-async def _unless_foreign(response: Response) -> Response:
+async def _require_node_response(response: StreamingResponse) -> StreamingResponse:
     """Returns a response that lacks the headers of a node, if its body shows that it is from one anyway.
 
-    Raises ``Foreign`` otherwise. The body of another server may be endless.
+    Raises ``NonNodeResponse`` otherwise. The body of another server may be endless.
     """
     body = b""
     with closing(response):
         if response.headers.get("content-type") in _JSON_TYPES:
-            async for piece in response.pieces:
+            async for piece in response.chunks:
                 body += piece
-                if len(body) > _MAX_WAITING_BODY_BYTES:
-                    raise Foreign(response.status)
-    if _WAITING_BODY.match(body) is None:
-        raise Foreign(response.status)
+                if len(body) > _MAX_SNIFFED_BYTES:
+                    raise NonNodeResponse(response.status)
+    if _NODE_BODY_PATTERN.match(body) is None:
+        raise NonNodeResponse(response.status)
 
     async def pieces() -> AsyncGenerator[bytes]:
         yield body
 
-    return response._replace(pieces=pieces())
+    return response._replace(chunks=pieces())
 
 
 def _check_headers(headers: Mapping[str, str]) -> None:
@@ -254,5 +260,5 @@ def _check_headers(headers: Mapping[str, str]) -> None:
             raise BadRequest(f"the header {name} must not contain control characters{shown}")
 
 
-def _cas_of(context: ssl.SSLContext) -> set[bytes]:
+def _get_trusted_cas(context: ssl.SSLContext) -> set[bytes]:
     return set(context.get_ca_certs(binary_form=True))

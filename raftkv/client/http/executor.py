@@ -18,47 +18,49 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from raftkv.base.cluster_id import ClusterIdTracker
 from raftkv.base.durations import Duration
-from raftkv.client.errors import MAYBE_DONE, Unreachable
-from raftkv.client.forks import notice_fork
-from raftkv.client.http.admission import Admission
-from raftkv.client.http.attempts import Attempt, Send
+from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE, Unreachable
+from raftkv.client.forks import reset_if_forked
+from raftkv.client.http.admission import AdmissionController
+from raftkv.client.http.attempts import RequestAttempt, SendAttempt
 from raftkv.client.http.credentials import Credentials
-from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.http.failures import is_unavailable
-from raftkv.client.http.retries import RetryingCall, above_zero, reply_to
-from raftkv.client.http.sending import Sender
+from raftkv.client.http.retries import RetryingCall, positive_timeout_s, send_with_retries
+from raftkv.client.http.sender import RequestSender
 from raftkv.client.http.tls import TlsSettings
-from raftkv.client.http.transport import Response
-from raftkv.client.http.websocket.socket_calls import ClientTransport
-from raftkv.client.requests import Query, Reply, Request
+from raftkv.client.http.transport import StreamingResponse
+from raftkv.client.http.websocket.dispatcher import ClientTransport
+from raftkv.client.requests import BufferedResponse, QueryParams, Request
+from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Runtime
-from raftkv.client.setbacks import Setbacks
-from raftkv.errors import KeyReleased, Outcome, RaftkvError
+from raftkv.errors import IdempotencyKeyReleased, Outcome, RaftkvError
 
 if TYPE_CHECKING:
-    from raftkv.client.http.idempotency import WriteKeys
+    from raftkv.client.http.idempotency import IdempotencyKeyGenerator
 
 T = TypeVar("T")
 
-_COPIED = "the write has no result, because a copy of this process has used the same client id"
+_CLONED_PROCESS_MESSAGE = (
+    "the write has no result, because a copy of this process has used the same client id"
+)
 
 
-class Download(NamedTuple):
+class StreamingDownload(NamedTuple):
     """A response whose body is still arriving: its first piece, and the rest in ``response.pieces``."""
 
     endpoint: str
-    response: Response
-    first: bytes
+    response: StreamingResponse
+    first_chunk: bytes
 
 
-class Caller:
+class RequestExecutor:
     """Sends requests to the cluster, and retries them at other nodes. Call ``close`` when done."""
 
     def __init__(
         self,
         runtime: Runtime,
         transport: ClientTransport,
-        endpoints: Endpoints,
+        endpoints: EndpointPool,
         timeout: Duration,
         *,
         learn: bool,
@@ -69,17 +71,17 @@ class Caller:
     ) -> None:
         self.runtime = runtime
         self.endpoints = endpoints
-        self.timeout_s = above_zero(timeout)
+        self.timeout_s = positive_timeout_s(timeout)
         self.tls = tls
-        self.sender = Sender(
+        self.sender = RequestSender(
             runtime, transport, endpoints, learn=learn, websocket=websocket, tls=tls, credentials=credentials
         )
         self.availability = self.sender.availability
         self.discovery = self.sender.discovery
         self.limits = self.sender.limits
         self.sockets = self.sender.sockets
-        self._admission = Admission(runtime, self.discovery.group_of, websocket=websocket)
-        self._keys = _write_keys() if idempotent else None
+        self._admission = AdmissionController(runtime, self.discovery.get_group_name, websocket=websocket)
+        self._key_generator = _create_key_generator() if idempotent else None
 
     def reopen(self) -> None:
         self.sender.reopen()
@@ -98,70 +100,80 @@ class Caller:
     @property
     def idempotent(self) -> bool:
         """Whether writes get an idempotency key of the client's own."""
-        return self._keys is not None
+        return self._key_generator is not None
 
-    def setbacks_of(self, what: str) -> Setbacks:
+    def new_retry_state(self, what: str) -> RetryState:
         """Returns a new record of errors for something that lasts, which is named ``what`` in the log."""
-        return Setbacks(what, self.runtime.time, self.availability.setbacks)
+        return RetryState(what, self.runtime.time, self.availability.background_errors)
 
-    async def call(self, request: Request, timeout: Duration | None = None) -> Reply:
+    async def call(self, request: Request, timeout: Duration | None = None) -> BufferedResponse:
         """Sends a request, and returns the first successful response. Raises ``RaftkvError``.
 
         Success means status 2xx or 304, or 404 if the request allows that.
         """
-        notice_fork()
-        timeout_s = self.timeout_s if timeout is None else above_zero(timeout)
-        lane = self._admission.lane_for(request)
+        reset_if_forked()
+        timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
+        lane = self._admission.get_limiter(request)
         ticket = object()
         try:
-            if lane.try_enter(ticket):
+            if lane.try_acquire(ticket):
                 return await self._send(request, timeout_s)
-            request, timeout_s = await lane.enter(ticket, request, timeout_s)
+            request, timeout_s = await lane.acquire(ticket, request, timeout_s)
             began_at = self.runtime.time()
             try:
                 reply = await self._send(request, timeout_s)
             except RaftkvError as error:
-                lane.adapt(inf if is_unavailable(error) else self.runtime.time() - began_at)
+                lane.adjust_limit(inf if is_unavailable(error) else self.runtime.time() - began_at)
                 raise
-            lane.adapt(self.runtime.time() - began_at)
+            lane.adjust_limit(self.runtime.time() - began_at)
             return reply
         finally:
-            lane.leave(ticket)
+            lane.release(ticket)
 
-    def _send(self, request: Request, timeout_s: float) -> Awaitable[Reply]:
-        if request.is_write and request.key is None:
-            if self._keys is not None:
-                return self._send_with_key(request, timeout_s, self._keys)
+    def _send(self, request: Request, timeout_s: float) -> Awaitable[BufferedResponse]:
+        if request.is_write and request.idempotency_key is None:
+            if self._key_generator is not None:
+                return self._send_with_idempotency_key(request, timeout_s, self._key_generator)
             request = request._replace(repeatable=False)
-        return reply_to(self.sender, request, timeout_s, inf)
+        return send_with_retries(self.sender, request, timeout_s, inf)
 
-    async def _send_with_key(self, request: Request, timeout_s: float, keys: WriteKeys) -> Reply:
+    async def _send_with_idempotency_key(
+        self, request: Request, timeout_s: float, keys: IdempotencyKeyGenerator
+    ) -> BufferedResponse:
         while True:
             deadline = self.runtime.time() + timeout_s
             try:
-                with keys.one() as key:
-                    return await reply_to(self.sender, request._replace(key=key), timeout_s, keys.max_retry_s)
-            except KeyReleased as error:
+                with keys.allocate_key() as key:
+                    return await send_with_retries(
+                        self.sender, request._replace(idempotency_key=key), timeout_s, keys.max_retry_s
+                    )
+            except IdempotencyKeyReleased as error:
                 # The next key has a new client id, so only a write that wasn't applied may be made anew.
                 timeout_s = deadline - self.runtime.time()
                 if error.outcome != Outcome.NOT_APPLIED:
-                    raise Unreachable(f"{_COPIED}. {MAYBE_DONE}", outcome=error.outcome) from error
+                    raise Unreachable(
+                        f"{_CLONED_PROCESS_MESSAGE}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=error.outcome
+                    ) from error
                 if timeout_s <= 0:
-                    raise Unreachable(f"{_COPIED}. The write wasn't applied: repeat it") from error
+                    raise Unreachable(
+                        f"{_CLONED_PROCESS_MESSAGE}. The write wasn't applied: repeat it"
+                    ) from error
 
-    async def json(self, request: Request, timeout: Duration | None = None) -> dict[str, Any]:
+    async def call_json(self, request: Request, timeout: Duration | None = None) -> dict[str, Any]:
         """Like ``call``, but returns the JSON object in the response."""
         return (await self.call(request, timeout)).json()
 
-    async def look(self, path: str, query: Query = (), timeout: Duration | None = None) -> dict[str, Any]:
+    async def get_json(
+        self, path: str, query: QueryParams = (), timeout: Duration | None = None
+    ) -> dict[str, Any]:
         """Sends a GET request, and returns the JSON object in the response."""
-        return await self.json(Request("GET", path, query), timeout)
+        return await self.call_json(Request("GET", path, query), timeout)
 
-    async def first_success(
+    async def run_with_retries(
         self,
         request: Request,
         timeout_s: float,
-        send: Send[T],
+        send: SendAttempt[T],
         *,
         retry_s: float = inf,
         discard: Callable[[T], None] = lambda result: None,
@@ -173,42 +185,44 @@ class Caller:
         """
         call = RetryingCall(self.sender, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard)
         result = await call.run()
-        self.discovery.begin()
+        self.discovery.ensure_started()
         return result
 
     async def download(
         self, request: Request, *, stall_s: float, timeout: Duration | None = None
-    ) -> Download:
+    ) -> StreamingDownload:
         """Returns the first successful response that begins within the timeout. The caller must close it."""
 
-        async def begin(attempt: Attempt) -> Download | RaftkvError:
+        async def begin(attempt: RequestAttempt) -> StreamingDownload | RaftkvError:
             endpoint = attempt.endpoint
             try:
-                response = await self.sender.open(
+                response = await self.sender.open_stream(
                     endpoint, attempt.request, head_s=attempt.limit_s, stall_s=stall_s
                 )
             except RaftkvError as error:
                 return error
             try:
-                return Download(endpoint, response, await anext(response.pieces, b""))
+                return StreamingDownload(endpoint, response, await anext(response.chunks, b""))
             except BaseException as error:
                 response.close()
                 if isinstance(error, RaftkvError):
                     return error
                 raise
 
-        timeout_s = self.timeout_s if timeout is None else above_zero(timeout)
-        return await self.first_success(request, timeout_s, begin, discard=lambda late: late.response.close())
+        timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
+        return await self.run_with_retries(
+            request, timeout_s, begin, discard=lambda late: late.response.close()
+        )
 
 
-def _write_keys() -> WriteKeys:
-    from raftkv.client.http.idempotency import WriteKeys  # noqa: PLC0415 - the command line doesn't need it
+def _create_key_generator() -> IdempotencyKeyGenerator:
+    from raftkv.client.http.idempotency import IdempotencyKeyGenerator  # noqa: PLC0415 - the command line doesn't need it
 
-    return WriteKeys()
+    return IdempotencyKeyGenerator()
 
 
-class Calls:
+class ApiNamespace:
     """A group of calls, such as ``client.users``. All parts of a client share a ``caller``."""
 
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
+    def __init__(self, caller: RequestExecutor) -> None:
+        self._executor = caller

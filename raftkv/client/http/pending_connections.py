@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from raftkv.client.http.limits import Limit, Place
+from raftkv.client.http.limits import FifoSemaphore, Permit
 from raftkv.client.runtime.interface import Runtime, Task, wait_for
 
 T = TypeVar("T")
@@ -21,15 +21,15 @@ T = TypeVar("T")
 MAX_ATTEMPTS = 8
 
 # An attempt fails after this time. A node gives a handshake 10 s, but may accept the connection late.
-CONNECT_S = 20.0
+CONNECT_TIMEOUT_S = 20.0
 
 # If an address is silent for this long, the name's next address is tried, too (RFC 8305).
-NEXT_ADDRESS_S = 0.25
+HAPPY_EYEBALLS_DELAY_S = 0.25
 
-_CLOSED = "the client is closed"
+_CLOSED_MESSAGE = "the client is closed"
 
 
-class Connecting(Generic[T]):
+class PendingConnections(Generic[T]):
     """The attempts to connect to one endpoint, each in a task. Threads may share it."""
 
     def __init__(
@@ -39,18 +39,18 @@ class Connecting(Generic[T]):
         self._runtime = runtime
         self._is_usable = is_usable
         self._close = close
-        self._limit = Limit(runtime, MAX_ATTEMPTS)
+        self._semaphore = FifoSemaphore(runtime, MAX_ATTEMPTS)
         self._running: set[Task[T]] = set()
         self._abandoned: deque[Task[T]] = deque()
         self._is_closed = False
 
-    async def connection(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def get_connection(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Returns an unused connection, or raises the error of ``connect``."""
-        with Place(self._limit) as place:
+        with Permit(self._semaphore) as place:
             await place.wait()
             if self._is_closed:
-                raise ConnectionAbortedError(_CLOSED)
-            attempt = self._take_over() or self._start(connect)
+                raise ConnectionAbortedError(_CLOSED_MESSAGE)
+            attempt = self._adopt_abandoned_attempt() or self._start_attempt(connect)
             if attempt is None:
                 return await connect()
             try:
@@ -60,7 +60,7 @@ class Connecting(Generic[T]):
                 attempt.add_done_callback(_has_connected)
                 raise
             if attempt.cancelled():
-                raise ConnectionAbortedError(_CLOSED)
+                raise ConnectionAbortedError(_CLOSED_MESSAGE)
             return attempt.result()
 
     async def close(self) -> None:
@@ -68,12 +68,12 @@ class Connecting(Generic[T]):
         self._is_closed = True
         for attempt in self._running.copy():
             await self._runtime.stop(attempt)
-        while (unused := self._take_over()) is not None:
+        while (unused := self._adopt_abandoned_attempt()) is not None:
             # After a fork, the attempts of the parent never end.
             if unused.done():
                 self._close(unused.result())
 
-    def _start(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> Task[T] | None:
+    def _start_attempt(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> Task[T] | None:
         """Starts an attempt. Returns None if the process is ending, or has too many threads."""
         work = connect()
         try:
@@ -85,7 +85,7 @@ class Connecting(Generic[T]):
         attempt.add_done_callback(self._running.discard)
         return attempt
 
-    def _take_over(self) -> Task[T] | None:
+    def _adopt_abandoned_attempt(self) -> Task[T] | None:
         """Returns the oldest abandoned attempt that is still of use, if there is one."""
         with suppress(IndexError):
             while True:
@@ -105,7 +105,7 @@ def _has_connected(ended: Task[object]) -> bool:
     return not ended.cancelled() and ended.exception() is None
 
 
-def in_turn(addresses: Sequence[T], families: Sequence[int], turn: int) -> list[T]:
+def rotate_addresses(addresses: Sequence[T], families: Sequence[int], turn: int) -> list[T]:
     """Returns the addresses of a name in the order for its connection number ``turn``.
 
     Those of the preferred family take turns to be first, because a node that hangs still accepts connections.
