@@ -30,7 +30,7 @@ class ChangeRecord(NamedTuple):
     is_leased: bool = False
 
 
-class Gap(NamedTuple):
+class KeyGap(NamedTuple):
     """The changes of ``key`` up to ``revision`` were removed: to make room, or to purge them.
 
     ``is_purged`` is only true if all of them were purged. Otherwise, history is missing. In release 0.1.0, it
@@ -55,11 +55,11 @@ class RangeGap(NamedTuple):
     wall_ms: int
     is_leased: bool
 
-    def has(self, key: bytes) -> bool:
+    def contains_key(self, key: bytes) -> bool:
         return self.start <= key < self.end
 
 
-class Span(NamedTuple):
+class RevisionSpan(NamedTuple):
     """The archive has all changes after the revision ``after`` up to ``until``, except for gaps."""
 
     after: int
@@ -72,11 +72,11 @@ class Span(NamedTuple):
     missing: int = 0
 
 
-class Former(NamedTuple):
+class HistoricalRange(NamedTuple):
     """Describes what the keys of a range were at some revision.
 
-    ``records`` has the first later change of each key that has one, in the order that was asked for. ``gone``
-    has the keys for which that change isn't known, and which have no record. ``rest`` is where the range
+    ``records`` has the first later change of each key that has one, in the order that was asked for. ``unknown_keys``
+    has the keys for which that change isn't known, and which have no record. ``next_key`` is where the range
     continues, as in ``ListingPage``, or None at its end.
 
     ``range_gaps`` are the later gaps that overlap the range. The record of a key within such a gap may not be
@@ -84,12 +84,12 @@ class Former(NamedTuple):
     """
 
     records: list[ChangeRecord]
-    gone: list[bytes]
-    rest: bytes | None
+    unknown_keys: list[bytes]
+    next_key: bytes | None
     range_gaps: tuple[RangeGap, ...] = ()
 
 
-class Older(NamedTuple):
+class BackfillPage(NamedTuple):
     """One member's answer to another member's backfill.
 
     It has all changes after the revision ``after``, up to the requested revision, and the gaps among them. If
@@ -99,22 +99,22 @@ class Older(NamedTuple):
     after: int
     after_wall_ms: int
     records: list[ChangeRecord]
-    gaps: list[Gap]
+    gaps: list[KeyGap]
     range_gaps: list[RangeGap]
     missing: int
 
 
-class Report(NamedTuple):
+class ArchiveReport(NamedTuple):
     """What a member regularly tells the others about its archive."""
 
     # This number rises when the member has fetched changes, and so is worth asking again.
-    gains: int
-    # These are the fields of its ``Span``, or 0 if it has no archive.
+    backfill_count: int
+    # These are the fields of its ``RevisionSpan``, or 0 if it has no archive.
     after: int
     after_wall_ms: int
 
 
-class Cause(StrEnum):
+class LossCause(StrEnum):
     """Why an archive lacks changes. The values are stored in its file."""
 
     # The node is new, got a snapshot, or has no file.
@@ -125,45 +125,45 @@ class Cause(StrEnum):
     BLOCKED = "blocked"
 
 
-class Loss(NamedTuple):
+class HistoryLoss(NamedTuple):
     """The archive lacks changes that it should have. None of them is later than ``until_ms``."""
 
-    cause: Cause
+    cause: LossCause
     until_ms: int
     # All other members have answered that they lack these changes, too.
-    is_everywhere: bool = False
+    is_cluster_wide: bool = False
 
 
 # -- what the node tells the archive, in the order in which it happened --------------------------------------
 
 
-class Changed(NamedTuple):
+class ChangeEvent(NamedTuple):
     changes: list[Change]
     wall_ms: int
     cluster_ms: int
     user: str
 
 
-class Skipped(NamedTuple):
+class RevisionSkipEvent(NamedTuple):
     """The state has jumped to ``revision``.
 
     The archive may not have been told the changes up to that revision, nor the last purge, which has the
-    revision ``purged``.
+    revision ``purged_revision``.
     """
 
     revision: int
     wall_ms: int
-    purged: int
-    cause: Cause = Cause.MISSED
+    purged_revision: int
+    cause: LossCause = LossCause.MISSED
 
 
-class Founded(NamedTuple):
+class HistoryStartEvent(NamedTuple):
     """The state of ``revision`` has no past: see ``Timeline.begins_after``."""
 
     revision: int
 
 
-class Purged(NamedTuple):
+class PurgeEvent(NamedTuple):
     key: bytes
     # The purge has taken this revision.
     revision: int
@@ -171,4 +171,4 @@ class Purged(NamedTuple):
     prefix: bytes = b""
 
 
-Note = Changed | Skipped | Founded | Purged
+ArchiveEvent = ChangeEvent | RevisionSkipEvent | HistoryStartEvent | PurgeEvent

@@ -11,7 +11,7 @@ from typing import Any, Self
 from raftkv.base.cluster_id import ClusterIdTracker
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.executor import RequestExecutor
-from raftkv.client.recipes.life_cycle import LifeCycle
+from raftkv.client.recipes.lifecycle import ClientLifecycle
 from raftkv.client.requests import Request
 from raftkv.client.retry_state import RetryState
 from raftkv.errors import RaftkvError
@@ -20,7 +20,7 @@ from raftkv.errors import RaftkvError
 class BaseClient:
     """The base of both clients: everything that they offer without sending a request."""
 
-    def __init__(self, caller: RequestExecutor, life: LifeCycle) -> None:
+    def __init__(self, caller: RequestExecutor, life: ClientLifecycle) -> None:
         self._executor = caller
         self._lifecycle = life
 
@@ -46,7 +46,7 @@ class BaseClient:
         return self._executor.discovery.endpoints_for(Request("GET", f"/v1/leases/{lease}")).all[0]
 
     def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
-        return self._lifecycle.releases.limited()
+        return self._lifecycle.release_timeout.apply_timeout()
 
     @property
     def stopping(self) -> bool:

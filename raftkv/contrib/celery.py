@@ -24,9 +24,9 @@ import raftkv
 
 logger = logging.getLogger(__name__)
 
-_RETRY_S = 1.0
+_RETRY_DELAY_S = 1.0
 # A run that is sent later than this counts as overdue.
-_ON_TIME = timedelta(seconds=1)
+_MAX_LATENESS = timedelta(seconds=1)
 # Celery names an entry after its arguments, which may be too long for a key.
 _MAX_NAME_BYTES = 200
 _SKIPPED_AFTER_RESTORE = (
@@ -80,13 +80,13 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             for key, item in items.items():
                 notes[key.rpartition("/")[0]].append(item)
             for entry in list(self.schedule.values()):
-                unsent = notes[f"{self._prefix}unsent/{_name(entry)}"]
-                self._take_over(entry, unsent)
-                last = items.get(f"{self._prefix}last/{_name(entry)}")
+                unsent = notes[f"{self._prefix}unsent/{_entry_key_name(entry)}"]
+                self._take_over_unsent_runs(entry, unsent)
+                last = items.get(f"{self._prefix}last/{_entry_key_name(entry)}")
                 waits_s.append(self._run_if_due(entry, last, unsent))
         except raftkv.RaftkvError as error:
             logger.warning("Can't use raftkv, so due tasks wait until the next attempt: %s", error)
-            return _RETRY_S
+            return _RETRY_DELAY_S
         return min(waits_s)
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
@@ -98,10 +98,12 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def _run_if_due(self, entry: ScheduleEntry, last: raftkv.Item | None, unsent: list[raftkv.Item]) -> float:
         """Returns the seconds until the entry is to be checked again."""
-        key = f"{self._prefix}last/{_name(entry)}"
+        key = f"{self._prefix}last/{_entry_key_name(entry)}"
         now = self._client.now()
         if last is None:
-            self._client.txn().when(raftkv.absent(key)).then(raftkv.Put(key, _last_run(now, 0))).commit()
+            self._client.txn().when(raftkv.absent(key)).then(
+                raftkv.Put(key, _encode_last_run(now, 0))
+            ).commit()
             return 0.0
 
         entry.total_run_count = last.json()["count"]
@@ -110,12 +112,15 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             if self._skip_restored_runs(entry, last, now):
                 return 0.0
             count = entry.total_run_count + 1
-            note_key = f"{self._prefix}unsent/{_name(entry)}/{count}"
+            note_key = f"{self._prefix}unsent/{_entry_key_name(entry)}/{count}"
             task_id = entry.options.get("task_id") or str(uuid4())
             txn = self._client.txn().when(raftkv.ModRevision(key) == last.mod_revision)
-            txn.then(raftkv.Put(key, _last_run(now, count)), raftkv.Put(note_key, _note(now, task_id)))
-            if txn.commit().succeeded and not self._send(entry, note_key, task_id):
-                self._drop(unsent)
+            txn.then(
+                raftkv.Put(key, _encode_last_run(now, count)),
+                raftkv.Put(note_key, _encode_unsent_marker(now, task_id)),
+            )
+            if txn.commit().succeeded and not self._send_task(entry, note_key, task_id):
+                self._delete_markers(unsent)
         return float(self.max_interval if wait_s is None else wait_s)
 
     def _skip_restored_runs(self, entry: ScheduleEntry, last: raftkv.Item, now: datetime) -> bool:
@@ -138,12 +143,12 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         logger.warning(_SKIPPED_AFTER_RESTORE, f"the runs of {entry.name} until {skipped_until}")
         self._warn_if_overdue(entry, skipped_until, now)
         txn = self._client.txn().when(raftkv.ModRevision(last.key) == last.mod_revision)
-        txn.then(raftkv.Put(last.key, _last_run(skipped_until, entry.total_run_count + 1))).commit()
+        txn.then(raftkv.Put(last.key, _encode_last_run(skipped_until, entry.total_run_count + 1))).commit()
         return True
 
     def _warn_if_overdue(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> None:
         """Warn of an overdue run after a restore: the old cluster may still have been serving at its time."""
-        is_overdue, _ = self._is_due_at(entry, last_run_at, max(last_run_at, now - _ON_TIME))
+        is_overdue, _ = self._is_due_at(entry, last_run_at, max(last_run_at, now - _MAX_LATENESS))
         if is_overdue:
             logger.warning("raftkv was restored or recovered, so %s may repeat an overdue run", entry.name)
 
@@ -170,31 +175,31 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             schedule.nowfun = own_nowfun
         return is_due, wait_s
 
-    def _take_over(self, entry: ScheduleEntry, unsent: list[raftkv.Item]) -> None:
+    def _take_over_unsent_runs(self, entry: ScheduleEntry, unsent: list[raftkv.Item]) -> None:
         """Sends one run for all of the entry's notes that have stayed for too long."""
         if not unsent:
             return
         now = self._client.now()
-        overdue = [note for note in unsent if _age_s(note, now) >= self._takeover_s]
+        overdue = [note for note in unsent if _marker_age_s(note, now) >= self._takeover_s]
         if not overdue:
             return
         *older, note = sorted(overdue, key=lambda note: int(note.key.rpartition("/")[2]))
-        self._drop(older)
+        self._delete_markers(older)
         task_id = note.json()["task_id"]
         if self._client.restore_since(note.key, note.mod_revision):
             logger.warning(_SKIPPED_AFTER_RESTORE, f"the task {task_id} of {entry.name}")
-            self._drop([note])
+            self._delete_markers([note])
             return
         txn = self._client.txn().when(raftkv.ModRevision(note.key) == note.mod_revision)
-        if txn.then(raftkv.Put(note.key, _note(now, task_id))).commit().succeeded:
+        if txn.then(raftkv.Put(note.key, _encode_unsent_marker(now, task_id))).commit().succeeded:
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)
-            self._send(entry, note.key, task_id)
+            self._send_task(entry, note.key, task_id)
 
-    def _drop(self, notes: list[raftkv.Item]) -> None:
+    def _delete_markers(self, notes: list[raftkv.Item]) -> None:
         for note in notes:
             self._client.delete(note.key)
 
-    def _send(self, entry: ScheduleEntry, note_key: str, task_id: str) -> bool:
+    def _send_task(self, entry: ScheduleEntry, note_key: str, task_id: str) -> bool:
         """Sends a run, and deletes its note. Returns False if the run is still to be sent."""
         logger.info("Claimed a run of %s (%s) as %s", entry.name, entry.task, task_id)
         run = self.Entry(**dict(entry, options=entry.options | {"task_id": task_id}))
@@ -209,19 +214,19 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         return True
 
 
-def _name(entry: ScheduleEntry) -> str:
+def _entry_key_name(entry: ScheduleEntry) -> str:
     """Returns the entry's name in keys."""
     name = str(entry.name)
     return name if len(name.encode()) <= _MAX_NAME_BYTES else sha256(name.encode()).hexdigest()[:32]
 
 
-def _age_s(note: raftkv.Item, now: datetime) -> float:
+def _marker_age_s(note: raftkv.Item, now: datetime) -> float:
     return (now - datetime.fromisoformat(note.json()["at"])).total_seconds()
 
 
-def _last_run(at: datetime, count: int) -> str:
+def _encode_last_run(at: datetime, count: int) -> str:
     return json.dumps({"at": at.isoformat(), "count": count})
 
 
-def _note(at: datetime, task_id: str) -> str:
+def _encode_unsent_marker(at: datetime, task_id: str) -> str:
     return json.dumps({"at": at.isoformat(), "task_id": task_id})

@@ -9,8 +9,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Protocol
 
-from raftkv.archive.archive import Archive, gone
-from raftkv.archive.records import Former
+from raftkv.archive.archive import Archive, make_versions_removed_error
+from raftkv.archive.records import HistoricalRange
 from raftkv.database.consistency import make_compacted_error
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, yield_to_event_loop
 from raftkv.errors import RevisionCompacted
@@ -175,12 +175,12 @@ class RangeView:
             rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS_PER_STEP), None)
             rest = next((key + b"\0" * reverse for key, _ in rows), None)
             low, high = (rest or start, end) if reverse else (start, rest or end)
-            former = await archive.former(
+            former = await archive.read_range_at(
                 low, high, self.revision, max(limit, _FOLDERS_PER_STEP), reverse=reverse
             )
-            if former.gone:
-                raise gone(former.gone[0])
-            rest = former.rest or rest
+            if former.unknown_keys:
+                raise make_versions_removed_error(former.unknown_keys[0])
+            rest = former.next_key or rest
             low, high = (rest or start, end) if reverse else (start, rest or end)
             _check_range_gaps(former, low, high, only_row)
             reader = RangeReader(store, now, low, high, self._hidden_key_filter)
@@ -199,7 +199,9 @@ class RangeView:
         return self._hidden_key_filter is not None and self._hidden_key_filter(key)
 
 
-def _check_range_gaps(former: Former, start: bytes, end: bytes | None, only_row: bytes | None) -> None:
+def _check_range_gaps(
+    former: HistoricalRange, start: bytes, end: bytes | None, only_row: bytes | None
+) -> None:
     """Raises ``RevisionCompacted`` if a range gap may hide a key.
 
     ``only_row`` is the current row, if the range is a single key.
@@ -208,8 +210,8 @@ def _check_range_gaps(former: Former, start: bytes, end: bytes | None, only_row:
     is_permanent = end == start + b"\0" and row is not None and not has_lease(row)
     for gap in former.range_gaps:
         key = max(start, gap.start)
-        if gap.has(key) and (end is None or key < end) and not (gap.is_leased and is_permanent):
-            raise gone(key)
+        if gap.contains_key(key) and (end is None or key < end) and not (gap.is_leased and is_permanent):
+            raise make_versions_removed_error(key)
 
 
 class ReadableDatabase(Protocol):

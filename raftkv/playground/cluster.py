@@ -14,22 +14,22 @@ from typing import Any, NamedTuple, TypeVar
 import aiohttp
 
 from raftkv.launcher import NodeProcess, kill_all
-from raftkv.playground.load import WriteLoad
-from raftkv.playground.relays import Relay, make_relays
+from raftkv.playground.load import WriteLoadGenerator
+from raftkv.playground.relays import TcpRelay, make_relays
 
 T = TypeVar("T")
 
 MAX_NODES = 9
 DISK_FAULTS = ("slow", "full")
-_WAIT_S = 60.0
-_POLL_S = 0.05
+_WAIT_TIMEOUT_S = 60.0
+_POLL_INTERVAL_S = 0.05
 
 
 class PlaygroundError(Exception):
     """An action of the playground has failed. The message is shown to the user."""
 
 
-class NodeReply(NamedTuple):
+class NodeResponse(NamedTuple):
     # The status is 0 if there was no response.
     status: int
     body: Any
@@ -46,7 +46,7 @@ class PlaygroundCluster:
         self, directory: Path, port: int, origins: Collection[str], http: aiohttp.ClientSession
     ) -> None:
         self.nodes: dict[str, NodeProcess] = {}
-        self.load = WriteLoad(http, [])
+        self.load = WriteLoadGenerator(http, [])
         # A story about clients sets this picture, which the page draws instead of the nodes (stories.js).
         self.scene: dict[str, Any] | None = None
         self._directory = directory
@@ -54,16 +54,16 @@ class PlaygroundCluster:
         self._origins = origins
         self._http = http
         # This id changes with each new cluster.
-        self._run = ""
+        self._run_id = ""
         # These are the nodes of a second group.
-        self._others: list[NodeProcess] = []
-        self._relays: list[Relay] = []
+        self._second_group: list[NodeProcess] = []
+        self._relays: list[TcpRelay] = []
         self._paused: set[str] = set()
 
     async def start(self, size: int, consensus: str = "raft", *options: str) -> str:
         """Replaces all nodes by new nodes, and returns their leader. ``options`` go to ``raftkv serve``."""
         await self.stop()
-        nodes = self._plan("g1", size, self._port)
+        nodes = self._plan_nodes("g1", size, self._port)
         self._relays = make_relays(nodes)
         for relay in self._relays:
             await relay.open()
@@ -72,20 +72,20 @@ class PlaygroundCluster:
             algorithm = ("raft", "paxos")[number % 2] if consensus == "mixed" else consensus
             node.options += (f"--consensus={algorithm}", *options)
             node.start()
-        self.load = WriteLoad(self._http, [node.url for node in nodes])
-        leader = await self.leader()
-        self._run = token_hex(4)
+        self.load = WriteLoadGenerator(self._http, [node.url for node in nodes])
+        leader = await self.wait_for_leader()
+        self._run_id = token_hex(4)
         return leader
 
     async def start_group(self, size: int) -> list[NodeProcess]:
         """Starts a second cluster, which can join the first as a group."""
-        self._others = self._plan("g2", size, self._port + len(self.nodes))
-        for node in self._others:
+        self._second_group = self._plan_nodes("g2", size, self._port + len(self.nodes))
+        for node in self._second_group:
             node.start()
-        await self._leader_of(self._others)
-        return self._others
+        await self._wait_for_leader_among(self._second_group)
+        return self._second_group
 
-    def _plan(self, group: str, size: int, port: int) -> list[NodeProcess]:
+    def _plan_nodes(self, group: str, size: int, port: int) -> list[NodeProcess]:
         (self._directory / group).mkdir(parents=True)
         options = ["--min-free-disk=1000000", *(f"--allow-origin={origin}" for origin in self._origins)]
         nodes = NodeProcess.plan_cluster(self._directory / group, size, first_port=port, options=options)
@@ -95,29 +95,29 @@ class PlaygroundCluster:
 
     async def stop(self) -> None:
         """Kills all nodes, and deletes their data."""
-        nodes = [*self.nodes.values(), *self._others]
-        self._run = ""
+        nodes = [*self.nodes.values(), *self._second_group]
+        self._run_id = ""
         self.scene = None
         kill_all(nodes)
         await self.load.stop()
         for relay in self._relays:
             await relay.close()
-        self.nodes, self._others, self._relays, self._paused = {}, [], [], set()
+        self.nodes, self._second_group, self._relays, self._paused = {}, [], [], set()
         shutil.rmtree(self._directory, ignore_errors=True)
 
-    def state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, Any]:
         nodes = [
             {"name": name, "url": node.url, "killed": not node.alive, "paused": name in self._paused}
-            | {fault: self._marker(name, fault).exists() for fault in DISK_FAULTS}
+            | {fault: self._fault_marker_path(name, fault).exists() for fault in DISK_FAULTS}
             for name, node in self.nodes.items()
-            if self._run
+            if self._run_id
         ]
         cuts = [(relay.source.name, relay.target.name) for relay in self._relays if relay.is_blocked]
         return {
-            "run": self._run,
+            "run": self._run_id,
             "nodes": nodes,
             "cuts": cuts,
-            "load": self.load.state(),
+            "load": self.load.get_state(),
             "scene": self.scene,
         }
 
@@ -139,15 +139,17 @@ class PlaygroundCluster:
         self.nodes[name].resume()
         self._paused.discard(name)
 
-    def set_disk(self, name: str, fault: str, *, is_on: bool) -> None:
+    def set_disk_fault(self, name: str, fault: str, *, is_on: bool) -> None:
         """Turns one of the ``DISK_FAULTS`` on or off for a node."""
-        marker = self._marker(name, fault)
+        marker = self._fault_marker_path(name, fault)
         marker.touch() if is_on else marker.unlink(missing_ok=True)
 
-    def _marker(self, name: str, fault: str) -> Path:
+    def _fault_marker_path(self, name: str, fault: str) -> Path:
         return self.nodes[name].data_dir.with_suffix(f".{fault}")
 
-    def cut(self, sources: Collection[str], targets: Collection[str], *, both_ways: bool = True) -> None:
+    def cut_links(
+        self, sources: Collection[str], targets: Collection[str], *, both_ways: bool = True
+    ) -> None:
         """Cuts the links from ``sources`` to ``targets`` silently: nothing arrives, and there is no error."""
         for relay in self._relays:
             source = relay.source.name
@@ -169,57 +171,59 @@ class PlaygroundCluster:
         for relay in self._relays:
             relay.delay_s = seconds
 
-    def repair(self) -> None:
+    def clear_faults(self) -> None:
         self.delay_links(0)
         for name, node in self.nodes.items():
             for fault in DISK_FAULTS:
-                self.set_disk(name, fault, is_on=False)
+                self.set_disk_fault(name, fault, is_on=False)
             self.reconnect(name)
             self.resume(name) if node.alive else self.restart(name)
 
     # -- as a client ---------------------------------------------------------------------------------------
 
-    def others(self, *names: str) -> list[str]:
+    def nodes_except(self, *names: str) -> list[str]:
         return [name for name in self.nodes if name not in names]
 
-    async def ask(self, node: str | NodeProcess, method: str, path: str, **body: Any) -> NodeReply:
+    async def request(self, node: str | NodeProcess, method: str, path: str, **body: Any) -> NodeResponse:
         """Sends a request to ``/v1/`` plus ``path`` at a node. ``body`` is aiohttp's ``data`` or ``json``."""
         url = f"{(self.nodes[node] if isinstance(node, str) else node).url}/v1/{path}"
         try:
             async with self._http.request(
                 method, url, headers={"Accept": "application/json"}, **body
             ) as response:
-                return NodeReply(response.status, await response.json(content_type=None))
+                return NodeResponse(response.status, await response.json(content_type=None))
         except (aiohttp.ClientError, TimeoutError):
-            return NodeReply(0, {"detail": "there was no response"})
+            return NodeResponse(0, {"detail": "there was no response"})
 
-    async def do(self, node: str, method: str, path: str, **body: Any) -> Any:
+    async def request_or_raise(self, node: str, method: str, path: str, **body: Any) -> Any:
         """Sends a request that must succeed, and returns the body of its response."""
-        status, result = await self.ask(node, method, path, **body)
+        status, result = await self.request(node, method, path, **body)
         if status not in (200, 201):
             raise PlaygroundError(f"{method} /v1/{path} failed on {node}: {result['detail']}")
         return result
 
-    async def leader(self, among: Sequence[str] = ()) -> str:
+    async def wait_for_leader(self, among: Sequence[str] = ()) -> str:
         """Waits until these nodes, by default all, agree on a leader among them, and returns it."""
-        return await self._leader_of([self.nodes[name] for name in among or self.nodes])
+        return await self._wait_for_leader_among([self.nodes[name] for name in among or self.nodes])
 
-    async def _leader_of(self, nodes: Sequence[NodeProcess]) -> str:
+    async def _wait_for_leader_among(self, nodes: Sequence[NodeProcess]) -> str:
         async def agreed() -> str | None:
             if dead := next((node for node in nodes if not node.alive), None):
                 raise PlaygroundError(f"{dead.name} isn't running. Its log ends: {dead.log_tail(1)}")
-            first, *others = {(await self.ask(node, "GET", "status")).body.get("leader") for node in nodes}
+            first, *others = {
+                (await self.request(node, "GET", "status")).body.get("leader") for node in nodes
+            }
             return first if not others and first in [node.name for node in nodes] else None
 
-        return await until(agreed, "a leader")
+        return await poll_until(agreed, "a leader")
 
 
-async def until(found: Callable[[], Awaitable[T | None]], what: str) -> T:
+async def poll_until(found: Callable[[], Awaitable[T | None]], what: str) -> T:
     """Polls ``found``, and returns its first true result. Raises ``PlaygroundError`` after a minute."""
     try:
-        async with asyncio.timeout(_WAIT_S):
+        async with asyncio.timeout(_WAIT_TIMEOUT_S):
             while not (result := await found()):  # noqa: ASYNC110 - other processes
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
             return result
     except TimeoutError:
-        raise PlaygroundError(f"waited {_WAIT_S:g} s for {what}") from None
+        raise PlaygroundError(f"waited {_WAIT_TIMEOUT_S:g} s for {what}") from None

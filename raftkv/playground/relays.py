@@ -17,7 +17,7 @@ from typing import Protocol
 from raftkv.launcher import HOST, NodeProcess, reserve_ports
 
 
-class Endpoint(Protocol):
+class RelayEndpoint(Protocol):
     """A node, or a host for nodes."""
 
     @property
@@ -27,14 +27,14 @@ class Endpoint(Protocol):
     def peer_port(self) -> int: ...
 
 
-class Relay:
+class TcpRelay:
     """Forwards the connections that ``source`` opens to ``target``.
 
     It listens on ``port`` after ``open``. Without that, the caller accepts the connections, and calls
     ``forward``.
     """
 
-    def __init__(self, source: Endpoint, target: Endpoint, port: int = 0) -> None:
+    def __init__(self, source: RelayEndpoint, target: RelayEndpoint, port: int = 0) -> None:
         self.source = source
         self.target = target
         self.port = port
@@ -45,7 +45,7 @@ class Relay:
         self._idle_at_s: dict[str, float] = {source.name: 0.0, target.name: 0.0}
         self._forwarding = asyncio.Event()
         self._forwarding.set()
-        self._refusing = False
+        self._is_rejecting = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._writers: dict[str, set[asyncio.StreamWriter]] = {source.name: set(), target.name: set()}
         self._server: asyncio.Server | None = None
@@ -68,15 +68,15 @@ class Relay:
         """Hold all data, in both directions."""
         self._forwarding.clear()
 
-    def reset(self, endpoint: Endpoint) -> None:
+    def reset(self, endpoint: RelayEndpoint) -> None:
         """Reset the connections of ``endpoint``, and refuse new ones. The other end notices nothing."""
         self.block()
-        self._refusing = True
+        self._is_rejecting = True
         for writer in self._writers[endpoint.name]:
             writer.transport.abort()
 
     def heal(self) -> None:
-        self._refusing = False
+        self._is_rejecting = False
         self._forwarding.set()
 
     async def forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -86,15 +86,15 @@ class Relay:
         self._tasks.add(task)
         writers = {self.source.name: writer}
         try:
-            if not self._refusing:
+            if not self._is_rejecting:
                 target_reader, writers[self.target.name] = await asyncio.open_connection(
                     HOST, self.target.peer_port
                 )
                 for name, each in writers.items():
                     self._writers[name].add(each)
                 await asyncio.gather(
-                    self._pump(reader, writers[self.target.name], self.target),
-                    self._pump(target_reader, writer, self.source),
+                    self._forward_stream(reader, writers[self.target.name], self.target),
+                    self._forward_stream(target_reader, writer, self.source),
                 )
         except (OSError, asyncio.CancelledError):
             # The target is down, or the relay is being closed.
@@ -105,8 +105,8 @@ class Relay:
                 self._writers[name].discard(each)
             self._tasks.discard(task)
 
-    async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, receiver: Endpoint
+    async def _forward_stream(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, receiver: RelayEndpoint
     ) -> None:
         """Forward one direction. The end of the stream is held like data."""
         while True:
@@ -115,7 +115,7 @@ class Relay:
                 data = await reader.read(1 << 16)
             if self.delay_s:
                 await asyncio.sleep(self.delay_s)
-            await asyncio.sleep(self.transfer_s(len(data), receiver, time.monotonic()))
+            await asyncio.sleep(self.reserve_transfer_time_s(len(data), receiver, time.monotonic()))
             await self._forwarding.wait()
             if not data or writer.is_closing():
                 writer.transport.abort()
@@ -124,18 +124,18 @@ class Relay:
             with contextlib.suppress(ConnectionError):
                 await writer.drain()
 
-    def transfer_s(self, size_bytes: int, receiver: Endpoint, now_s: float) -> float:
+    def reserve_transfer_time_s(self, size_bytes: int, receiver: RelayEndpoint, now_s: float) -> float:
         """How long it takes until ``receiver`` has this data and all that was sent before it."""
         start_s = max(now_s, self._idle_at_s[receiver.name])
         self._idle_at_s[receiver.name] = start_s + size_bytes / self.bytes_per_s
         return self._idle_at_s[receiver.name] - now_s
 
 
-def make_relays(nodes: Sequence[NodeProcess]) -> list[Relay]:
+def make_relays(nodes: Sequence[NodeProcess]) -> list[TcpRelay]:
     """Returns a relay for each ordered pair, and sets the nodes to use them. The caller opens them."""
     pairs = [(source, target) for source in nodes for target in nodes if source is not target]
     ports = reserve_ports(len(pairs))
-    relays = [Relay(source, target, port) for (source, target), port in zip(pairs, ports, strict=True)]
+    relays = [TcpRelay(source, target, port) for (source, target), port in zip(pairs, ports, strict=True)]
     for node in nodes:
         addresses = {relay.target.name: relay.port for relay in relays if relay.source is node}
         # The node's own address is invalid, so that no node bypasses the relays.

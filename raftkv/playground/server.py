@@ -17,14 +17,14 @@ from aiohttp.typedefs import Handler
 from raftkv import dashboard
 from raftkv.launcher import HOST
 from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, PlaygroundCluster, PlaygroundError
-from raftkv.playground.stories import STORIES, Steps
+from raftkv.playground.stories import STORIES, StorySteps
 from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
 from raftkv.sim.world.story import Story, decode_stories, encode_stories
 
 _MAX_TRACE_BYTES = 256 << 20
 
 
-class Settings(NamedTuple):
+class PlaygroundSettings(NamedTuple):
     # The page is served at this port, and the nodes have the next ports.
     port: int
     nodes: int
@@ -41,14 +41,14 @@ class Settings(NamedTuple):
 
 
 @asynccontextmanager
-async def running(settings: Settings) -> AsyncIterator[PlaygroundCluster]:
+async def run_playground(settings: PlaygroundSettings) -> AsyncIterator[PlaygroundCluster]:
     """Runs the nodes and serves the page within the block. Raises ``PlaygroundError`` and ``OSError``."""
     with tempfile.TemporaryDirectory(prefix="raftkv-playground-") as directory:
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30)) as http:
             cluster = PlaygroundCluster(
                 Path(directory, "nodes"), settings.node_ports[0], settings.origins, http
             )
-            runner = web.AppRunner(_Server(settings, cluster).application, shutdown_timeout=0.1)
+            runner = web.AppRunner(_PlaygroundServer(settings, cluster).application, shutdown_timeout=0.1)
             await runner.setup()
             try:
                 await cluster.start(settings.nodes, settings.consensus)
@@ -59,31 +59,31 @@ async def running(settings: Settings) -> AsyncIterator[PlaygroundCluster]:
                 await cluster.stop()
 
 
-class _Server:
-    def __init__(self, settings: Settings, cluster: PlaygroundCluster) -> None:
+class _PlaygroundServer:
+    def __init__(self, settings: PlaygroundSettings, cluster: PlaygroundCluster) -> None:
         self._settings = settings
         self._cluster = cluster
-        self._one_at_a_time = asyncio.Lock()
+        self._command_lock = asyncio.Lock()
         # This is the current story, in the form in which the page gets it.
         self._story: dict[str, Any] | None = None
-        self._steps: Steps | None = None
+        self._steps: StorySteps | None = None
         # Simulate these now, because later this event loop relays the nodes' heartbeats and must not block.
         compared = [play(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS]
         self._encoded_traces = encode_stories([*settings.traces, *compared])
-        self.application = web.Application(middlewares=[self._guard], client_max_size=_MAX_TRACE_BYTES)
+        self.application = web.Application(middlewares=[self._check_origin], client_max_size=_MAX_TRACE_BYTES)
         self.application.add_routes(
             [
-                *(web.get(path, self._page) for path in ("/", "/ui", "/ui/")),
-                web.get("/ui/{file}", self._file),
-                web.get("/playground/state", self._state),
-                web.get("/playground/traces", self._traces),
-                web.post("/playground/traces", self._read_trace),
-                web.post("/playground/{command}", self._command),
+                *(web.get(path, self._serve_page) for path in ("/", "/ui", "/ui/")),
+                web.get("/ui/{file}", self._serve_file),
+                web.get("/playground/state", self._serve_state),
+                web.get("/playground/traces", self._serve_traces),
+                web.post("/playground/traces", self._handle_trace_upload),
+                web.post("/playground/{command}", self._handle_command),
             ]
         )
 
     @web.middleware
-    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _check_origin(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Rejects requests from other sites' pages. ``api/http/origin_check.py`` explains the danger."""
         own = f"http://{request.host}"
         is_foreign = request.headers.get("Origin", own) != own or (
@@ -97,37 +97,37 @@ class _Server:
         except (PlaygroundError, ValueError) as error:
             return web.json_response({"detail": str(error)}, status=400)
 
-    async def _page(self, request: web.Request) -> web.Response:
+    async def _serve_page(self, request: web.Request) -> web.Response:
         nodes = dashboard.extract_origins(f"http://{HOST}:{port}" for port in self._settings.node_ports)
         headers, body = dashboard.render_page(request.path, nodes, "playground.js")
         return web.Response(headers=headers, body=body)
 
-    async def _file(self, request: web.Request) -> web.Response:
+    async def _serve_file(self, request: web.Request) -> web.Response:
         found = dashboard.get_static_file(request.match_info["file"])
         return web.Response(status=404) if found is None else web.Response(headers=found[0], body=found[1])
 
-    async def _state(self, request: web.Request) -> web.Response:
+    async def _serve_state(self, request: web.Request) -> web.Response:
         stories = [
             {"name": name, "title": each.title, "summary": each.summary} for name, each in STORIES.items()
         ]
         return web.json_response(
-            {**self._cluster.state(), "at": time.monotonic(), "stories": stories, "story": self._story}
+            {**self._cluster.get_state(), "at": time.monotonic(), "stories": stories, "story": self._story}
         )
 
-    async def _traces(self, request: web.Request) -> web.Response:
+    async def _serve_traces(self, request: web.Request) -> web.Response:
         return web.json_response(text=self._encoded_traces)
 
-    async def _read_trace(self, request: web.Request) -> web.Response:
+    async def _handle_trace_upload(self, request: web.Request) -> web.Response:
         try:
             stories = await asyncio.to_thread(decode_stories, await request.read())
             return web.json_response(text=await asyncio.to_thread(encode_stories, stories))
         except ValueError as error:
             raise PlaygroundError(f"this file isn't a recorded trace: {error}") from None
 
-    async def _command(self, request: web.Request) -> web.Response:
+    async def _handle_command(self, request: web.Request) -> web.Response:
         cluster = self._cluster
         fields = await request.json()
-        async with self._one_at_a_time:
+        async with self._command_lock:
             match request.match_info["command"], fields:
                 case "node", {
                     "name": str(name),
@@ -137,15 +137,15 @@ class _Server:
                 case "disk", {"name": str(name), "fault": fault, "is_on": is_on} if (
                     name in cluster.nodes and fault in DISK_FAULTS
                 ):
-                    cluster.set_disk(name, fault, is_on=is_on)
+                    cluster.set_disk_fault(name, fault, is_on=is_on)
                 case "cut", {"sources": list(sources), "targets": list(targets), "both_ways": both_ways}:
-                    cluster.cut(sources, targets, both_ways=both_ways)
+                    cluster.cut_links(sources, targets, both_ways=both_ways)
                 case "repair", _:
-                    cluster.repair()
+                    cluster.clear_faults()
                 case "load", {"is_on": is_on}:
                     cluster.load.start() if is_on else await cluster.load.stop()
                 case "check", _:
-                    await cluster.load.check()
+                    await cluster.load.verify_writes()
                 case "reset", _:
                     self._story = self._steps = None
                     await cluster.start(self._settings.nodes, self._settings.consensus)
@@ -153,14 +153,14 @@ class _Server:
                     title, _, steps, tell = STORIES[name]
                     self._story = {"name": name, "title": title, "steps": steps, "texts": []}
                     self._steps = tell(cluster)
-                    await self._next_step()
+                    await self._advance_story()
                 case "next", _:
-                    await self._next_step()
+                    await self._advance_story()
                 case _:
                     raise PlaygroundError("there is no such command, node or story")
-        return await self._state(request)
+        return await self._serve_state(request)
 
-    async def _next_step(self) -> None:
+    async def _advance_story(self) -> None:
         if self._story is None or self._steps is None:
             return
         try:

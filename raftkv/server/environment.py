@@ -26,10 +26,10 @@ from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal
-from raftkv.transport.events import PeerEvents
+from raftkv.transport.events import PeerCallbacks
 from raftkv.transport.hello import CloseCode
-from raftkv.transport.tls.reloading import Certificates
-from raftkv.transport.wire.reports import Hello
+from raftkv.transport.tls.reloading import CertificateReloader
+from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 T = TypeVar("T")
@@ -59,10 +59,13 @@ class PeerTransport(Transport, Protocol):
     async def close(self) -> None: ...
 
     def set_peers(
-        self, peers: Mapping[NodeId, str], own_address: str = "", runs: Mapping[NodeId, Run] | None = None
+        self,
+        peers: Mapping[NodeId, str],
+        own_address: str = "",
+        incarnations: Mapping[NodeId, Run] | None = None,
     ) -> None: ...
 
-    def rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]: ...
+    def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]: ...
 
     def has_connected(self, node: NodeId, directory: str) -> bool: ...
 
@@ -72,7 +75,7 @@ class PeerTransport(Transport, Protocol):
 
     def client_url(self, node: NodeId) -> str | None: ...
 
-    def dropped_messages(self) -> dict[NodeId, int]: ...
+    def count_dropped_messages(self) -> dict[NodeId, int]: ...
 
     async def send_snapshot(
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
@@ -153,7 +156,7 @@ class NodeEnvironment(Protocol):
         """
         ...
 
-    def create_peer_transport(self, own: Hello, events: PeerEvents) -> PeerTransport:
+    def create_peer_transport(self, own: Hello, events: PeerCallbacks) -> PeerTransport:
         """Create the connections to peers. ``own`` is this node's hello, without a receiver."""
         ...
 
@@ -196,7 +199,7 @@ class NodeContext:
     network: PeerTransport
     clock: Callable[[], float]  # in seconds
     metrics: NodeMetrics
-    certificates: Certificates | None
+    certificates: CertificateReloader | None
 
     # See ``NodeEnvironment.memory_bytes``.
     memory_bytes: int = 0

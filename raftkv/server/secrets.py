@@ -12,8 +12,8 @@ from raftkv.base.secret_files import ReloadableSecret
 from raftkv.base.tokens import read_tokens
 from raftkv.config import EXIT_CONFIG, Config
 from raftkv.errors import FatalNodeError
-from raftkv.transport.tls.certificates import NotYetValid, TlsFiles
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.certificates import CertificateNotYetValid, TlsFiles
+from raftkv.transport.tls.reloading import CertificateReloader
 
 logger = get_logger(__name__)
 
@@ -27,13 +27,13 @@ class NodeSecrets:
     def __init__(self, config: Config) -> None:
         """Load the files that ``config`` names. Raises ValueError if a file can't be used."""
         # This is None without TLS.
-        self.certificates: Certificates | None = None
+        self.certificates: CertificateReloader | None = None
 
         self.on_new_root_tokens: Callable[[tuple[str, ...]], None] = lambda tokens: None
         self._root_tokens: _RootTokenFile | None = None
         if config.tls_cert and config.tls_key and config.tls_ca:
             files = TlsFiles(config.tls_cert, config.tls_key, config.tls_ca)
-            self.certificates = Certificates(files, config.peer_host)
+            self.certificates = CertificateReloader(files, config.peer_host)
         if config.root_token_file is not None:
             self._root_tokens = _RootTokenFile(config.root_token_file, self)
         self.files: list[ReloadableSecret[Any]] = [
@@ -50,7 +50,7 @@ class NodeSecrets:
             try:
                 return cls(config)
             except ValueError as error:
-                if not isinstance(error, NotYetValid) or retries == _MAX_RETRIES:
+                if not isinstance(error, CertificateNotYetValid) or retries == _MAX_RETRIES:
                     raise FatalNodeError(str(error), EXIT_CONFIG) from None
                 if not retries:
                     logger.warning("Waiting for the certificate to become valid", reason=str(error))

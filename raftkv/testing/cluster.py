@@ -17,7 +17,7 @@ from raftkv.testing import isolation
 
 _START_DEADLINE_S = 60.0
 _ELECTION_DEADLINE_S = 10.0
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _LOG_TAIL_LINES = 20
 
 __all__ = ["LocalCluster", "NodeProcess"]
@@ -44,7 +44,7 @@ class LocalCluster:
             options: Further arguments of ``raftkv serve`` for every node, such as ``["--quota-bytes",
                 "1000"]``.
         """
-        self._temporary = directory is None
+        self._is_temporary = directory is None
         self.directory = Path(tempfile.mkdtemp(prefix="raftkv-")) if directory is None else directory
         self.directory.mkdir(parents=True, exist_ok=True)
         self.nodes = NodeProcess.plan_cluster(self.directory, nodes, options=options)
@@ -74,7 +74,7 @@ class LocalCluster:
         Raises:
             RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
         """
-        atexit.register(self._kill)
+        atexit.register(self._kill_nodes)
         isolation.add_cluster(self.endpoints)
         for node in self.nodes:
             node.start()
@@ -91,7 +91,7 @@ class LocalCluster:
             while node.process is not None and not is_ready(node):
                 if not node.alive or time.monotonic() > deadline:
                     raise RuntimeError(f"{node.name} is not ready\n{self.logs()}")
-                time.sleep(_POLL_S)
+                time.sleep(_POLL_INTERVAL_S)
 
     def client(self, **options: Any) -> Client:
         """Create a blocking client with all nodes as its endpoints.
@@ -128,7 +128,7 @@ class LocalCluster:
         deadline = time.monotonic() + _ELECTION_DEADLINE_S
         with self.client() as client:
             while (name := client.cluster()["leader"]) is None and time.monotonic() < deadline:
-                time.sleep(_POLL_S)
+                time.sleep(_POLL_INTERVAL_S)
         return self.node(str(name))
 
     def clear(self) -> None:
@@ -155,13 +155,13 @@ class LocalCluster:
 
     def stop(self) -> None:
         """Kill all nodes, and delete the directory if it is a temporary one. This may be repeated."""
-        self._kill()
-        atexit.unregister(self._kill)
+        self._kill_nodes()
+        atexit.unregister(self._kill_nodes)
         isolation.remove_cluster(self.endpoints)
-        if self._temporary:
+        if self._is_temporary:
             shutil.rmtree(self.directory, ignore_errors=True)
 
-    def _kill(self) -> None:
+    def _kill_nodes(self) -> None:
         kill_all(self.nodes)
 
     def __enter__(self) -> Self:

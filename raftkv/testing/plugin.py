@@ -20,16 +20,16 @@ if TYPE_CHECKING:
     from raftkv.client.sync.client import Client
     from raftkv.testing.cluster import LocalCluster
 
-_ISOLATIONS = ("fixtures", "session", "off")
-_NOT_ISOLATED = "raftkv_not_isolated"
+_ISOLATION_MODES = ("fixtures", "session", "off")
+_NOT_ISOLATED_MARKER = "raftkv_not_isolated"
 
 # This is the environment with which pytest was started.
-_INHERITED = pytest.StashKey[dict[str, str]]()
+_INHERITED_ENV = pytest.StashKey[dict[str, str]]()
 # This is the latest value of the fixture ``raftkv_cluster``, or else the cluster of an isolated session.
 _CLUSTER = pytest.StashKey["LocalCluster"]()
 _SESSION_CLUSTER = pytest.StashKey["LocalCluster"]()
 # This ends with the running test. It is None if that test must not be isolated.
-_TEST = pytest.StashKey[ExitStack | None]()
+_TEST_EXIT_STACK = pytest.StashKey[ExitStack | None]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -60,23 +60,23 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
 
 
 def _begin_session(config: pytest.Config) -> None:
-    if _INHERITED in config.stash:
+    if _INHERITED_ENV in config.stash:
         return
-    config.stash[_INHERITED] = dict(os.environ)
+    config.stash[_INHERITED_ENV] = dict(os.environ)
     if config.getini("raftkv_isolation") == "session":
         session = ExitStack()
         config.add_cleanup(session.close)
-        _isolate(config, session)
+        _enter_isolation(config, session)
         config.stash[_SESSION_CLUSTER] = config.stash[_CLUSTER] = session.enter_context(_new_cluster(config))
-        _isolate(config, session)
+        _enter_isolation(config, session)
 
 
-def _isolate(config: pytest.Config, stack: ExitStack) -> None:
+def _enter_isolation(config: pytest.Config, stack: ExitStack) -> None:
     """Isolate all clients until ``stack`` ends. New ones use the fixtures' cluster, if it exists already."""
-    from raftkv.testing.isolation import isolated  # noqa: PLC0415 - slow
+    from raftkv.testing.isolation import isolate_clients  # noqa: PLC0415 - slow
 
     endpoints = getattr(config.stash.get(_CLUSTER, None), "endpoints", None)
-    stack.enter_context(isolated(endpoints, config.stash[_INHERITED]))
+    stack.enter_context(isolate_clients(endpoints, config.stash[_INHERITED_ENV]))
 
 
 def _new_cluster(config: pytest.Config) -> LocalCluster:
@@ -86,11 +86,13 @@ def _new_cluster(config: pytest.Config) -> LocalCluster:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if (isolation := config.getini("raftkv_isolation")) not in _ISOLATIONS:
+    if (isolation := config.getini("raftkv_isolation")) not in _ISOLATION_MODES:
         raise pytest.UsageError(
-            f"raftkv_isolation must be one of {', '.join(_ISOLATIONS)}, got {isolation!r}"
+            f"raftkv_isolation must be one of {', '.join(_ISOLATION_MODES)}, got {isolation!r}"
         )
-    config.addinivalue_line("markers", f"{_NOT_ISOLATED}: the test's clients of raftkv may use any endpoint")
+    config.addinivalue_line(
+        "markers", f"{_NOT_ISOLATED_MARKER}: the test's clients of raftkv may use any endpoint"
+    )
 
     # The earlier hook isn't called if a conftest loads this plugin.
     _begin_session(config)
@@ -99,8 +101,8 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(f"--raftkv-seeds must be at least 1, got {seeds}")
     before = options.current
     try:
-        options.current = options.Options(
-            seeds, None if replay is None else options.Replay.parse(replay), record
+        options.current = options.SimulationOptions(
+            seeds, None if replay is None else options.ReplaySpec.parse(replay), record
         )
     except ValueError as error:
         raise pytest.UsageError(f"--raftkv-replay: {error}") from None
@@ -114,15 +116,15 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None]:
     isolation = config.getini("raftkv_isolation")
 
     # The endpoints of a simulated test are simulated, too.
-    is_exempt = isolation == "off" or item.get_closest_marker(_NOT_ISOLATED) or _is_simulated(item)
+    is_exempt = isolation == "off" or item.get_closest_marker(_NOT_ISOLATED_MARKER) or _is_simulated(item)
     with ExitStack() as test:
-        config.stash[_TEST] = None if is_exempt else test
+        config.stash[_TEST_EXIT_STACK] = None if is_exempt else test
         if is_exempt and isolation == "session":
-            from raftkv.testing.isolation import not_isolated  # noqa: PLC0415 - slow
+            from raftkv.testing.isolation import suspend_isolation  # noqa: PLC0415 - slow
 
-            test.enter_context(not_isolated())
+            test.enter_context(suspend_isolation())
         elif not is_exempt and "raftkv_cluster" in getattr(item, "fixturenames", ()):
-            _isolate(config, test)
+            _enter_isolation(config, test)
         yield
 
 
@@ -136,8 +138,8 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any,
     if request.fixturename in ("raftkv_cluster", "raftkv_endpoints") and outcome.excinfo is None:
         if request.fixturename == "raftkv_cluster":
             request.config.stash[_CLUSTER] = outcome.get_result()
-        if (test := request.config.stash.get(_TEST, None)) is not None:
-            _isolate(request.config, test)
+        if (test := request.config.stash.get(_TEST_EXIT_STACK, None)) is not None:
+            _enter_isolation(request.config, test)
 
 
 def _is_simulated(item: pytest.Item) -> bool:

@@ -30,19 +30,19 @@ from raftkv.sim.report import gc_disabled
 from raftkv.sim.shrink import fewest_faults
 from raftkv.sim.world.story import Story, StoryStep, encode_stories
 from raftkv.testing import options
-from raftkv.testing.options import PYTHON, Replay
+from raftkv.testing.options import PYTHON_VERSION, ReplaySpec
 from raftkv.verify import write_history
 
 __all__ = ["NotSimulated", "ServiceError", "Sim", "SimulationFailed", "simulate"]
 
-Function = Callable[..., Awaitable[object]]
+AsyncTestFunction = Callable[..., Awaitable[object]]
 
-_WIDTH = 100
+_REPORT_WIDTH = 100
 # A story with more steps than the maximum is shortened to its last steps, and those around faults.
 _MAX_STEPS = 40
 _LAST_STEPS = 16
-_BEFORE_FAULT = 4
-_AFTER_FAULT = 8
+_STEPS_BEFORE_FAULT = 4
+_STEPS_AFTER_FAULT = 8
 # A hint is shown if Python's message contains its key.
 _HINTS = {
     "takes 0 positional arguments but 1": "A process gets a client: write async def worker(client).",
@@ -68,7 +68,7 @@ class SimulationFailed(AssertionError):
 
 
 @overload
-def simulate(test: Function, /) -> Callable[..., None]: ...
+def simulate(test: AsyncTestFunction, /) -> Callable[..., None]: ...
 @overload
 def simulate(
     *,
@@ -76,9 +76,9 @@ def simulate(
     duration: Duration | None = ...,
     replay: str | int | None = ...,
     record: str | os.PathLike[str] | None = ...,
-) -> Callable[[Function], Callable[..., None]]: ...
+) -> Callable[[AsyncTestFunction], Callable[..., None]]: ...
 def simulate(
-    test: Function | None = None,
+    test: AsyncTestFunction | None = None,
     /,
     *,
     seeds: int = 100,
@@ -110,19 +110,19 @@ def simulate(
     duration_ms = None if duration is None else to_seconds(duration) * 1000
     if type(seeds) is not int or seeds < 1 or duration_ms == 0:
         raise ValueError(f"seeds must be at least 1, and duration above 0, got {seeds!r} and {duration!r}")
-    chosen = None if replay is None else Replay.parse(str(replay))
+    chosen = None if replay is None else ReplaySpec.parse(str(replay))
 
-    def decorate(function: Function) -> Callable[..., None]:
-        name, others = _parameters(function)
+    def decorate(function: AsyncTestFunction) -> Callable[..., None]:
+        name, others = _extract_sim_parameter(function)
 
         @functools.wraps(function)
         def run_seeds(*args: Any, **named: Any) -> None:
             __tracebackhide__ = True
             given = others.bind(*args, **named).arguments
             wanted = options.current
-            search = _Search(lambda sim: function(**given, **{name: sim}), duration_ms)
+            search = _SeedRunner(lambda sim: function(**given, **{name: sim}), duration_ms)
             title = wanted.test.rpartition("/")[2] or function.__name__
-            failed = search.play(
+            failed = search.run_seeds(
                 wanted.replay or chosen or wanted.seeds or seeds, wanted.record or record, title
             )
             if failed is not None:
@@ -134,7 +134,7 @@ def simulate(
     return decorate if test is None else decorate(test)
 
 
-def _parameters(function: Function) -> tuple[str, inspect.Signature]:
+def _extract_sim_parameter(function: AsyncTestFunction) -> tuple[str, inspect.Signature]:
     """Returns the name of the test's parameter for the ``Sim``, and the signature without it."""
     parameters = dict(get_signature(function).parameters) if inspect.iscoroutinefunction(function) else {}
     name = "sim" if "sim" in parameters else next((each for each in parameters if each != "self"), None)
@@ -144,82 +144,86 @@ def _parameters(function: Function) -> tuple[str, inspect.Signature]:
     return name, inspect.Signature(list(parameters.values()))
 
 
-class _Search:
+class _SeedRunner:
     def __init__(self, test: Test, duration_ms: float | None) -> None:
         self._test = test
         self._duration_ms = duration_ms
 
-    def play(
-        self, seeds: int | Replay, record: str | os.PathLike[str] | None, title: str
+    def run_seeds(
+        self, seeds: int | ReplaySpec, record: str | os.PathLike[str] | None, title: str
     ) -> SimulationFailed | None:
         __tracebackhide__ = True
         with sandbox(), observed():
-            if isinstance(seeds, Replay):
-                found = run = self._run(seeds.seed, seeds.faults, is_shown=True)
+            if isinstance(seeds, ReplaySpec):
+                found = run = self._run_seed(seeds.seed, seeds.faults, show_variables=True)
             else:
-                found = self._first_failure(seeds)
-                run = found if found.failure is None else self._reduced(found)
-        is_repeatable = _kind(run) == _kind(found)
+                found = self._find_first_failure(seeds)
+                run = found if found.failure is None else self._minimize_faults(found)
+        is_repeatable = _get_failure_kind(run) == _get_failure_kind(found)
         run = run if is_repeatable else found
         if record is not None:
-            _record(run, Path(record), title)
+            _save_run(run, Path(record), title)
         if run.failure is None:
-            for warning in _warnings(run, seeds):
+            for warning in _collect_warnings(run, seeds):
                 warnings.warn(warning, stacklevel=3)
             return None
         cause = run.failure.__cause__
         # These exceptions are pytest's, and aren't failures.
         if cause is not None and type(cause).__name__ in ("Skipped", "XFailed", "Exit"):
             raise cause
-        failed = _report(run, is_repeatable=is_repeatable)
+        failed = _build_failure_report(run, is_repeatable=is_repeatable)
         failed.__cause__ = cause
         return failed
 
-    def _run(self, seed: int, faults: frozenset[int] | None = None, *, is_shown: bool = False) -> ProgramRun:
+    def _run_seed(
+        self, seed: int, faults: frozenset[int] | None = None, *, show_variables: bool = False
+    ) -> ProgramRun:
         # NB: collect before the run exists, because objects that survive aren't examined again.
         gc.collect(0)
-        run = ProgramRun(seed, self._duration_ms, faults, shows_variables=is_shown)
+        run = ProgramRun(seed, self._duration_ms, faults, shows_variables=show_variables)
         run.play(lambda: self._test(Sim(run)))
         return run
 
-    def _first_failure(self, seeds: int) -> ProgramRun:
+    def _find_first_failure(self, seeds: int) -> ProgramRun:
         """Returns the first run that fails, or else the last run."""
         # Each run frees the run before it, without examining older objects.
         with gc_disabled():
             for seed in range(seeds - 1):
-                if (run := self._run(seed)).failure is not None:
+                if (run := self._run_seed(seed)).failure is not None:
                     return run
                 del run
-            return self._run(seeds - 1)
+            return self._run_seed(seeds - 1)
 
-    def _reduced(self, found: ProgramRun) -> ProgramRun:
+    def _minimize_faults(self, found: ProgramRun) -> ProgramRun:
         """Returns a run that fails in the same way, with as few faults as possible."""
 
         def fails_with(faults: frozenset[int]) -> list[int] | None:
-            run = self._run(found.seed, faults)
-            return _faults(run) if _kind(run) == _kind(found) else None
+            run = self._run_seed(found.seed, faults)
+            return _get_fault_numbers(run) if _get_failure_kind(run) == _get_failure_kind(found) else None
 
         # Don't reduce a busy run, because each attempt would take long.
-        if _kind(found) == "busy":
+        if _get_failure_kind(found) == "busy":
             return found
-        return self._run(found.seed, frozenset(fewest_faults(_faults(found), fails_with)), is_shown=True)
+        return self._run_seed(
+            found.seed, frozenset(fewest_faults(_get_fault_numbers(found), fails_with)), show_variables=True
+        )
 
 
-def _kind(run: ProgramRun) -> str | None:
+def _get_failure_kind(run: ProgramRun) -> str | None:
     return None if run.failure is None else run.failure.kind
 
 
-def _faults(run: ProgramRun) -> list[int]:
+def _get_fault_numbers(run: ProgramRun) -> list[int]:
     return [fault.number for fault in run.faults.injected]
 
 
-def _report(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
+def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
     assert run.failure is not None
-    count = len(_faults(run))
-    replay = Replay(run.seed, frozenset(_faults(run)))
+    count = len(_get_fault_numbers(run))
+    replay = ReplaySpec(run.seed, frozenset(_get_fault_numbers(run)))
     faults = {0: "without any fault", 1: "with 1 fault"}.get(count, f"with {count} faults")
-    console = Console(width=_WIDTH, color_system=None, force_jupyter=False, highlight=False)
-    parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", as_text(_shortened(run), console)]
+    console = Console(width=_REPORT_WIDTH, color_system=None, force_jupyter=False, highlight=False)
+    parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", as_text(_abridge_story(run), console)]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
         error.stack[:] = [frame for frame in error.stack if is_users(frame.filename)] or error.stack
@@ -233,14 +237,14 @@ def _report(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
         )
     elif test := options.current.test:
         parts.append(
-            f"Replay it with Python {PYTHON}:\n  pytest {shlex.quote(test)} --raftkv-replay {replay}"
+            f"Replay it with Python {PYTHON_VERSION}:\n  pytest {shlex.quote(test)} --raftkv-replay {replay}"
         )
     else:
-        parts.append(f'Replay it with Python {PYTHON}: add replay="{replay}" to @simulate()')
+        parts.append(f'Replay it with Python {PYTHON_VERSION}: add replay="{replay}" to @simulate()')
     return SimulationFailed("\n\n".join(parts), str(replay))
 
 
-def _shortened(run: ProgramRun) -> Story:
+def _abridge_story(run: ProgramRun) -> Story:
     """Returns the story of a run. A long story keeps only its end and the steps around the faults."""
     story = replace(run.story(""), failure="The test fails.")
     steps = story.steps
@@ -250,7 +254,7 @@ def _shortened(run: ProgramRun) -> Story:
     shown = {*range(len(steps) - _LAST_STEPS, len(steps)), *changes[:_LAST_STEPS]}
     for fault in run.faults.injected:
         index = sum(step.at_ms < round(fault.at_ms) for step in steps)
-        shown.update(range(max(0, index - _BEFORE_FAULT), min(len(steps), index + _AFTER_FAULT)))
+        shown.update(range(max(0, index - _STEPS_BEFORE_FAULT), min(len(steps), index + _STEPS_AFTER_FAULT)))
     story.steps, following = [], 0
     for index in sorted(shown):
         gap = steps[following:index]
@@ -260,7 +264,7 @@ def _shortened(run: ProgramRun) -> Story:
     return story
 
 
-def _record(run: ProgramRun, directory: Path, title: str) -> None:
+def _save_run(run: ProgramRun, directory: Path, title: str) -> None:
     name = re.sub(r"\W+", "-", title).strip("-")
     story = run.story(f"{title}, seed {run.seed}")
     directory.mkdir(parents=True, exist_ok=True)
@@ -269,9 +273,11 @@ def _record(run: ProgramRun, directory: Path, title: str) -> None:
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 
 
-def _warnings(run: ProgramRun, seeds: int | Replay) -> list[str]:
+def _collect_warnings(run: ProgramRun, seeds: int | ReplaySpec) -> list[str]:
     """Returns the reasons why a run that has passed may prove nothing."""
     found = [process.warning for process in run.processes.values() if process.warning]
-    if isinstance(seeds, Replay) and (missed := sorted((seeds.faults or set()) - set(_faults(run)))):
+    if isinstance(seeds, ReplaySpec) and (
+        missed := sorted((seeds.faults or set()) - set(_get_fault_numbers(run)))
+    ):
         found.append(f"the faults {missed} didn't strike. If the program has changed, run all seeds instead")
     return found

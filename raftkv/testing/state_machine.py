@@ -65,7 +65,7 @@ def check_state_machine(
         restore_custom_machine(follower, data)
 
         # Attributes that differ even between identical runs, such as locks, can't be compared.
-        state = {name: value for name, value in _attributes(original).items() if name not in ignore}
+        state = {name: value for name, value in _get_attributes(original).items() if name not in ignore}
         comparable = [name for name in state if _is_equal(state[name], getattr(twin, name, None))]
         for problem, instance in ((incomplete, restored), (merged, follower)):
             for name in comparable:
@@ -80,7 +80,7 @@ def check_state_machine(
         raise AssertionError(f"apply() rejected all commands, so nothing was checked: {results[0]}")
 
 
-def _attributes(instance: object) -> dict[str, Any]:
+def _get_attributes(instance: object) -> dict[str, Any]:
     """Return the instance's attributes, including those in ``__slots__``."""
     state: Any = object.__getstate__(instance)
     if isinstance(state, tuple):

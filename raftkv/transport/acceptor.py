@@ -23,16 +23,16 @@ from raftkv.transport.tls.listener import TlsListener
 
 logger = get_logger(__name__)
 
-Protocol = Callable[[], asyncio.BaseProtocol]
+ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 _BACKLOG = 1024
 # One pass of the event loop accepts this many connections. Each takes about 100 microseconds.
-_ACCEPTED_AT_ONCE = 16
-_RETRY_S = 0.1
+_ACCEPT_BATCH_SIZE = 16
+_RETRY_DELAY_S = 0.1
 # While there are too many handshakes, accepting pauses for this long.
-_FULL_S = 0.01
+_HANDSHAKE_LIMIT_DELAY_S = 0.01
 _WARNING_INTERVAL_S = 60.0
-_SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+_EXHAUSTION_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
 class TcpAcceptor:
@@ -44,18 +44,18 @@ class TcpAcceptor:
 
     def __init__(
         self,
-        protocol: Protocol,
-        on_shortage: Callable[[], object] = lambda: None,
+        protocol: ProtocolFactory,
+        on_exhaustion: Callable[[], object] = lambda: None,
         *,
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
-        self._handshakes = None if tls is None else TlsListener(protocol, tls)
-        self._protocol: Protocol = self._handshakes or protocol
-        self._on_shortage = on_shortage
+        self._tls_listener = None if tls is None else TlsListener(protocol, tls)
+        self._protocol_factory: ProtocolFactory = self._tls_listener or protocol
+        self._on_exhaustion = on_exhaustion
         self._sockets: list[socket.socket] = []
-        self._retries: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._retry_timers: dict[socket.socket, asyncio.TimerHandle] = {}
         # The event loop only has weak references to tasks.
-        self._serving: set[asyncio.Task[None]] = set()
+        self._setup_tasks: set[asyncio.Task[None]] = set()
         self._warned_at_s = float("-inf")
 
     @property
@@ -73,18 +73,18 @@ class TcpAcceptor:
         addresses = await start_lookup(host, port, flags=socket.AI_PASSIVE)
         try:
             for family, _, _, _, address in dict.fromkeys(addresses):
-                self._sockets.append(_listening(family, address))
+                self._sockets.append(_create_listening_socket(family, address))
             if {address[0] for *_, address in addresses} == {"::"}:
                 # A dual-stack socket would report clients as ::ffff:a.b.c.d, which --trusted-proxy
                 # wouldn't match.
-                self._sockets.append(_listening(socket.AF_INET, ("0.0.0.0", self.port)))  # noqa: S104
+                self._sockets.append(_create_listening_socket(socket.AF_INET, ("0.0.0.0", self.port)))  # noqa: S104
         except OSError:
             for each in self._sockets:
                 each.close()
             self._sockets = []
             raise
         for each in self._sockets:
-            loop.add_reader(each, self._accept, each)
+            loop.add_reader(each, self._accept_connections, each)
 
     async def close(self) -> None:
         """Accept the completed connections, and stop listening. Can be called repeatedly."""
@@ -92,68 +92,68 @@ class TcpAcceptor:
         listening, self._sockets = self._sockets, []
         for each in listening:
             loop.remove_reader(each)
-            if each in self._retries:
-                self._retries.pop(each).cancel()
+            if each in self._retry_timers:
+                self._retry_timers.pop(each).cancel()
             # The loop ends with BlockingIOError when there are no more connections.
             with suppress(OSError):
                 while True:
-                    self._serve(each.accept()[0])
+                    self._start_serving(each.accept()[0])
             each.close()
-        if self._serving:
-            await asyncio.wait(self._serving)
-        if self._handshakes is not None:
-            await self._handshakes.finish()
+        if self._setup_tasks:
+            await asyncio.wait(self._setup_tasks)
+        if self._tls_listener is not None:
+            await self._tls_listener.drain_handshakes()
 
-    def _accept(self, listening: socket.socket) -> None:
-        for _ in range(_ACCEPTED_AT_ONCE):
-            if self._handshakes is not None and not self._handshakes.has_room():
-                self._pause(listening, _FULL_S)
+    def _accept_connections(self, listening: socket.socket) -> None:
+        for _ in range(_ACCEPT_BATCH_SIZE):
+            if self._tls_listener is not None and not self._tls_listener.try_ensure_capacity():
+                self._pause_accepting(listening, _HANDSHAKE_LIMIT_DELAY_S)
                 return
             try:
                 connection, _ = listening.accept()
             except BlockingIOError:
                 return
             except OSError as error:
-                if error.errno in _SHORTAGES:
-                    self._warn(error)
-                    self._pause(listening, _RETRY_S)
-                    self._on_shortage()
+                if error.errno in _EXHAUSTION_ERRNOS:
+                    self._log_accept_failure(error)
+                    self._pause_accepting(listening, _RETRY_DELAY_S)
+                    self._on_exhaustion()
                     return
                 # This client has disconnected, or was filtered (see accept(2)). Try the next.
                 continue
-            self._serve(connection)
+            self._start_serving(connection)
 
-    def _warn(self, error: OSError) -> None:
+    def _log_accept_failure(self, error: OSError) -> None:
         now_s = asyncio.get_running_loop().time()
         if now_s - self._warned_at_s >= _WARNING_INTERVAL_S:
             self._warned_at_s = now_s
             logger.warning("Can't accept connections, retrying", reason=error.strerror)
 
-    def _pause(self, listening: socket.socket, for_s: float) -> None:
+    def _pause_accepting(self, listening: socket.socket, for_s: float) -> None:
         """Stops watching the socket for a while. It stays readable, and would keep the event loop busy."""
         loop = asyncio.get_running_loop()
         loop.remove_reader(listening)
-        self._retries[listening] = loop.call_later(for_s, self._resume, listening)
+        self._retry_timers[listening] = loop.call_later(for_s, self._resume_accepting, listening)
 
-    def _resume(self, listening: socket.socket) -> None:
-        del self._retries[listening]
-        asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+    def _resume_accepting(self, listening: socket.socket) -> None:
+        del self._retry_timers[listening]
+        asyncio.get_running_loop().add_reader(listening, self._accept_connections, listening)
 
-    def _serve(self, connection: socket.socket) -> None:
+    def _start_serving(self, connection: socket.socket) -> None:
         connection.setblocking(False)
-        task = asyncio.get_running_loop().create_task(self._connect(connection))
-        self._serving.add(task)
-        task.add_done_callback(self._serving.discard)
+        task = asyncio.get_running_loop().create_task(self._attach_protocol(connection))
+        self._setup_tasks.add(task)
+        task.add_done_callback(self._setup_tasks.discard)
 
-    async def _connect(self, connection: socket.socket) -> None:
+    async def _attach_protocol(self, connection: socket.socket) -> None:
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(self._protocol, connection)
+            await asyncio.get_running_loop().connect_accepted_socket(self._protocol_factory, connection)
         except OSError:
             # The client has disconnected.
             connection.close()
 
 
-def _listening(family: int, address: tuple[Any, ...]) -> socket.socket:
+def _create_listening_socket(family: int, address: tuple[Any, ...]) -> socket.socket:
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

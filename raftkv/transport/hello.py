@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.types import NodeId, Run
-from raftkv.transport.wire.reports import Hello
+from raftkv.transport.wire.control_frames import Hello
 
 LINK_PATH = "/raft/v1/link"
 # Large messages use this path (``link.py``).
@@ -54,22 +54,22 @@ class KnownPeer:
     """What this node knows about the sender of a hello."""
 
     # This is the sender's last run in the log, or None if it never started as a member.
-    registered: Run | None = None
-    # ``heard`` is the sender's last run that has connected to this process.
-    heard: Run | None = None
-    # ``acknowledged`` is the highest committed log index that the sender has acknowledged to this process.
-    acknowledged: int = 0
+    registered_incarnation: Run | None = None
+    # ``last_incarnation`` is the sender's last run that has connected to this process.
+    last_incarnation: Run | None = None
+    # ``acknowledged_index`` is the highest committed log index that the sender has acknowledged to this process.
+    acknowledged_index: int = 0
     # This later run connected while the registered run was alive, so it was started from a copy.
-    copy: Run | None = None
+    cloned_incarnation: Run | None = None
 
-    def last_start(self, directory: str) -> int:
+    def last_incarnation_number(self, directory: str) -> int:
         """The number of the last known run from ``directory``, or 0."""
-        runs = (self.registered, self.heard)
+        runs = (self.registered_incarnation, self.last_incarnation)
         return max((run.number for run in runs if run is not None and run.directory == directory), default=0)
 
 
 @dataclass(frozen=True, slots=True)
-class Rejection:
+class CloseReason:
     """Why a connection is rejected. ``reason`` is one line for the operator of the *rejected* node."""
 
     code: CloseCode
@@ -81,13 +81,13 @@ class Rejection:
         return self.reason.encode("utf-8", "replace")[:_MAX_REASON_BYTES].decode("utf-8", "ignore").encode()
 
 
-STOPPING = Rejection(CloseCode.STOPPING, "this node is stopping")
+STOPPING = CloseReason(CloseCode.STOPPING, "this node is stopping")
 
 
 class LinkRejected(Exception):
     """A connection was rejected by one of the two nodes."""
 
-    def __init__(self, rejection: Rejection, *, by_peer: bool) -> None:
+    def __init__(self, rejection: CloseReason, *, by_peer: bool) -> None:
         super().__init__(rejection.reason)
         self.rejection = rejection
         self.by_peer = by_peer
@@ -96,10 +96,10 @@ class LinkRejected(Exception):
 def check_hello(
     hello: Hello,
     own: Hello,
-    welcome: Container[NodeId],
+    allowed_nodes: Container[NodeId],
     known: KnownPeer = KnownPeer(),
     before: KnownPeer = KnownPeer(),
-) -> Rejection | None:
+) -> CloseReason | None:
     """Returns why the node with the hello ``own`` rejects the sender of ``hello``, or None.
 
     ``welcome`` has the known peers when listening, and the expected peer when connecting. ``known`` is what
@@ -107,72 +107,80 @@ def check_hello(
     """
     me = own.node_id
     sender = hello.node_id
-    older, newer = sorted((own.versions, hello.versions))
+    older, newer = sorted((own.version_range, hello.version_range))
     # The nodes have no version in common.
     if older[1] < newer[0]:
-        outdated = me if older == own.versions else sender
-        return Rejection(
+        outdated = me if older == own.version_range else sender
+        return CloseReason(
             CloseCode.VERSION,
-            f"{me} supports protocol {_range(own.versions)}, {sender} {_range(hello.versions)}: "
+            f"{me} supports protocol {_format_version_range(own.version_range)}, {sender} {_format_version_range(hello.version_range)}: "
             f"upgrade {outdated}, one release at a time",
         )
     if hello.cluster_id != own.cluster_id:
-        return Rejection(
+        return CloseReason(
             CloseCode.WRONG_CLUSTER, f"{me} belongs to cluster {own.cluster_id}, not {hello.cluster_id}"
         )
     if sender == me and hello.directory == own.directory and hello.receiver != me:
         former = hello.receiver
-        return Rejection(
+        return CloseReason(
             CloseCode.OWN_ID,
             f"{me} has the address of the member {former}. If it replaces {former}, run: "
             f"raftkv member remove {former}",
         )
     if sender == me:
-        return Rejection(
+        return CloseReason(
             CloseCode.OWN_ID, f"{me} is this node's own id: two nodes have it, or it connected to itself"
         )
     if hello.receiver != me:
-        return Rejection(CloseCode.WRONG_NODE, f"this is {me}, not {hello.receiver}")
-    if sender not in welcome:
-        return Rejection(CloseCode.UNKNOWN_NODE, f"{me} doesn't accept {sender}")
-    if before.last_start(hello.directory) <= hello.incarnation < known.last_start(hello.directory):
+        return CloseReason(CloseCode.WRONG_NODE, f"this is {me}, not {hello.receiver}")
+    if sender not in allowed_nodes:
+        return CloseReason(CloseCode.UNKNOWN_NODE, f"{me} doesn't accept {sender}")
+    if (
+        before.last_incarnation_number(hello.directory)
+        <= hello.incarnation
+        < known.last_incarnation_number(hello.directory)
+    ):
         # The sender has probably ended since. If it is still running, its next hello shows that.
-        return Rejection(CloseCode.STOPPING, f"a later start of {sender} has overtaken this hello")
-    if reason := _wrong_data(hello, known, before):
-        return Rejection(CloseCode.WRONG_DATA, wrong_data_prefix(me, sender) + reason)
+        return CloseReason(CloseCode.STOPPING, f"a later start of {sender} has overtaken this hello")
+    if reason := _find_data_conflict(hello, known, before):
+        return CloseReason(CloseCode.WRONG_DATA, format_wrong_data_prefix(me, sender) + reason)
     return None
 
 
-def wrong_data_prefix(node: NodeId, peer: NodeId) -> str:
+def format_wrong_data_prefix(node: NodeId, peer: NodeId) -> str:
     """Return how the reason begins if ``node`` rejects the data directory of ``peer``."""
     return f"{node} rejects {peer}: "
 
 
-def _wrong_data(hello: Hello, known: KnownPeer, before: KnownPeer) -> str:
+def _find_data_conflict(hello: Hello, known: KnownPeer, before: KnownPeer) -> str:
     """Returns why the sender may lack votes or entries of the member with its id, or "" if it doesn't."""
-    registered = known.registered
-    heard = known.heard
-    copy = known.copy
+    registered = known.registered_incarnation
+    heard = known.last_incarnation
+    copy = known.cloned_incarnation
     runs = dict(hello.runs)
-    if registered is not None and (reason := find_incarnation_conflict(registered, hello.run, runs)):
+    if registered is not None and (
+        reason := find_incarnation_conflict(registered, hello.current_incarnation, runs)
+    ):
         return reason
     if heard is None or heard.directory != hello.directory:
         return ""
-    acknowledged = known.acknowledged
-    if hello.run == heard:
+    acknowledged = known.acknowledged_index
+    if hello.current_incarnation == heard:
         # This run may have another connection, on which it has acknowledged more since it wrote the hello.
-        acknowledged = min(acknowledged, before.acknowledged)
+        acknowledged = min(acknowledged, before.acknowledged_index)
     if hello.last_index < acknowledged:
         return f"older copy of its data directory: it has acknowledged entry {acknowledged}"
     number = 0 if registered is None else registered.number
     if copy is not None and number < copy.number and runs.get(copy.number) == copy.id:
         return "another process was started from a copy of its directory"
-    if number >= heard.number or (registered and replace(registered, memory_bytes=0) == hello.run):
+    if number >= heard.number or (
+        registered and replace(registered, memory_bytes=0) == hello.current_incarnation
+    ):
         # NB: the log decides which of two copies is the member, not the order in which they connected.
         return ""
-    return find_incarnation_conflict(heard, hello.run, runs)
+    return find_incarnation_conflict(heard, hello.current_incarnation, runs)
 
 
-def _range(versions: tuple[int, int]) -> str:
+def _format_version_range(versions: tuple[int, int]) -> str:
     oldest, newest = versions
     return f"{oldest}" if oldest == newest else f"{oldest}-{newest}"

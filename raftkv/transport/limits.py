@@ -37,7 +37,7 @@ class LinkLimits:
     # A snapshot may make no progress for this long.
     snapshot_idle_timeout_ms: int = 10_000
     # The answer may come this long after the end of a snapshot, which must become durable first.
-    snapshot_answer_timeout_ms: int = 60_000
+    snapshot_response_timeout_ms: int = 60_000
 
     def __post_init__(self) -> None:
         for name in self.__slots__:
@@ -57,12 +57,12 @@ class Backoff:
     def __init__(self, limits: LinkLimits, rng: random.Random) -> None:
         self._limits = limits
         self._rng = rng
-        self._next_ms: float = limits.backoff_min_ms
+        self._next_delay_ms: float = limits.backoff_min_ms
 
     def reset(self) -> None:
-        self._next_ms = self._limits.backoff_min_ms
+        self._next_delay_ms = self._limits.backoff_min_ms
 
-    def next_s(self) -> float:
-        delay_ms = self._next_ms * (1 - self._rng.random() / 2)
-        self._next_ms = min(self._next_ms * 2, self._limits.backoff_max_ms)
+    def next_delay_s(self) -> float:
+        delay_ms = self._next_delay_ms * (1 - self._rng.random() / 2)
+        self._next_delay_ms = min(self._next_delay_ms * 2, self._limits.backoff_max_ms)
         return delay_ms / 1000

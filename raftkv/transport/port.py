@@ -19,16 +19,16 @@ from raftkv.base.certificate_names import NODE_URI, get_common_name, is_node_cer
 from raftkv.base.logs import SILENT_LOGGER, get_logger
 from raftkv.errors import FatalNodeError
 from raftkv.transport.acceptor import TcpAcceptor
-from raftkv.transport.events import OnArchiveQuestion, OnQuestion
-from raftkv.transport.peers import Route
-from raftkv.transport.socket import failure_of, new_session, target
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.events import ArchiveRequestHandler, BootstrapRequestHandler
+from raftkv.transport.peers import PeerRoute
+from raftkv.transport.socket import build_request_kwargs, describe_connection_error, new_session
+from raftkv.transport.tls.reloading import CertificateReloader
 
 logger = get_logger(__name__)
 
 BOOTSTRAP_PATH = "/raft/v1/bootstrap"
 ARCHIVE_PATH = "/raft/v1/archive"
-MAX_QUESTION_BYTES = 256 << 10
+MAX_REQUEST_BYTES = 256 << 10
 MAX_UNIDENTIFIED = 64
 _KEEPALIVE_S = 5.0
 
@@ -48,7 +48,7 @@ async def _log_failures(request: web.Request, handler: Handler) -> web.StreamRes
 
 
 @web.middleware
-async def _reject_users(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _require_node_certificate(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Rejects certificates that aren't a node's. With TLS, each client has one, but it may be a user's."""
     transport = request.transport
     if transport is not None and transport.get_extra_info("sslcontext") is not None:
@@ -62,7 +62,7 @@ async def _reject_users(request: web.Request, handler: Handler) -> web.StreamRes
 
 
 @web.middleware
-async def _reject_others(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _reject_browsers_and_clients(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Rejects browsers, and tells clients that have the wrong port where to go.
 
     Browsers send ``Origin`` with every POST and WebSocketProtocol handshake, and peers never do. Browsers also send
@@ -77,7 +77,7 @@ async def _reject_others(request: web.Request, handler: Handler) -> web.StreamRe
         raise web.HTTPNotFound(text=text) from None
 
 
-class _NewConnection(asyncio.Protocol):
+class _AdmissionProtocol(asyncio.Protocol):
     """Reports a new connection, and then passes it on to aiohttp's server."""
 
     def __init__(self, on_connection: Callable[[asyncio.Transport], None], server: web.Server) -> None:
@@ -91,20 +91,23 @@ class _NewConnection(asyncio.Protocol):
         protocol.connection_made(transport)
 
 
-class PeerPort:
+class PeerHttpServer:
     """Serves HTTP at the peer port. Add routes to ``router`` before calling ``open``."""
 
-    def __init__(self, on_question: OnQuestion, certificates: Certificates | None = None) -> None:
+    def __init__(
+        self, on_question: BootstrapRequestHandler, certificates: CertificateReloader | None = None
+    ) -> None:
 
         async def on_bootstrap(question: bytes) -> bytes | None:
             return on_question(question)
 
         self._certificates = certificates
         self._app = web.Application(
-            middlewares=[_log_failures, _reject_users, _reject_others], client_max_size=MAX_QUESTION_BYTES
+            middlewares=[_log_failures, _require_node_certificate, _reject_browsers_and_clients],
+            client_max_size=MAX_REQUEST_BYTES,
         )
         self.router = self._app.router
-        self.answer_at(BOOTSTRAP_PATH, on_bootstrap, "application/json")
+        self.add_request_handler(BOOTSTRAP_PATH, on_bootstrap, "application/json")
         self._runner: web.AppRunner | None = None
         self._acceptor: TcpAcceptor | None = None
         # The oldest connection comes first.
@@ -123,7 +126,9 @@ class PeerPort:
         assert runner.server is not None
         certificates = self._certificates
         context = None if certificates is None else lambda: certificates.current.peers
-        self._acceptor = TcpAcceptor(partial(_NewConnection, self._admit, runner.server), tls=context)
+        self._acceptor = TcpAcceptor(
+            partial(_AdmissionProtocol, self._admit_connection, runner.server), tls=context
+        )
         try:
             await self._acceptor.open(host, port)
         except OSError as exc:
@@ -133,7 +138,7 @@ class PeerPort:
         self._runner = runner
         return self._acceptor.port
 
-    def _admit(self, transport: asyncio.Transport) -> None:
+    def _admit_connection(self, transport: asyncio.Transport) -> None:
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
             self._unidentified = {each: None for each in self._unidentified if not each.is_closing()}
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
@@ -142,7 +147,7 @@ class PeerPort:
             oldest.abort()
         self._unidentified[transport] = None
 
-    def note_peer(self, request: web.Request) -> None:
+    def mark_identified(self, request: web.Request) -> None:
         """Marks the connection of ``request`` as a peer's, so that it isn't closed if there are too many."""
         if request.transport is not None:
             self._unidentified.pop(request.transport, None)
@@ -157,8 +162,8 @@ class PeerPort:
             await self._runner.cleanup()
             self._runner = None
 
-    def answer_at(
-        self, path: str, answer: OnArchiveQuestion, content_type: str = "application/msgpack"
+    def add_request_handler(
+        self, path: str, answer: ArchiveRequestHandler, content_type: str = "application/msgpack"
     ) -> None:
         async def respond(request: web.Request) -> web.Response:
             try:
@@ -172,12 +177,12 @@ class PeerPort:
         self.router.add_post(path, respond)
 
 
-async def ask(
+async def send_bootstrap_request(
     session: aiohttp.ClientSession,
     address: str,
     question: bytes,
     timeout_s: float,
-    certificates: Certificates | None = None,
+    certificates: CertificateReloader | None = None,
 ) -> bytes:
     """Sends a bootstrap question to the node at ``address``, and returns its answer.
 
@@ -185,24 +190,28 @@ async def ask(
     """
     async with (
         asyncio.timeout(timeout_s),
-        session.post(**target(Route(address), BOOTSTRAP_PATH, certificates), data=question) as response,
+        session.post(
+            **build_request_kwargs(PeerRoute(address), BOOTSTRAP_PATH, certificates), data=question
+        ) as response,
     ):
         if response.status != 200:
             raise ValueError(f"answered HTTP {response.status}")
-        return await response.content.read(MAX_QUESTION_BYTES)
+        return await response.content.read(MAX_REQUEST_BYTES)
 
 
-async def ask_archive(route: Route, question: bytes, certificates: Certificates | None) -> bytes:
+async def send_archive_request(
+    route: PeerRoute, question: bytes, certificates: CertificateReloader | None
+) -> bytes:
     """Sends a question to a member's archive, and returns its answer. Raises ``OSError``."""
     timeout = aiohttp.ClientTimeout(total=60, connect=2)
     try:
         async with (
             new_session() as session,
             session.post(
-                **target(route, ARCHIVE_PATH, certificates), data=question, timeout=timeout
+                **build_request_kwargs(route, ARCHIVE_PATH, certificates), data=question, timeout=timeout
             ) as response,
         ):
             response.raise_for_status()
             return await response.read()
     except aiohttp.ClientError as error:
-        raise OSError(failure_of(error)) from None
+        raise OSError(describe_connection_error(error)) from None

@@ -5,21 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Hashable
 
-_MAX_KNOWN = 256
+_MAX_TRACKED_REJECTIONS = 256
 _INTERVAL_S = 60.0
 
 
-class RejectionLog:
+class RejectionLogThrottle:
     def __init__(self) -> None:
         self._logged_at_s: dict[Hashable, float] = {}
 
-    def is_due(self, remote: str | None, reason: Hashable) -> bool:
+    def should_log(self, remote: str | None, reason: Hashable) -> bool:
         """Whether to log this rejection now. Each address and reason is logged once a minute."""
         now_s = asyncio.get_running_loop().time()
         key = (remote, reason)
         if now_s - self._logged_at_s.get(key, float("-inf")) < _INTERVAL_S:
             return False
-        if len(self._logged_at_s) >= _MAX_KNOWN:
+        if len(self._logged_at_s) >= _MAX_TRACKED_REJECTIONS:
             self._logged_at_s.clear()
         self._logged_at_s[key] = now_s
         return True

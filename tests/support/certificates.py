@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from raftkv.base.certificate_names import NODE_URI
 from raftkv.cli.admin.certificates import Issued, TrialCa
 from raftkv.transport.tls.certificates import TlsFiles
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.reloading import CertificateReloader
 
 HOST = "127.0.0.1"
 DAY_S = 86_400
@@ -49,9 +49,9 @@ def user_files(name: str = "alice") -> Issued:
     return ca().issue_user(name)
 
 
-def certificates(issued: Issued | None = None) -> Certificates:
+def certificates(issued: Issued | None = None) -> CertificateReloader:
     """Those of ``issued``, or of any node on this machine."""
-    return Certificates(files_of(issued or node_files()), HOST)
+    return CertificateReloader(files_of(issued or node_files()), HOST)
 
 
 def files_of(issued: Issued) -> TlsFiles:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from raftkv.server.os_environment import create_client_acceptor
 from raftkv.transport.acceptor import TcpAcceptor
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.reloading import CertificateReloader
 from tests.support.waiting import DEADLINE_S
 
 T = TypeVar("T")
@@ -41,7 +41,7 @@ class LoopThread:
         self,
         protocol: Callable[[], asyncio.Protocol],
         port: int = 0,
-        certificates: Certificates | None = None,
+        certificates: CertificateReloader | None = None,
         on_shortage: Callable[[], object] = lambda: None,
     ) -> TcpAcceptor:
         acceptor = create_client_acceptor(protocol, certificates, on_shortage)

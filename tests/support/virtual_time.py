@@ -25,7 +25,7 @@ from raftkv.sim.world.sockets import Sockets
 from raftkv.sim.world.transport import SimulatedTransport
 from raftkv.sim.world.world import World
 from raftkv.transport.tls.listener import TlsListener
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.reloading import CertificateReloader
 
 T = TypeVar("T")
 
@@ -108,7 +108,7 @@ class MemoryLoop(VirtualLoop):
         self,
         protocol: Callable[[], asyncio.Protocol],
         port: int = 0,
-        certificates: Certificates | None = None,
+        certificates: CertificateReloader | None = None,
         on_shortage: object = None,
     ) -> Listener:
         """Accept connections at ``port``, or at a free one. With ``certificates``, they use TLS."""

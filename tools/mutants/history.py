@@ -11,7 +11,7 @@ from raftkv.api.sharding import history as history_range
 from raftkv.archive import range_gaps, sqlite
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
-from raftkv.archive.guard import Flush, Guard
+from raftkv.archive.guard import ArchiveErrorGuard, FlushBatch
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import pin_points_in_time
 from raftkv.database.history.point_in_time import HistoryPosition, PointInTime
@@ -51,7 +51,7 @@ async def _no_gap(*_: object) -> int:
     return 0
 
 
-def _only_the_later(self: Flush, later: Flush) -> Flush:
+def _only_the_later(self: FlushBatch, later: FlushBatch) -> FlushBatch:
     return later
 
 
@@ -82,7 +82,7 @@ ALL = (
         "a preview pins the revision that its member finds",
         (
             (history_range, "pin_points_in_time", _pinned_to_own_revisions),
-            (Archive, "is_exact", _always_exact),
+            (Archive, "is_revision_exact", _always_exact),
         ),
         scenario=scenarios.preview_at_a_small_member,
     ),
@@ -123,12 +123,12 @@ ALL = (
     ),
     Mutant(
         "jobs push out the history of settings",
-        ((Archive, "_give_way", _nothing_gives_way),),
+        ((Archive, "_evict_low_priority", _nothing_gives_way),),
         scenario=scenarios.many_jobs,
     ),
     Mutant(
         "keys give way without a gap",
-        ((range_gaps, "with_gaps", lambda gaps, more: tuple(gaps)),),
+        ((range_gaps, "merge_gaps", lambda gaps, more: tuple(gaps)),),
         scenario=scenarios.many_jobs,
     ),
     Mutant(
@@ -138,32 +138,32 @@ ALL = (
     ),
     Mutant(
         "the warning stays when history is back",
-        ((Archive, "settle", _never),),
+        ((Archive, "update_loss_status", _never),),
         scenario=scenarios.short_of_space_in_turn,
     ),
     Mutant(
         "gaps in the history aren't filled",
-        ((Archive, "last_gap", _no_gap),),
+        ((Archive, "find_last_gap", _no_gap),),
         scenario=scenarios.tight_disk,
     ),
     Mutant(
         "history is lost without a warning",
-        ((ArchiveFile, "_last_missing_ms", lambda *_: 0),),
+        ((ArchiveFile, "_find_last_missing_ms", lambda *_: 0),),
         scenario=scenarios.only_member_short_of_space,
     ),
     Mutant(
         "a locked archive is erased",
-        ((sqlite, "is_damage", lambda _: True),),
+        ((sqlite, "is_corruption", lambda _: True),),
         scenario=scenarios.archive_locked,
     ),
     Mutant(
         "a blocked archive forgets what it hasn't written",
-        ((Flush, "followed_by", _only_the_later),),
+        ((FlushBatch, "merge", _only_the_later),),
         scenario=scenarios.archive_locked,
     ),
     Mutant(
         "a blocked archive serves what was purged",
-        ((Guard, "check_written", _nothing), (Archive, "check_unblocked", _nothing)),
+        ((ArchiveErrorGuard, "check_unblocked", _nothing), (Archive, "check_unblocked", _nothing)),
         scenario=scenarios.archive_locked,
     ),
 )

@@ -271,7 +271,7 @@ def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
     follower.replace_disk(old_disk, is_foreign=False)
     follower.start()
     cluster.wait_until(
-        lambda: follower.peers is not None and leader.name in follower.peers.rejections(),
+        lambda: follower.peers is not None and leader.name in follower.peers.get_rejections(),
         f"{leader.name} accepts {follower.name}, which has lost acknowledged entries",
     )
     expect_all_data(cluster, [leader, other], 1)

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Protocol
 
 from raftkv.launcher import reserve_ports
-from raftkv.playground.relays import Relay
+from raftkv.playground.relays import TcpRelay
 from tools.nemesis.hosts import Host
 from tools.nemesis.plan import Capability
 
@@ -71,7 +71,7 @@ class RelayNetwork:
     def __init__(self, hosts: Sequence[Host]) -> None:
         self._hosts = list(hosts)
         self._sources = {f"127.0.7.{number}": host for number, host in enumerate(hosts, 1)}
-        self._relays = {(a.name, b.name): Relay(a, b) for a in hosts for b in hosts if a is not b}
+        self._relays = {(a.name, b.name): TcpRelay(a, b) for a in hosts for b in hosts if a is not b}
         self._blocks: Counter[tuple[str, str]] = Counter()
         self._entrances: list[asyncio.Server] = []
 

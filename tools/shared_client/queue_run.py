@@ -16,7 +16,7 @@ from random import Random
 from unittest.mock import patch
 
 from raftkv import AsyncClient
-from raftkv.client.recipes import life_cycle
+from raftkv.client.recipes import lifecycle
 from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import Report, report
@@ -95,7 +95,7 @@ class QueueRun(StoreRun):
 
     def play(self) -> None:
         # The workers must not handle the signals of the real process.
-        with patch.object(life_cycle, "stopping_on_sigterm", lambda *_: nullcontext()):
+        with patch.object(lifecycle, "stop_on_sigterm", lambda *_: nullcontext()):
             try:
                 super().play()
             finally:

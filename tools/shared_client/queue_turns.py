@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from unittest.mock import patch
 
 from raftkv import AsyncJob
-from raftkv.client.recipes import life_cycle
+from raftkv.client.recipes import lifecycle
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import Report, report
 from raftkv.state_machine.store.ring import shard_of_key
@@ -26,7 +26,7 @@ _PATIENCE_S = 30.0
 def take_turns(seed: int) -> Report:
     """Runs one seed."""
     # The worker must not handle the signals of the real process.
-    with patch.object(life_cycle, "stopping_on_sigterm", lambda *_: nullcontext()):
+    with patch.object(lifecycle, "stop_on_sigterm", lambda *_: nullcontext()):
         return report(_TurnsRun(seed))
 
 

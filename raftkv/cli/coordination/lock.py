@@ -11,7 +11,7 @@ from raftkv.cli.coordination.holding import LockTarget, holding_options, run_whi
 from raftkv.cli.coordination.supervision import Supervision
 from raftkv.cli.options import ParentCommand, nonempty_name, write_options
 from raftkv.cli.output import reported
-from raftkv.client.recipes.locks import this_process
+from raftkv.client.recipes.locks import describe_process
 from raftkv.state_machine.store.locks import MAX_LIMIT
 
 
@@ -58,6 +58,6 @@ def lock(
     else:
         sys.exit(
             run_while_held(
-                client, target, command, supervision, ttl_s=ttl_s, wait_s=wait_s, value=this_process()
+                client, target, command, supervision, ttl_s=ttl_s, wait_s=wait_s, value=describe_process()
             )
         )

@@ -16,7 +16,7 @@ from raftkv.cli.options import limit_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, print_json, print_rows, printable, show_rows
 from raftkv.cli.signals import until_stopped
 from raftkv.client.encoding import encode_field
-from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.base import build_recipe_prefix
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.results import Holder
 
@@ -28,7 +28,7 @@ COLOURS = {"gained": "green", "lost": "red"}
 
 def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     try:
-        prefix_of("partitions", value)
+        build_recipe_prefix("partitions", value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
     return value
@@ -120,7 +120,7 @@ def _watch(client: Client, name: str, limit: int | None, output: str) -> None:
     with (
         until_stopped(limit),
         warnings_shown(),
-        client.view(prefix_of("partitions", name)) as view,
+        client.view(build_recipe_prefix("partitions", name)) as view,
         view.changes() as states,
     ):
         tables = (PartitionTable(name, items) for items in states)

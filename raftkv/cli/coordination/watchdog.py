@@ -3,12 +3,12 @@
 ``child.py`` runs this file in separate processes. They must start quickly, so it only imports built-in
 modules. Usage:
 
-``watchdog.py watch GRACE_S MARGIN_S`` runs in its own session, so that signals to the job or from the
+``watchdog.py watch DEFAULT_GRACE_S MARGIN_S`` runs in its own session, so that signals to the job or from the
 terminal don't reach it. Standard input has lines of ``group NUMBER`` and ``until SECONDS``; the last line of
 each kind counts. The lease certainly lasts until that time of ``since_boot_s``, which all processes share.
-The group's first process gets a SIGTERM ``GRACE_S`` before that time, and the other processes when the first
+The group's first process gets a SIGTERM ``DEFAULT_GRACE_S`` before that time, and the other processes when the first
 is gone. All get a SIGKILL ``MARGIN_S`` before that time. The end of the input means that the group must stop
-now: it gets a SIGTERM in the same way, and a SIGKILL at most ``GRACE_S`` later. Before either signal, a line
+now: it gets a SIGTERM in the same way, and a SIGKILL at most ``DEFAULT_GRACE_S`` later. Before either signal, a line
 is written to standard output. The process exits when the group is gone.
 
 ``watchdog.py start FD PIPE ERRORS COMMAND...`` runs in its own process group. It writes that group to the

@@ -18,7 +18,7 @@ from raftkv.cli.output import Failure
 from raftkv.launcher import HOST, PEER_PORT_OFFSET
 
 if TYPE_CHECKING:
-    from raftkv.playground.server import Settings
+    from raftkv.playground.server import PlaygroundSettings
 
 
 @click.command()
@@ -45,9 +45,9 @@ def playground(*, nodes: int, consensus: str, port: int, trace: BinaryIO | None,
     """
     import raftkv.server  # noqa: F401, PLC0415 - raises if the nodes couldn't start
     from raftkv.playground.cluster import PlaygroundError  # noqa: PLC0415
-    from raftkv.playground.server import Settings  # noqa: PLC0415
+    from raftkv.playground.server import PlaygroundSettings  # noqa: PLC0415
 
-    settings = Settings(port, nodes, consensus, read_trace(trace, "--trace") if trace else ())
+    settings = PlaygroundSettings(port, nodes, consensus, read_trace(trace, "--trace") if trace else ())
     require_free([port, *settings.node_ports, *(each + PEER_PORT_OFFSET for each in settings.node_ports)])
     for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
         # These variables are meant for another cluster, and the nodes would read them.
@@ -59,14 +59,14 @@ def playground(*, nodes: int, consensus: str, port: int, trace: BinaryIO | None,
         raise Failure(f"can't start the playground: {error}") from None
 
 
-async def _run(settings: Settings, *, opens: bool) -> None:
-    from raftkv.playground.server import running  # noqa: PLC0415
+async def _run(settings: PlaygroundSettings, *, opens: bool) -> None:
+    from raftkv.playground.server import run_playground  # noqa: PLC0415
 
     task = asyncio.current_task()
     assert task is not None
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, lambda: task.cancelling() or task.cancel())
-    async with running(settings) as cluster:
+    async with run_playground(settings) as cluster:
         url = f"http://{HOST}:{settings.port}/ui{'#traces' if settings.traces else ''}"
         click.echo(f"The playground is at {url}")
         click.echo(f"Its nodes are real. Try: curl {cluster.nodes['n1'].url}/v1/cluster\nCtrl-C stops them.")

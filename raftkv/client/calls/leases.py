@@ -17,9 +17,14 @@ from raftkv.client.errors import Unreachable
 from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.retry_state import RetryState, is_transient
-from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Pause, Runtime, Signal, cut_short
-from raftkv.client.runtime.suspends import CHECK_S, Instant, sleep_with_suspends, timeout_with_suspends
+from raftkv.client.runtime.background import BackgroundService
+from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay, expire_now
+from raftkv.client.runtime.suspends import (
+    SUSPEND_CHECK_INTERVAL_S,
+    Instant,
+    suspend_aware_sleep,
+    suspend_aware_timeout,
+)
 from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
 
 T = TypeVar("T")
@@ -51,7 +56,7 @@ class LeaseClient(Protocol):
     def _get_lease_group(self, lease: int) -> str: ...
 
 
-class AsyncKeptLease(Background):
+class AsyncKeptLease(BackgroundService):
     """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
     It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
@@ -86,7 +91,7 @@ class AsyncKeptLease(Background):
         # This is when the grant or the last confirmed renewal was sent.
         self._renewed_at: Instant | None = None
         self._has_ended = False
-        self._changed = Signal(self._runtime)
+        self._changed = Notifier(self._runtime)
         self._loss_reason = ""
         # If the previous renewal was refused, that explains a loss better than the end of the time does.
         self._last_rejection: RaftkvError | None = None
@@ -158,12 +163,12 @@ class AsyncKeptLease(Background):
             True if it is lost or revoked, and False if it still lives after that time.
         """
         timeout_s = to_timeout_s(timeout)
-        if self._task is None or self._runtime.owns(self._task):
-            return await self._changed.until(lambda: self._has_ended, timeout_s)
+        if self._task is None or self._runtime.owns_task(self._task):
+            return await self._changed.wait_until(lambda: self._has_ended, timeout_s)
 
         # The event loop that renewed the lease has ended, so the lease just runs out.
         left_s = max(0.0, self.renewed_until - time.monotonic())
-        await sleep_with_suspends(self._runtime, left_s if timeout_s is None else min(left_s, timeout_s))
+        await suspend_aware_sleep(self._runtime, left_s if timeout_s is None else min(left_s, timeout_s))
         return timeout_s is None or left_s <= timeout_s
 
     async def start(self, *, timeout: Duration | None = None) -> None:
@@ -257,13 +262,13 @@ class AsyncKeptLease(Background):
         setbacks = self._client._new_retry_state(f"the renewal of lease {lease}")
         renew = partial(self._renew, lease, setbacks)
         self._last_rejection = None
-        task = self._runtime.repeat(renew, self._next_renewal_delay())
+        task = self._runtime.spawn_periodic(renew, self._next_renewal_delay())
         self._task = task
         listeners = self._client._known_cluster.switch_listeners
 
         def check_cluster() -> None:
             # Waiters in another event loop or in the parent process can't be woken from here.
-            if self._has_switched_cluster and self._runtime.owns(task):
+            if self._has_switched_cluster and self._runtime.owns_task(task):
                 self._mark_lost(_CLUSTER_SWITCHED)
 
         def clean_up(_: object) -> None:
@@ -274,7 +279,7 @@ class AsyncKeptLease(Background):
         task.add_done_callback(clean_up)
         check_cluster()
 
-    def _next_renewal_delay(self, delay_s: float | None = None) -> Pause:
+    def _next_renewal_delay(self, delay_s: float | None = None) -> StepDelay:
         """Returns the pause before the next renewal. Without ``delay_s``, that is the regular one."""
         now = time.monotonic()
         if delay_s is None:
@@ -285,9 +290,9 @@ class AsyncKeptLease(Background):
 
         # A renewal only waits behind those with a similar TTL, which leave a silent node just as early.
         lane = self._client._get_lease_group(self.id), int(self.ttl_s).bit_length()
-        return Pause(max(0.0, min(delay_s, left_s)), left_s, lane)
+        return StepDelay(max(0.0, min(delay_s, left_s)), left_s, lane)
 
-    async def _renew(self, lease: int, setbacks: RetryState) -> Pause | None:
+    async def _renew(self, lease: int, setbacks: RetryState) -> StepDelay | None:
         """Tries one renewal. Returns the pause before the next one, or None if the lease is lost."""
         reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._get_abandon_reason()
         if not reason:
@@ -322,7 +327,7 @@ class AsyncKeptLease(Background):
         self._mark_lost(reason)
         return None
 
-    def _handle_renewal_error(self, error: RaftkvError, setbacks: RetryState) -> Pause:
+    def _handle_renewal_error(self, error: RaftkvError, setbacks: RetryState) -> StepDelay:
         self._last_rejection = None if is_transient(error) else error
         if self._last_rejection is None:
             return self._next_renewal_delay(_MIN_RETRY_DELAY_S)
@@ -336,7 +341,7 @@ class AsyncKeptLease(Background):
         if left_s > 0:
             # Without a suspend, the call's own timeout comes first, whose error says more.
             with suppress(TimeoutError):
-                async with timeout_with_suspends(self._runtime, left_s + CHECK_S):
+                async with suspend_aware_timeout(self._runtime, left_s + SUSPEND_CHECK_INTERVAL_S):
                     return await self._client.keep_alive(lease, timeout=left_s)
         raise Unreachable("no renewal was answered in time")
 
@@ -354,7 +359,7 @@ async def run_unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]
     """Run ``call`` in this task, and return its result. Returns None as soon as ``lease`` is lost."""
     with suppress(TimeoutError):
         async with lease._runtime.timeout(None) as timeout:
-            with lease._changed.calling(lambda: cut_short(timeout)):
+            with lease._changed.subscribe(lambda: expire_now(timeout)):
                 if not lease._has_ended:
                     result = await call()
 
@@ -370,5 +375,5 @@ async def start_with_rollback(lease: AsyncKeptLease, timeout: Duration | None = 
     try:
         yield
     except BaseException:
-        await lease._runtime.clean_up(lease.stop(timeout=timeout))
+        await lease._runtime.run_cleanup(lease.stop(timeout=timeout))
         raise

@@ -14,7 +14,7 @@ from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.http.streams import EventGroup, ServerSentEvent, StreamOptions, stream_events
 from raftkv.client.requests import QueryParams, build_query
 from raftkv.client.results import Event, parse_item
-from raftkv.client.runtime.interface import Task, wait_for
+from raftkv.client.runtime.interface import Task, wait_for_task
 
 T = TypeVar("T")
 
@@ -146,7 +146,7 @@ class AsyncWatch:
         if self._poll_task is None:
             event = await anext(self._changes, None)
         else:
-            await wait_for(self._runtime, polling := self._poll_task)
+            await wait_for_task(self._runtime, polling := self._poll_task)
             self._poll_task = None
             event = None if polling.cancelled() else polling.result()
         if event is None:
@@ -173,7 +173,7 @@ class AsyncWatch:
 
         timeout_s = to_timeout_s(timeout)
         polling = self._poll_task = self._poll_task or self._runtime.spawn(receive())
-        await wait_for(self._runtime, polling, timeout_s)
+        await wait_for_task(self._runtime, polling, timeout_s)
         try:
             return await self._next_event() if polling.done() else None
         except StopAsyncIteration:
@@ -199,7 +199,7 @@ class AsyncWatch:
     close = aclose
 
     async def _cancel_poll_and_close(self, polling: Task[Event | None]) -> None:
-        await self._runtime.stop(polling)
+        await self._runtime.cancel_and_wait(polling)
         await self._close_stream()
 
     async def _close_stream(self) -> None:

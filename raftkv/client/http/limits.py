@@ -99,7 +99,7 @@ class Permit:
     async def wait(self, timeout_s: float | None = None) -> None:
         """Waits until the place is admitted, or for at most ``timeout_s``."""
         runtime = self._semaphore.runtime
-        woken = runtime.event()
+        woken = runtime.create_event()
         timer = None if timeout_s is None else runtime.call_at(runtime.time() + timeout_s, woken.set)
         self._wake = woken.set
         try:

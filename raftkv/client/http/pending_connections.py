@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 from raftkv.client.http.limits import FifoSemaphore, Permit
-from raftkv.client.runtime.interface import Runtime, Task, wait_for
+from raftkv.client.runtime.interface import Runtime, Task, wait_for_task
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class PendingConnections(Generic[T]):
             if attempt is None:
                 return await connect()
             try:
-                await wait_for(self._runtime, attempt)
+                await wait_for_task(self._runtime, attempt)
             except BaseException:
                 self._abandoned.append(attempt)
                 attempt.add_done_callback(_has_connected)
@@ -67,7 +67,7 @@ class PendingConnections(Generic[T]):
         """Ends all attempts, and closes the connections for which no caller waits."""
         self._is_closed = True
         for attempt in self._running.copy():
-            await self._runtime.stop(attempt)
+            await self._runtime.cancel_and_wait(attempt)
         while (unused := self._adopt_abandoned_attempt()) is not None:
             # After a fork, the attempts of the parent never end.
             if unused.done():

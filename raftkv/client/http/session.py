@@ -34,7 +34,7 @@ from raftkv.client.http.transport import (
     Transport,
 )
 from raftkv.client.requests import Request
-from raftkv.client.runtime.interface import Runtime, cut_short
+from raftkv.client.runtime.interface import Runtime, expire_now
 from raftkv.errors import BadRequest
 
 T = TypeVar("T")
@@ -153,7 +153,7 @@ class HttpSession:
 
         def check_connection() -> None:
             if not progress.is_connected:
-                cut_short(timeout)
+                expire_now(timeout)
 
         try:
             async with runtime.timeout(limit_s) as timeout:

@@ -12,35 +12,40 @@ from typing import Any, NoReturn
 from raftkv.base.durations import Duration
 from raftkv.base.signatures import get_signature
 from raftkv.client.recipes.base import logger
-from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, seconds_of_limit
+from raftkv.client.recipes.lifecycle import (
+    ActivityStopped,
+    ClientLifecycle,
+    StoppableActivity,
+    parse_time_limit,
+)
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.retry_state import RetryState, compute_backoff_s
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import RaftkvError
 
-Work = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | None]]
+LeaderWork = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | None]]
 
-_PAUSE_S = 1.0
+_RETRY_DELAY_S = 1.0
 
 # After a function has run for this long, its earlier failures no longer count.
-_HEALTHY_S = 60.0
+_HEALTHY_AFTER_S = 60.0
 
 
-async def lead(
+async def run_campaign(
     runtime: Runtime,
-    activity: Activity,
+    activity: StoppableActivity,
     leadership: AsyncLeadership,
-    work: Work,
+    work: LeaderWork,
 ) -> NoReturn:
     """Campaign, do ``work``, resign, and begin again. ``work`` returns the error of the user's function.
 
-    ``work`` must tell its ``RetryState`` when it has succeeded to begin. Raises ``Stopped``, and the cluster's
+    ``work`` must tell its ``RetryState`` when it has succeeded to begin. Raises ``ActivityStopped``, and the cluster's
     errors that aren't outlasted.
     """
     with leadership._executor.new_retry_state(str(leadership)) as setbacks:
-        setbacks.retries_at_startup, leadership._campaign = True, setbacks
+        setbacks.retries_at_startup, leadership._campaign_retry_state = True, setbacks
         try:
-            await _lead(runtime, activity, leadership, work, setbacks)
+            await _run_campaign_loop(runtime, activity, leadership, work, setbacks)
         except RaftkvError as error:
             # The error of a background task is only seen when that is awaited.
             if not runtime.has_threads:
@@ -48,35 +53,39 @@ async def lead(
             raise
 
 
-async def _lead(
-    runtime: Runtime, activity: Activity, leadership: AsyncLeadership, work: Work, setbacks: RetryState
+async def _run_campaign_loop(
+    runtime: Runtime,
+    activity: StoppableActivity,
+    leadership: AsyncLeadership,
+    work: LeaderWork,
+    setbacks: RetryState,
 ) -> NoReturn:
     failures = 0
     while True:
         try:
             async with AsyncExitStack() as leading:
-                await activity.idle(partial(leading.enter_async_context, leadership))
+                await activity.wait_unless_stopped(partial(leading.enter_async_context, leadership))
                 logger.info(
                     "This process has %s, with fencing token %d", leadership, leadership.fencing_token
                 )
                 began_s = runtime.time()
                 failure = await work(leadership, setbacks)
-                if runtime.time() - began_s > _HEALTHY_S or failure is None:
+                if runtime.time() - began_s > _HEALTHY_AFTER_S or failure is None:
                     failures = 0
-                pause_s = _PAUSE_S
-                if isinstance(failure, Stopped):
+                pause_s = _RETRY_DELAY_S
+                if isinstance(failure, ActivityStopped):
                     raise failure
                 if failure is not None:
                     failures += 1
-                    pause_s = compute_backoff_s(failures, 2 * _PAUSE_S)
+                    pause_s = compute_backoff_s(failures, 2 * _RETRY_DELAY_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
-            pause_s = 0.0 if activity.is_stopping else max(_PAUSE_S, setbacks.backoff_or_raise(error))
-        await activity.pause(pause_s)
+            pause_s = 0.0 if activity.is_stopping else max(_RETRY_DELAY_S, setbacks.backoff_or_raise(error))
+        await activity.sleep(pause_s)
 
 
 async def run_as_leader(
-    life: LifeCycle,
+    life: ClientLifecycle,
     leadership: AsyncLeadership,
     function: Callable[[AsyncLeadership, Any], Awaitable[object]],
     *,
@@ -88,15 +97,15 @@ async def run_as_leader(
     The function also gets an event, which is set when it should return.
     """
     runtime = life.runtime
-    time_limit_s = seconds_of_limit(time_limit)
+    time_limit_s = parse_time_limit(time_limit)
 
     async def work(leadership: AsyncLeadership, setbacks: RetryState) -> BaseException | None:
         setbacks.record_success()
-        stop = threading.Event() if runtime.has_threads else runtime.event()
+        stop = threading.Event() if runtime.has_threads else runtime.create_event()
 
         async def until_over() -> None:
-            with suppress(Stopped):
-                await activity.idle(leadership.wait_lost)
+            with suppress(ActivityStopped):
+                await activity.wait_unless_stopped(leadership.wait_lost)
             stop.set()
 
         async def on_overdue(reason: Exception) -> None:
@@ -107,24 +116,24 @@ async def run_as_leader(
 
         telling = runtime.spawn(until_over())
         try:
-            return await activity.call(
+            return await activity.run_user_function(
                 partial(function, leadership, stop), time_limit_s=time_limit_s, on_overdue=on_overdue
             )
         finally:
             runtime.cancel(telling)
 
-    with life.activity(grace) as activity:
-        await lead(runtime, activity, leadership, work)
+    with life.track_activity(grace) as activity:
+        await run_campaign(runtime, activity, leadership, work)
 
 
-def check_result(result: object) -> None:
+def check_not_coroutine(result: object) -> None:
     """Raises ``TypeError`` if a blocking function has returned a coroutine, so its work isn't done."""
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError("the function has returned a coroutine, which Client can't run: use AsyncClient")
 
 
-def accepts(function: Callable[..., object], count: int) -> bool:
+def accepts_arguments(function: Callable[..., object], count: int) -> bool:
     """Whether ``function`` can be called with ``count`` arguments."""
     try:
         get_signature(function).bind(*range(count))
@@ -133,7 +142,7 @@ def accepts(function: Callable[..., object], count: int) -> bool:
     return True
 
 
-def check_function(function: Callable[..., object], *parameters: str, is_blocking: bool) -> None:
+def check_callback_signature(function: Callable[..., object], *parameters: str, is_blocking: bool) -> None:
     """Raises ``TypeError`` unless ``function`` can be called with ``parameters``.
 
     Without this check, a mistake would only show when this process takes over, which may be months later.

@@ -24,23 +24,23 @@ from raftkv.client.encoding import Data, build_path, decode_field, encode_field,
 from raftkv.client.errors import LockLost
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.operations import Compare
-from raftkv.client.recipes.spare_leases import SOON_S, LockLease, Spare, SpareLeases
+from raftkv.client.recipes.spare_leases import REUSE_WINDOW_S, LockLease, SpareLease, SpareLeasePool
 from raftkv.client.retry_state import RetryState
-from raftkv.client.runtime.interface import Timeout, cut_short
+from raftkv.client.runtime.interface import Timeout, expire_now
 from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError
 
 
-class Held:
+class BaseLock:
     """The base of locks and leaderships: an entry in the lock at ``_path``. One task may use it at a time."""
 
     _path: str
-    _what: str
+    _description: str
 
     def __init__(
         self,
         caller: RequestExecutor,
         calls: LeaseClient,
-        spares: SpareLeases,
+        spares: SpareLeasePool,
         name: str,
         *,
         ttl: Duration,
@@ -50,22 +50,22 @@ class Held:
     ) -> None:
         """``sharing`` has the fields of the request that let other clients hold the lock at the same time."""
         self.name = name
-        self._sharing = sharing or {}
+        self._sharing_fields = sharing or {}
         self._executor = caller
         self._calls = calls
-        self._spares = spares if value is None else None
+        self._spare_leases = spares if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
         self._value = None if value is None else encode_value(value)
-        self._kept: AsyncKeptLease | None = None
-        self._token: int | None = None
+        self._kept_lease: AsyncKeptLease | None = None
+        self._fencing_token: int | None = None
         # A campaign has one record of errors for all of its terms.
-        self._campaign: RetryState | None = None
+        self._campaign_retry_state: RetryState | None = None
         # This is the key of the lock's entry.
-        self._key = b""
+        self._entry_key = b""
         # This is the reason for the last loss, or "" if there was none.
-        self._why_lost = ""
-        self._block: AbstractAsyncContextManager[Timeout] | None = None
+        self._loss_reason = ""
+        self._cancel_scope: AbstractAsyncContextManager[Timeout] | None = None
 
     @property
     def fencing_token(self) -> int:
@@ -73,26 +73,30 @@ class Held:
 
         Pass it to whatever the lock protects, and let that reject tokens below the largest one it has seen.
         """
-        if self._token is None:
-            raise self._error()
-        return self._token
+        if self._fencing_token is None:
+            raise self._make_lost_error()
+        return self._fencing_token
 
     @property
     def lease(self) -> int:
         """The id of its lease. Reading this raises ``LockLost`` unless it was acquired."""
-        if self._kept is None:
-            raise self._error()
-        return self._kept.id
+        if self._kept_lease is None:
+            raise self._make_lost_error()
+        return self._kept_lease.id
 
     @property
     def lost(self) -> bool:
         """Whether the lock isn't held, or no longer, as far as this process can know."""
-        return self._token is None or self._kept is None or self._kept.lost
+        return self._fencing_token is None or self._kept_lease is None or self._kept_lease.lost
 
     @property
     def valid_until(self) -> float:
         """The ``time.monotonic()`` until which it is held at least. It moves on with each renewal."""
-        return float("-inf") if self._kept is None or self._token is None else self._kept.valid_until
+        return (
+            float("-inf")
+            if self._kept_lease is None or self._fencing_token is None
+            else self._kept_lease.valid_until
+        )
 
     def check(self) -> None:
         """Make sure that it is still held, as far as this process can know. This sends no request.
@@ -101,7 +105,7 @@ class Held:
             LockLost: It isn't held, or another client may hold it by now.
         """
         if self.lost:
-            raise self._error()
+            raise self._make_lost_error()
 
     def held(self) -> Compare:
         """Create the condition that this client is still the holder, which the cluster checks.
@@ -114,21 +118,21 @@ class Held:
         Raises:
             LockLost: It was not acquired.
         """
-        return Compare(self._key, "fencing_token", "==", self.fencing_token)
+        return Compare(self._entry_key, "fencing_token", "==", self.fencing_token)
 
-    def _error(self) -> LockLost:
+    def _make_lost_error(self) -> LockLost:
         """Returns the error that says why the lock isn't held."""
-        self._note_loss()
-        if self._why_lost:
-            return LockLost(f"{self} was lost, and others may hold it now: {self._why_lost}")
+        self._record_loss_reason()
+        if self._loss_reason:
+            return LockLost(f"{self} was lost, and others may hold it now: {self._loss_reason}")
         return LockLost(f"{self} is not held: acquire it first")
 
-    def _note_loss(self) -> None:
-        if self._token is not None and self._kept is not None and self._kept.lost:
-            self._why_lost = self._kept.why_lost
+    def _record_loss_reason(self) -> None:
+        if self._fencing_token is not None and self._kept_lease is not None and self._kept_lease.lost:
+            self._loss_reason = self._kept_lease.why_lost
 
     def __str__(self) -> str:
-        return f"the {self._what} {self.name!r}"
+        return f"the {self._description} {self.name!r}"
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until it is lost or released.
@@ -139,7 +143,7 @@ class Held:
         Returns:
             True if it is lost or released, and False if it is still held after that time.
         """
-        kept = self._kept
+        kept = self._kept_lease
         return kept is None or await kept.wait_lost(timeout)
 
     async def acquire(self, *, timeout: Duration | None = None) -> int:
@@ -163,21 +167,21 @@ class Held:
                 thread.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        if self._kept is not None:
-            if self._token is not None and self._kept.lost:
-                raise LockLost(f"{self._error()}. Release it, then acquire it again")
+        if self._kept_lease is not None:
+            if self._fencing_token is not None and self._kept_lease.lost:
+                raise LockLost(f"{self._make_lost_error()}. Release it, then acquire it again")
             raise RuntimeError(
                 f"this object already holds {self} or waits for it: use one object for each task"
             )
-        self._why_lost = ""
-        if self._campaign is not None:
-            return await self._wait(self._campaign, timeout)
+        self._loss_reason = ""
+        if self._campaign_retry_state is not None:
+            return await self._acquire_with_retries(self._campaign_retry_state, timeout)
         with self._executor.new_retry_state(str(self)) as setbacks:
-            token = await self._wait(setbacks, timeout)
+            token = await self._acquire_with_retries(setbacks, timeout)
             setbacks.record_success()
         return token
 
-    async def _wait(self, setbacks: RetryState, timeout: Duration | None) -> int:
+    async def _acquire_with_retries(self, setbacks: RetryState, timeout: Duration | None) -> int:
         runtime = self._executor.runtime
         wait_s = to_timeout_s(timeout) if self._wait_s is None else self._wait_s
         deadline = setbacks.deadline = inf if wait_s is None else runtime.time() + wait_s
@@ -191,33 +195,35 @@ class Held:
     async def _acquire_once(
         self, setbacks: RetryState, wait_s: float | None, timeout: Duration | None
     ) -> int:
-        spare = None if self._spares is None else self._spares.take(self.name, to_seconds(self._ttl))
+        spare = (
+            None if self._spare_leases is None else self._spare_leases.pop(self.name, to_seconds(self._ttl))
+        )
         if spare is not None:
             began_s = self._executor.runtime.time()
             try:
-                return await self._acquire(setbacks, spare, wait_s, timeout)
+                return await self._acquire_with_lease(setbacks, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
                 # The spare lease was revoked, is used by another client, or belongs to no shard, so a new
                 # lease is tried. But a late error isn't the spare's fault: the request was accepted, and has
                 # waited.
-                if self._executor.runtime.time() - began_s > SOON_S:
+                if self._executor.runtime.time() - began_s > REUSE_WINDOW_S:
                     raise
-        return await self._acquire(setbacks, None, wait_s, timeout)
+        return await self._acquire_with_lease(setbacks, None, wait_s, timeout)
 
-    async def _acquire(
-        self, setbacks: RetryState, spare: Spare | None, wait_s: float | None, timeout: Duration | None
+    async def _acquire_with_lease(
+        self, setbacks: RetryState, spare: SpareLease | None, wait_s: float | None, timeout: Duration | None
     ) -> int:
-        kept = self._kept = LockLease(
-            self._executor, self._calls, self._spares, self.name, self._ttl, spare=spare
+        kept = self._kept_lease = LockLease(
+            self._executor, self._calls, self._spare_leases, self.name, self._ttl, spare=spare
         )
         try:
             await kept.start(timeout=timeout)
             setbacks.retries_at_startup = True
-            value = this_process() if self._value is None else self._value
+            value = describe_process() if self._value is None else self._value
             if spare is not None:
                 value += f" ({secrets.token_hex(6)})".encode()
             path = build_path(self._path, self.name)
-            fields = {**encode_field("value", value), **self._sharing}
+            fields = {**encode_field("value", value), **self._sharing_fields}
             granted = await run_unless_lost(
                 kept,
                 lambda: wait_until_acquired(
@@ -227,15 +233,15 @@ class Held:
             if granted is None:
                 raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
             if spare is not None and decode_field(granted, "value") != value:
-                kept.is_taken = True
+                kept.is_held_by_clone = True
                 raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
-            self._key, self._token = decode_field(granted, "key"), int(granted["fencing_token"])
-            kept.track_lock(self._token)
+            self._entry_key, self._fencing_token = decode_field(granted, "key"), int(granted["fencing_token"])
+            kept.track_lock(self._fencing_token)
         except BaseException:
-            self._kept = None
-            await self._executor.runtime.clean_up(kept.stop(timeout=timeout))
+            self._kept_lease = None
+            await self._executor.runtime.run_cleanup(kept.stop(timeout=timeout))
             raise
-        return self._token
+        return self._fencing_token
 
     async def release(self, *, timeout: Duration | None = None) -> None:
         """Release the lock for the next client. If no node responds, it is released after the TTL.
@@ -243,8 +249,8 @@ class Held:
         Args:
             timeout: The time limit in seconds. None means the TTL.
         """
-        self._note_loss()
-        kept, self._kept, self._token = self._kept, None, None
+        self._record_loss_reason()
+        kept, self._kept_lease, self._fencing_token = self._kept_lease, None, None
         if kept is not None:
             await kept.stop(timeout=timeout)
 
@@ -253,7 +259,7 @@ class Held:
         runtime = self._executor.runtime
         # The block of a blocking client can't be interrupted.
         if not runtime.has_threads:
-            block = self._block = runtime.timeout(None)
+            block = self._cancel_scope = runtime.timeout(None)
             runtime.spawn(self._cancel_if_lost(block, await block.__aenter__()))
         return self
 
@@ -261,7 +267,7 @@ class Held:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Raises ``LockLost`` if it was lost in the block, unless the block raised another error."""
-        block, self._block = self._block, None
+        block, self._cancel_scope = self._cancel_scope, None
         was_lost = self.lost
         has_failed = error is not None
         if block is not None:
@@ -272,46 +278,46 @@ class Held:
                 has_failed = False
         await self.release()
         if was_lost and not has_failed:
-            raise LockLost(f"{self} was lost before its block ended: {self._why_lost}")
+            raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
     async def _cancel_if_lost(self, block: AbstractAsyncContextManager[Timeout], timeout: Timeout) -> None:
         await self.wait_lost()
         # The wait also ends when the lock is released, which must not cancel the block.
-        if self._block is block and self._kept is not None and self._kept.lost:
-            cut_short(timeout)
+        if self._cancel_scope is block and self._kept_lease is not None and self._kept_lease.lost:
+            expire_now(timeout)
 
 
-def this_process() -> bytes:
+def describe_process() -> bytes:
     """Returns the default value of a lock's holder: the process id and the host name."""
     return os.fsencode(f"process {os.getpid()} on {socket.gethostname()}")
 
 
-class AsyncLock(Held):
+class AsyncLock(BaseLock):
     """A distributed lock, or a permit of a semaphore. Get one from ``AsyncClient.lock`` or ``semaphore``.
 
     Use it in an ``async with`` block. If it is lost, the block is cancelled, and raises ``LockLost``.
     """
 
     _path = "/v1/locks"
-    _what = "lock"
+    _description = "lock"
 
 
 class AsyncReadWriteLock:
     """A lock for many readers or one writer. Get one from ``AsyncClient.read_write_lock``."""
 
     def __init__(self, lock: Callable[..., AsyncLock]) -> None:
-        self._lock = lock
+        self._lock_factory = lock
 
     def read(self) -> AsyncLock:
         """Return a new lock for one reader, which isn't acquired yet. Up to 250 readers hold it together."""
-        return self._lock(sharing={"shared": True})
+        return self._lock_factory(sharing={"shared": True})
 
     def write(self) -> AsyncLock:
         """Return a new lock for one writer, which isn't acquired yet."""
-        return self._lock()
+        return self._lock_factory()
 
 
-class AsyncLeadership(Held):
+class AsyncLeadership(BaseLock):
     """A candidacy in an election. Get one from ``AsyncClient.campaign``.
 
     Within its ``async with`` block, this client is the leader. If that ends, the block is cancelled, and
@@ -319,7 +325,7 @@ class AsyncLeadership(Held):
     """
 
     _path = "/v1/elections"
-    _what = "leadership of"
+    _description = "leadership of"
 
     async def proclaim(self, value: Data, *, timeout: Duration | None = None) -> None:
         """Change the value that other clients see, and remain the leader.

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftkv.client.encoding import Key, encode_key
-from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.base import build_recipe_prefix
 from raftkv.client.results import Holder, Item
 from raftkv.state_machine.store.ring import shard_of_key
 
@@ -25,7 +25,7 @@ class PartitionTable:
     """The workers and the partitions that they own. Get one from the client's ``partition_table``."""
 
     def __init__(self, name: str, items: Mapping[str, Item]) -> None:
-        self.prefix = prefix_of("partitions", name)
+        self.prefix = build_recipe_prefix("partitions", name)
         self._items = items
 
     @property

@@ -12,7 +12,7 @@ ALL_ACTIONS = "read,write,watch"
 
 
 @contextmanager
-def needing(actions: str, prefix: Key) -> Iterator[None]:
+def annotate_permission_error(actions: str, prefix: Key) -> Iterator[None]:
     """Lets a ``PermissionDenied`` of the block name ``actions`` on the keys with ``prefix``."""
     try:
         yield

@@ -16,13 +16,13 @@ from raftkv.client.logs import logger
 from raftkv.client.requests import Request, build_json_request
 from raftkv.client.results import Document, Instance, LeaseInfo, Listing, parse_dataclass
 from raftkv.client.retry_state import RetryState
-from raftkv.client.runtime.background import Background
+from raftkv.client.runtime.background import BackgroundService
 from raftkv.errors import ConditionFailed, RaftkvError
 
-SERVICES = "/v1/services"
+SERVICES_PATH = "/v1/services"
 
 
-def read_instances(service: str, document: Document) -> Listing[Instance]:
+def parse_instances(service: str, document: Document) -> Listing[Instance]:
     found = (
         parse_dataclass(Instance, each, service=service, meta=each.get("meta") or {})
         for each in document["instances"]
@@ -30,12 +30,12 @@ def read_instances(service: str, document: Document) -> Listing[Instance]:
     return Listing(found, document)
 
 
-def registration(service: Key, document: Mapping[str, Any]) -> Request:
+def build_register_request(service: Key, document: Mapping[str, Any]) -> Request:
     """Builds the request that registers an instance.
 
     It needs no idempotency key, because registering an id again replaces the instance.
     """
-    return build_json_request("POST", build_path(SERVICES, service), document)
+    return build_json_request("POST", build_path(SERVICES_PATH, service), document)
 
 
 class AsyncInstanceEntry:
@@ -60,7 +60,7 @@ class AsyncInstanceEntry:
         if self.is_missing:
             await self._register_if_absent(document, timeout)
         else:
-            await self._executor.call(registration(self._service, document), timeout)
+            await self._executor.call(build_register_request(self._service, document), timeout)
         name = f"the instance {instance['id']!r} of {self._service!r}"
         setbacks = self._executor.new_retry_state(name)
         assert lease._task is not None
@@ -92,11 +92,13 @@ class AsyncInstanceEntry:
 
     async def _register_if_absent(self, document: Document, timeout: Duration | None) -> None:
         with suppress(ConditionFailed):
-            await self._executor.call(registration(self._service, {**document, "if_absent": True}), timeout)
+            await self._executor.call(
+                build_register_request(self._service, {**document, "if_absent": True}), timeout
+            )
             self.is_missing = False
 
 
-class AsyncRegistration(Background):
+class AsyncRegistration(BackgroundService):
     """Keeps an instance of a service registered. Get one from the client's ``register``.
 
     If its lease is lost, the instance is registered again with a new one. If it is removed or replaced, it is
@@ -117,23 +119,23 @@ class AsyncRegistration(Background):
         super().__init__(caller.runtime)
         self.service = service
         self.address = address
-        self._given_id = id
+        self._configured_id = id
         self.meta = meta
         self._executor = caller
         self._calls = calls
         self._ttl = ttl
         self._entry = AsyncInstanceEntry(caller, service)
-        self._kept: AsyncKeptLease | None = None
+        self._kept_lease: AsyncKeptLease | None = None
 
     @cached_property
     def id(self) -> str:
         """The id of the instance. A random one is drawn at its first use, so forked workers get their own."""
-        return self._given_id or secrets.token_hex(8)
+        return self._configured_id or secrets.token_hex(8)
 
     @property
     def listed(self) -> bool:
         """Whether the instance is registered, as far as this process can know."""
-        kept = self._kept
+        kept = self._kept_lease
         return kept is not None and not kept.lost and not self._entry.is_missing
 
     async def start(self, *, timeout: Duration | None = None) -> None:
@@ -148,7 +150,7 @@ class AsyncRegistration(Background):
         """
         self._entry = AsyncInstanceEntry(self._executor, self.service)
         await self._register(timeout)
-        self._task = self._runtime.spawn(self._stay_registered())
+        self._task = self._runtime.spawn(self._maintain_registration())
 
     async def stop(self, *, timeout: Duration | None = None) -> None:
         """Remove the instance. If no node responds, it is removed after its TTL.
@@ -156,11 +158,11 @@ class AsyncRegistration(Background):
         Args:
             timeout: The time limit in seconds. None means the TTL.
         """
-        await self._runtime.shield(self._remove(timeout))
+        await self._runtime.shield(self._deregister(timeout))
 
-    async def _remove(self, timeout: Duration | None) -> None:
+    async def _deregister(self, timeout: Duration | None) -> None:
         await super().stop()
-        kept, self._kept = self._kept, None
+        kept, self._kept_lease = self._kept_lease, None
         if kept is not None:
             await kept.stop(timeout=timeout)
 
@@ -169,15 +171,15 @@ class AsyncRegistration(Background):
         async with start_with_rollback(kept, timeout):
             instance = {"id": self.id, "address": self.address, "meta": self.meta}
             await self._entry.register(kept, instance, timeout)
-        self._kept = kept
+        self._kept_lease = kept
 
-    async def _stay_registered(self) -> None:
+    async def _maintain_registration(self) -> None:
         with self._executor.new_retry_state(f"the instance {self.id!r} of {self.service!r}") as setbacks:
-            while self._kept is not None:
-                await self._kept.wait_lost()
-                while self._kept.lost:
+            while self._kept_lease is not None:
+                await self._kept_lease.wait_lost()
+                while self._kept_lease.lost:
                     try:
-                        await self._kept.stop()
+                        await self._kept_lease.stop()
                         await self._register()
                     except RaftkvError as error:
                         await self._runtime.sleep(setbacks.record_failure(error))

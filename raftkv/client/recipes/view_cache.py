@@ -15,7 +15,7 @@ from raftkv.client.encoding import Key, decode_key, encode_key
 from raftkv.client.logs import logger
 from raftkv.client.results import Item
 
-_FORMAT = 1
+_FORMAT_VERSION = 1
 
 
 class ViewState(NamedTuple):
@@ -38,7 +38,7 @@ class ViewCache:
         """Returns the stored state, or None if there is no usable file."""
         try:
             document = json.loads(self._path.read_bytes())
-            if (document["format"], document["prefix"]) != (_FORMAT, self._prefix):
+            if (document["format"], document["prefix"]) != (_FORMAT_VERSION, self._prefix):
                 raise ValueError("it is of another prefix, or of another release")
             items = [Item(**each | {"value": base64.b64decode(each["value"])}) for each in document["items"]]
             return ViewState({item.key: item for item in items}, int(document["revision"]))
@@ -50,9 +50,9 @@ class ViewCache:
 
     def write(self, items: Mapping[str, Item], revision: int) -> None:
         listed = [asdict(item) | {"value": base64.b64encode(item.value).decode()} for item in items.values()]
-        document = {"format": _FORMAT, "prefix": self._prefix, "revision": revision, "items": listed}
+        document = {"format": _FORMAT_VERSION, "prefix": self._prefix, "revision": revision, "items": listed}
         try:
-            _replace(self._path, json.dumps(document).encode())
+            _write_atomically(self._path, json.dumps(document).encode())
         except OSError as error:
             if not self._is_failing:
                 logger.warning("The cache file %s can't be written: %s", self._path, error)
@@ -61,7 +61,7 @@ class ViewCache:
             self._is_failing = False
 
 
-def _replace(path: Path, content: bytes) -> None:
+def _write_atomically(path: Path, content: bytes) -> None:
     """Replaces a file atomically, even if the machine crashes. Only the owner can read the new file."""
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:

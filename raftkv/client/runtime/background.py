@@ -9,7 +9,7 @@ from typing import Self
 from raftkv.client.runtime.interface import Runtime, Task
 
 
-class Background(ABC):
+class BackgroundService(ABC):
     """Runs a task between ``start`` and ``stop``, or within an ``async with`` block."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -23,7 +23,7 @@ class Background(ABC):
         """Cancel the task, and wait until it has ended."""
         task, self._task = self._task, None
         if task is not None:
-            await self._runtime.stop(task)
+            await self._runtime.cancel_and_wait(task)
 
     async def __aenter__(self) -> Self:
         await self.start()

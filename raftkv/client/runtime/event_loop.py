@@ -15,13 +15,13 @@ from contextlib import suppress
 from math import inf
 from typing import Any, TypeVar, cast
 
-from raftkv.client.runtime.interface import Pause, Step, Task
-from raftkv.client.runtime.suspends import Instant, sleep_with_suspends
+from raftkv.client.runtime.interface import PeriodicStep, StepDelay, Task
+from raftkv.client.runtime.suspends import Instant, suspend_aware_sleep
 
 T = TypeVar("T")
 
 # Closing a client waits this long for the releases of cancelled tasks.
-_CLEANUP_S = 5.0
+_CLEANUP_TIMEOUT_S = 5.0
 
 
 class EventLoopRuntime:
@@ -46,25 +46,25 @@ class EventLoopRuntime:
     def call_at(self, when: float, callback: Callable[[], object]) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_at(when, callback)
 
-    def event(self) -> asyncio.Event:
+    def create_event(self) -> asyncio.Event:
         return asyncio.Event()
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
 
-    def repeat(self, step: Step, pause: Pause) -> asyncio.Task[None]:
-        return self.spawn(self._repeat(step, pause, Instant()))
+    def spawn_periodic(self, step: PeriodicStep, pause: StepDelay) -> asyncio.Task[None]:
+        return self.spawn(self._run_periodic_loop(step, pause, Instant()))
 
-    async def _repeat(self, step: Step, first: Pause, began: Instant) -> None:
+    async def _run_periodic_loop(self, step: PeriodicStep, first: StepDelay, began: Instant) -> None:
         # The program may have blocked the event loop before this task had its first turn.
-        await sleep_with_suspends(self, max(0.0, first.delay_s - began.age_s))
+        await suspend_aware_sleep(self, max(0.0, first.delay_s - began.age_s))
         while (pause := await step()) is not None:
-            await sleep_with_suspends(self, pause.delay_s)
+            await suspend_aware_sleep(self, pause.delay_s)
 
-    def current(self) -> object:
+    def current_task(self) -> object:
         return asyncio.current_task()
 
-    def threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
+    def make_threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
         loop = asyncio.get_running_loop()
 
         def call() -> None:
@@ -74,28 +74,28 @@ class EventLoopRuntime:
 
         return call
 
-    def gets_signals(self) -> bool:
+    def can_handle_signals(self) -> bool:
         is_simulated = hasattr(asyncio.get_running_loop(), "client_transport")
         return not is_simulated and threading.current_thread() is threading.main_thread()
 
     async def call_blocking(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
-    def owns(self, task: Task[object]) -> bool:
-        return _real(task).get_loop() is asyncio.get_running_loop()
+    def owns_task(self, task: Task[object]) -> bool:
+        return _as_asyncio_task(task).get_loop() is asyncio.get_running_loop()
 
     def cancel(self, task: Task[object]) -> bool:
-        if _real(task).get_loop().is_closed():
+        if _as_asyncio_task(task).get_loop().is_closed():
             return False
-        _real(task).cancel()
+        _as_asyncio_task(task).cancel()
         return True
 
-    async def stop(self, task: Task[object]) -> None:
-        if self.owns(task):
+    async def cancel_and_wait(self, task: Task[object]) -> None:
+        if self.owns_task(task):
             self.cancel(task)
-            await asyncio.gather(_real(task), return_exceptions=True)
+            await asyncio.gather(_as_asyncio_task(task), return_exceptions=True)
 
-    async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
+    async def run_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
         await self.shield(work)
 
     async def shield(self, work: Coroutine[Any, Any, None]) -> None:
@@ -140,8 +140,8 @@ class EventLoopRuntime:
     async def wait_for_cleanups(self) -> None:
         # The caller may itself be a cleanup, and two such callers must not wait for each other.
         self._cleanups -= {asyncio.current_task()}
-        if others := list(filter(self.owns, self._cleanups)):
-            await asyncio.wait(others, timeout=_CLEANUP_S)
+        if others := list(filter(self.owns_task, self._cleanups)):
+            await asyncio.wait(others, timeout=_CLEANUP_TIMEOUT_S)
 
 
 async def _wait_if_cancelled_by_anyio(task: asyncio.Task[None]) -> None:
@@ -152,5 +152,5 @@ async def _wait_if_cancelled_by_anyio(task: asyncio.Task[None]) -> None:
             await asyncio.wait([task])
 
 
-def _real(task: Task[object]) -> asyncio.Task[object]:
+def _as_asyncio_task(task: Task[object]) -> asyncio.Task[object]:
     return cast(asyncio.Task[object], task)

@@ -46,19 +46,19 @@ class Event(Protocol):
     async def wait(self) -> object: ...
 
 
-class Pause(NamedTuple):
+class StepDelay(NamedTuple):
     """The time before the next step of a repeated task. A suspend of the machine counts toward it.
 
-    The step may have to wait for others of its ``lane``, but only until ``latest_s`` have passed. A step that
+    The step may have to wait for others of its ``pool_key``, but only until ``max_delay_s`` have passed. A step that
     begins after that time must not wait for anything.
     """
 
     delay_s: float
-    latest_s: float
-    lane: Hashable
+    max_delay_s: float
+    pool_key: Hashable
 
 
-Step = Callable[[], Coroutine[Any, Any, Pause | None]]
+PeriodicStep = Callable[[], Coroutine[Any, Any, StepDelay | None]]
 
 
 class Runtime(Protocol):
@@ -76,40 +76,40 @@ class Runtime(Protocol):
     def call_at(self, when: float, callback: Callable[[], object]) -> Timer:
         """Calls ``callback`` if the current task waits at ``when``. Cancel the timer before the task ends."""
 
-    def event(self) -> Event:
+    def create_event(self) -> Event:
         """Returns an event for one wait of the current task."""
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
-    def repeat(self, step: Step, pause: Pause) -> Task[None]:
+    def spawn_periodic(self, step: PeriodicStep, pause: StepDelay) -> Task[None]:
         """Runs ``step`` in the background after ``pause``, and again after each pause that it returns."""
 
-    def current(self) -> object:
+    def current_task(self) -> object:
         """Returns an object that identifies the caller's task or thread."""
 
-    def threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
+    def make_threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
         """Returns a function that any thread or signal handler may call.
 
         That function has ``callback`` called in a place from which tasks can be woken.
         """
 
-    def gets_signals(self) -> bool:
+    def can_handle_signals(self) -> bool:
         """Whether the caller may handle the signals of this process."""
 
     async def call_blocking(self, function: Callable[[], T]) -> T:
         """Call a function that may block, such as one that writes a file, without holding up other tasks."""
 
-    def owns(self, task: Task[object]) -> bool:
+    def owns_task(self, task: Task[object]) -> bool:
         """Whether the task belongs here, and not to another event loop or to the parent process."""
 
     def cancel(self, task: Task[object]) -> bool:
         """Cancels a task. Returns False if its event loop is closed, so that it can't run or call back."""
 
-    async def stop(self, task: Task[object]) -> None:
+    async def cancel_and_wait(self, task: Task[object]) -> None:
         """Cancels a task, and waits until it has ended."""
 
-    async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
+    async def run_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work`` while an error is handled. It continues if the caller is interrupted."""
 
     async def shield(self, work: Coroutine[Any, Any, None]) -> None:
@@ -119,16 +119,16 @@ class Runtime(Protocol):
         """
 
     async def wait_for_cleanups(self) -> None:
-        """Waits a few seconds at most for the work of ``shield`` and ``clean_up`` that has begun."""
+        """Waits a few seconds at most for the work of ``shield`` and ``run_cleanup`` that has begun."""
 
 
-def cut_short(timeout: Timeout) -> None:
+def expire_now(timeout: Timeout) -> None:
     """Makes the block of ``timeout`` raise ``TimeoutError`` now."""
     if not timeout.expired():
         timeout.reschedule(-inf)
 
 
-class Signal:
+class Notifier:
     """Tells other tasks that some state has changed. Change the state first, and then call ``notify``."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -140,7 +140,7 @@ class Signal:
             listener()
 
     @contextmanager
-    def calling(self, listener: Callable[[], object]) -> Iterator[None]:
+    def subscribe(self, listener: Callable[[], object]) -> Iterator[None]:
         """Call ``listener`` after each change within the block, in the task that has made it."""
         self._listeners[listener] = None
         try:
@@ -148,7 +148,7 @@ class Signal:
         finally:
             del self._listeners[listener]
 
-    async def until(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
+    async def wait_until(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Wait until ``condition`` holds. Returns False if it doesn't within ``timeout_s``."""
         runtime = self._runtime
         is_over = False
@@ -163,9 +163,9 @@ class Signal:
             timer = runtime.call_at(runtime.time() + timeout_s, expire)
         try:
             while True:
-                woken = runtime.event()
+                woken = runtime.create_event()
                 # The listener is added before the check, or another thread's change could be missed.
-                with self.calling(woken.set):
+                with self.subscribe(woken.set):
                     if condition():
                         return True
                     if is_over:
@@ -176,11 +176,11 @@ class Signal:
                 timer.cancel()
 
 
-async def wait_for(runtime: Runtime, task: Task[object], timeout_s: float | None = None) -> bool:
+async def wait_for_task(runtime: Runtime, task: Task[object], timeout_s: float | None = None) -> bool:
     """Waits until the task has ended. Returns False if it doesn't end within ``timeout_s``."""
-    ended = Signal(runtime)
+    ended = Notifier(runtime)
     task.add_done_callback(ended.notify)
     try:
-        return await ended.until(task.done, timeout_s)
+        return await ended.wait_until(task.done, timeout_s)
     finally:
         task.remove_done_callback(ended.notify)

@@ -16,23 +16,23 @@ from raftkv.client.forks import call_after_fork
 from raftkv.client.native import get_gevent_monkey, get_unpatched
 
 # An ending thread waits this long for its sockets to be closed, and an ending program for such threads.
-_ENDING_S = 1.0
+_EXIT_TIMEOUT_S = 1.0
 
 # No lock can tell that a thread has closed its event loop of gevent, so that is checked this often.
-_POLL_S = 0.001
+_POLL_INTERVAL_S = 0.001
 
 
-class HasTasks(Protocol):
-    def end_tasks(self) -> None: ...
+class TaskOwner(Protocol):
+    def interrupt_tasks(self) -> None: ...
 
     def join(self) -> None: ...
 
 
-_runtimes: WeakSet[HasTasks] = WeakSet()
+_runtimes: WeakSet[TaskOwner] = WeakSet()
 
 # Under gevent, these threads are closing their event loops. Python must not shut down meanwhile.
-_ending_threads: set[object] = set()
-call_after_fork(_ending_threads.clear)
+_exiting_threads: set[object] = set()
+call_after_fork(_exiting_threads.clear)
 
 
 def start_thread(run: Callable[[], object]) -> None:
@@ -42,7 +42,7 @@ def start_thread(run: Callable[[], object]) -> None:
     functions are used.
 
     It is enough that gevent is imported: gunicorn --preload patches a worker while its views are starting,
-    and a ``threading.Thread`` that is starting or running then fails.
+    and a ``threading.ThreadExecutor`` that is starting or running then fails.
     """
     if get_gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
@@ -74,10 +74,10 @@ def _run_with_event_loop(run: Callable[[], object]) -> None:
             if get_gevent_monkey().is_anything_patched():
                 sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         finally:
-            _ending_threads.discard(name)
+            _exiting_threads.discard(name)
 
 
-class KeptThreads:
+class NativeThreadPool:
     """The threads of one runtime under gevent. They are reused, and only end when the runtime is closed.
 
     A TLS socket of gevent can't even be closed without the event loop of the thread that has made it.
@@ -85,63 +85,63 @@ class KeptThreads:
 
     def __init__(self) -> None:
         # Each idle thread is represented by the queue on which it waits for work.
-        self._idle: list[Any] = []
-        self._all: set[Any] = set()
+        self._idle_queues: list[Any] = []
+        self._all_queues: set[Any] = set()
         self._are_sockets_closed: Callable[[], bool] | None = None
 
-    def start(self, run: Callable[[], object]) -> None:
+    def submit(self, run: Callable[[], object]) -> None:
         try:
-            queue = self._idle.pop()
+            queue = self._idle_queues.pop()
         except IndexError:
             queue = get_unpatched("queue", "SimpleQueue")()
-            start_thread(partial(self._serve, queue))
-            self._all.add(queue)
+            start_thread(partial(self._run_worker, queue))
+            self._all_queues.add(queue)
         queue.put(run)
 
-    def end(self, are_sockets_closed: Callable[[], bool]) -> None:
+    def shutdown(self, are_sockets_closed: Callable[[], bool]) -> None:
         self._are_sockets_closed = are_sockets_closed
-        self._end_idle()
+        self._stop_idle_threads()
 
     @property
-    def are_gone(self) -> bool:
-        return not self._all and not _ending_threads
+    def is_terminated(self) -> bool:
+        return not self._all_queues and not _exiting_threads
 
-    def _end_idle(self) -> None:
+    def _stop_idle_threads(self) -> None:
         with suppress(IndexError):
             while True:
-                queue = self._idle.pop()
-                _ending_threads.add(queue)
-                self._all.discard(queue)
+                queue = self._idle_queues.pop()
+                _exiting_threads.add(queue)
+                self._all_queues.discard(queue)
                 queue.put(None)
 
-    def _serve(self, queue: Any) -> object:
-        """Does the work from ``queue``, and returns the thread's name in ``_ending_threads``."""
+    def _run_worker(self, queue: Any) -> object:
+        """Does the work from ``queue``, and returns the thread's name in ``_exiting_threads``."""
         while (run := queue.get()) is not None:
             # gevent may have patched the program since the thread began.
             time.sleep(0)
             run()
             # The function refers to its client, which an idle thread must not keep alive.
             del run
-            self._idle.append(queue)
+            self._idle_queues.append(queue)
             if self._are_sockets_closed is not None:
-                self._end_idle()
+                self._stop_idle_threads()
         assert self._are_sockets_closed is not None
-        poll_until(self._are_sockets_closed, time.monotonic() + _ENDING_S)
+        poll_until(self._are_sockets_closed, time.monotonic() + _EXIT_TIMEOUT_S)
         return queue
 
 
 def poll_until(condition: Callable[[], bool], deadline: float) -> None:
     while not condition() and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
-def end_at_exit(runtime: HasTasks) -> None:
+def register_exit_cleanup(runtime: TaskOwner) -> None:
     """Ends the tasks of ``runtime`` when the program exits under gevent, if it still exists then."""
     _runtimes.add(runtime)
 
 
 @atexit.register
-def _leave_gevent() -> None:
+def _stop_gevent_tasks_at_exit() -> None:
     """Ends the background tasks at exit, if gevent has patched threads.
 
     A thread that waits in gevent while Python shuts down can crash the process (greenlet 3.5.6). The clients
@@ -150,7 +150,7 @@ def _leave_gevent() -> None:
     monkey = get_gevent_monkey()
     runtimes = list(_runtimes) if monkey is not None and monkey.is_module_patched("threading") else []
     for runtime in runtimes:
-        runtime.end_tasks()
+        runtime.interrupt_tasks()
     for runtime in runtimes:
         runtime.join()
-    poll_until(lambda: not _ending_threads, time.monotonic() + _ENDING_S)
+    poll_until(lambda: not _exiting_threads, time.monotonic() + _EXIT_TIMEOUT_S)

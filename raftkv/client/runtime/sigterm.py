@@ -13,19 +13,19 @@ from raftkv.client.runtime.interface import Runtime
 LINGER_S = 5.0
 
 
-class _Handler:
+class _SigtermHandler:
     def __init__(self) -> None:
-        self.stops: list[Callable[[], None]] = []
+        self.stop_callbacks: list[Callable[[], None]] = []
         self.was_called = False
-        self._process = os.getpid()
+        self._pid = os.getpid()
 
     def __call__(self, *_: object) -> None:
         # A child that C code has forked has the handler, but not the activities.
         if self.is_inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            _terminate()
+            _raise_sigterm()
         self.was_called = True
-        for stop in self.stops.copy():
+        for stop in self.stop_callbacks.copy():
             stop()
 
     @property
@@ -34,54 +34,54 @@ class _Handler:
 
     @property
     def is_inherited(self) -> bool:
-        return self._process != os.getpid()
+        return self._pid != os.getpid()
 
 
 @contextmanager
-def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None]:
+def stop_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None]:
     """Makes SIGTERM call ``stop`` during the block, in the main thread of a program without a handler."""
-    handler = _own_handler() if runtime.gets_signals() else None
+    handler = _get_or_install_handler() if runtime.can_handle_signals() else None
     if handler is None:
         yield
         return
-    handler.stops.append(stop)
+    handler.stop_callbacks.append(stop)
     if handler.was_called:
         stop()
     try:
         yield
     finally:
-        handler.stops.remove(stop)
-        if not handler.stops and handler.is_installed:
+        handler.stop_callbacks.remove(stop)
+        if not handler.stop_callbacks and handler.is_installed:
             # A generator may be finalized in another thread, or after its event loop has ended.
             with suppress(ValueError, RuntimeError):
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
                 # The activities may have been background tasks of a program that relies on SIGTERM to end it.
                 if handler.was_called and not runtime.has_threads:
-                    runtime.call_at(runtime.time() + LINGER_S, _terminate)
+                    runtime.call_at(runtime.time() + LINGER_S, _raise_sigterm)
 
 
-def _own_handler() -> _Handler | None:
+def _get_or_install_handler() -> _SigtermHandler | None:
     """Returns this module's handler, and installs it if necessary.
 
     Returns None if the program has its own handler, or ignores the signal.
     """
     handler = signal.getsignal(signal.SIGTERM)
-    if handler is signal.SIG_DFL or (isinstance(handler, _Handler) and handler.is_inherited):
+    if handler is signal.SIG_DFL or (isinstance(handler, _SigtermHandler) and handler.is_inherited):
         # With gevent, another thread may look like the main thread, and can't install a handler.
         with suppress(ValueError):
-            signal.signal(signal.SIGTERM, _Handler())
+            signal.signal(signal.SIGTERM, _SigtermHandler())
         handler = signal.getsignal(signal.SIGTERM)
-    return handler if isinstance(handler, _Handler) else None
+    return handler if isinstance(handler, _SigtermHandler) else None
 
 
-def _terminate() -> None:
+def _raise_sigterm() -> None:
     signal.raise_signal(signal.SIGTERM)
 
 
 def _remove_inherited_handler() -> None:
     """Lets SIGTERM end a forked child at once. A handler would only run after a long call of C code."""
-    if isinstance(signal.getsignal(signal.SIGTERM), _Handler):
+    if isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler):
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 

@@ -15,13 +15,13 @@ from contextlib import asynccontextmanager, suppress
 from raftkv.client.runtime.interface import Runtime, Timer
 
 # A wait notices a suspend this long after the machine has woken, at the latest.
-CHECK_S = 1.0
+SUSPEND_CHECK_INTERVAL_S = 1.0
 
 # A smaller difference between the two clocks comes from rounding.
-_SHORTEST_SUSPEND_S = 0.001
+_MIN_SUSPEND_S = 0.001
 
 
-def since_boot_s() -> float:
+def time_since_boot_s() -> float:
     """Returns the time of a monotonic clock that goes on during a suspend."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -40,14 +40,14 @@ class Instant:
     def __init__(self) -> None:
         # NB: In this order, and the opposite one below, a delay between the readings is no suspend.
         self._monotonic_s = time.monotonic()
-        self._since_boot_s = since_boot_s()
+        self._since_boot_s = time_since_boot_s()
 
     @property
     def suspended_s(self) -> float:
         """How long the machine has been suspended since then."""
-        passed_s = since_boot_s() - self._since_boot_s
+        passed_s = time_since_boot_s() - self._since_boot_s
         awake_s = time.monotonic() - self._monotonic_s
-        return passed_s - awake_s if passed_s - awake_s >= _SHORTEST_SUSPEND_S else 0.0
+        return passed_s - awake_s if passed_s - awake_s >= _MIN_SUSPEND_S else 0.0
 
     @property
     def monotonic_s(self) -> float:
@@ -61,7 +61,7 @@ class Instant:
 
 
 @asynccontextmanager
-async def timeout_with_suspends(runtime: Runtime, delay_s: float) -> AsyncIterator[None]:
+async def suspend_aware_timeout(runtime: Runtime, delay_s: float) -> AsyncIterator[None]:
     """Like ``runtime.timeout``, but suspends count toward ``delay_s``."""
     began = Instant()
     ends_at = runtime.time() + delay_s
@@ -71,18 +71,18 @@ async def timeout_with_suspends(runtime: Runtime, delay_s: float) -> AsyncIterat
         nonlocal timer
         if (suspended_s := began.suspended_s) and not timeout.expired():
             timeout.reschedule(ends_at - suspended_s)
-        timer = runtime.call_at(runtime.time() + CHECK_S, check)
+        timer = runtime.call_at(runtime.time() + SUSPEND_CHECK_INTERVAL_S, check)
 
     async with runtime.timeout(delay_s) as timeout:
-        timer = runtime.call_at(runtime.time() + CHECK_S, check)
+        timer = runtime.call_at(runtime.time() + SUSPEND_CHECK_INTERVAL_S, check)
         try:
             yield
         finally:
             timer.cancel()
 
 
-async def sleep_with_suspends(runtime: Runtime, delay_s: float) -> None:
+async def suspend_aware_sleep(runtime: Runtime, delay_s: float) -> None:
     """Like ``runtime.sleep``, but suspends count toward ``delay_s``."""
     with suppress(TimeoutError):
-        async with timeout_with_suspends(runtime, delay_s):
-            await runtime.event().wait()
+        async with suspend_aware_timeout(runtime, delay_s):
+            await runtime.create_event().wait()

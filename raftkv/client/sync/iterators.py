@@ -9,8 +9,8 @@ from typing import Self, TypeVar
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.calls.watches import AsyncWatch
 from raftkv.client.results import Event
-from raftkv.client.runtime.interface import Task, wait_for
-from raftkv.client.runtime.threads import CLOSED_MEANWHILE, ThreadTask
+from raftkv.client.runtime.interface import Task, wait_for_task
+from raftkv.client.runtime.threads import CLIENT_CLOSED_MESSAGE, ThreadTask
 from raftkv.client.sync.runner import CoroutineRunner, await_next
 from raftkv.client.sync.wrapper import BlockingWrapper
 
@@ -39,13 +39,13 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         """Iterate over the items. The loop ends without an error after ``close`` or the client's ``stop``."""
 
         async def step() -> T:
-            await wait_for(self._runner.runtime, task := self._ensure_fetch_started())
+            await wait_for_task(self._runner.runtime, task := self._ensure_fetch_started())
             self._fetch_task = None
             if task.cancelled():
                 raise StopAsyncIteration
             return self._deliver_item(task)
 
-        return self._runner.iterate(self._runner.lifecycle.iterate(step))
+        return self._runner.iterate(self._runner.lifecycle.repeat_until_stopped(step))
 
     def __next__(self) -> T:
         try:
@@ -76,19 +76,19 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         runtime = self._runner.runtime
         step = self._fetch_task = self._fetch_task or ThreadTask(await_next(self._inner))
         # NB: The step must be stored first, because Ctrl-C may come while its thread starts.
-        runtime.start(step)
+        runtime.start_task(step)
         return step
 
     def _wait_for_fetch(self, timeout: Duration | None) -> Task[T]:
         step = self._ensure_fetch_started()
-        self._runner.run(wait_for(self._runner.runtime, step, to_timeout_s(timeout)))
+        self._runner.run(wait_for_task(self._runner.runtime, step, to_timeout_s(timeout)))
         return step
 
     def _next_item(self) -> T:
         step = self._wait_for_fetch(None)
         self._fetch_task = None
         if step.cancelled():
-            raise RuntimeError(CLOSED_MEANWHILE if self._runner.runtime.is_closed else "this was closed")
+            raise RuntimeError(CLIENT_CLOSED_MESSAGE if self._runner.runtime.is_closed else "this was closed")
         return self._deliver_item(step)
 
     def _deliver_item(self, step: Task[T]) -> T:
@@ -103,8 +103,8 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             return
         step, self._fetch_task = self._fetch_task, None
         if step is not None:
-            self._runner.runtime.start(step)
-            self._runner.run_cleanup(self._runner.runtime.stop(step))
+            self._runner.runtime.start_task(step)
+            self._runner.run_cleanup(self._runner.runtime.cancel_and_wait(step))
         if self._owner_pid is not None and isinstance(self._inner, AsyncGenerator):
             self._runner.run_cleanup(self._inner.aclose())
 

@@ -7,12 +7,12 @@ from typing import TypeVar
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.errors import LockLost
-from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock, Held
+from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock, BaseLock
 from raftkv.client.sync.wrapper import BlockingContextWrapper, BlockingWrapper, make_blocking
 from raftkv.errors import LeaseLost
 
-H = TypeVar("H", bound=Held)
-K = TypeVar("K", bound=Held | AsyncKeptLease)
+H = TypeVar("H", bound=BaseLock)
+K = TypeVar("K", bound=BaseLock | AsyncKeptLease)
 
 
 class _LeaseBackedWrapper(BlockingContextWrapper[K]):
@@ -104,10 +104,10 @@ class _BaseBlockingLock(_LeaseBackedWrapper[H]):
         """The ``time.monotonic()`` until which it is held at least. It moves on with each renewal."""
         return float("-inf") if self._belongs_to_parent else self._inner.valid_until
 
-    check = make_blocking(Held.check)
-    held = make_blocking(Held.held)
-    acquire = make_blocking(Held.acquire, starts=True)
-    release = make_blocking(Held.release)
+    check = make_blocking(BaseLock.check)
+    held = make_blocking(BaseLock.held)
+    acquire = make_blocking(BaseLock.acquire, starts=True)
+    release = make_blocking(BaseLock.release)
 
 
 class Lock(_BaseBlockingLock[AsyncLock]):

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
 from typing import Any, TypeVar
 
 from raftkv.client.http.urllib3_transport import Urllib3Transport
-from raftkv.client.recipes.life_cycle import LifeCycle
+from raftkv.client.recipes.lifecycle import ClientLifecycle
 from raftkv.client.runtime.threads import ThreadRuntime
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ class CoroutineRunner:
         self.runtime = ThreadRuntime()
         self.transport = Urllib3Transport(self.runtime)
         # A client replaces this life cycle with its own.
-        self.lifecycle = LifeCycle(self.runtime)
+        self.lifecycle = ClientLifecycle(self.runtime)
         self.run = self.runtime.run
         weakref.finalize(self, _close_resources, self.runtime, self.transport).atexit = False
 
@@ -50,7 +50,7 @@ class CoroutineRunner:
     def close(self) -> None:
         """Interrupt all calls, and wait until the threads have ended. This may be repeated."""
         try:
-            self.runtime.end_calls()
+            self.runtime.interrupt_calls()
         finally:
             _close_resources(self.runtime, self.transport)
         self.runtime.join()
@@ -63,4 +63,4 @@ async def await_next(items: AsyncIterator[T]) -> T:
 def _close_resources(runtime: ThreadRuntime, transport: Urllib3Transport) -> None:
     runtime.close()
     transport.close_now()
-    runtime.end_threads()
+    runtime.shutdown_thread_pool()

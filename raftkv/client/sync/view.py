@@ -14,8 +14,8 @@ from raftkv.client.encoding import Key
 from raftkv.client.forks import call_after_fork, reset_if_forked
 from raftkv.client.lifetimes import retain
 from raftkv.client.logs import logger
-from raftkv.client.recipes.changing_mapping import ChangingMapping
-from raftkv.client.recipes.view import AsyncView, OnChange
+from raftkv.client.recipes.live_mapping import LiveMapping
+from raftkv.client.recipes.view import AsyncView, ChangeCallback
 from raftkv.client.results import Item
 from raftkv.client.runtime.threads import join_tasks
 from raftkv.client.sync.iterators import BlockingIterator
@@ -24,10 +24,10 @@ from raftkv.client.sync.wrapper import BlockingWrapper, make_blocking
 from raftkv.errors import RaftkvError
 
 T = TypeVar("T")
-F = TypeVar("F", bound=OnChange)
+F = TypeVar("F", bound=ChangeCallback)
 
 
-class View(BlockingWrapper[AsyncView], ChangingMapping):
+class View(BlockingWrapper[AsyncView], LiveMapping):
     """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
 
     It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
@@ -52,7 +52,7 @@ class View(BlockingWrapper[AsyncView], ChangingMapping):
         self._must_start = True
         self._is_closed = False
         _views[id(self)] = self
-        weakref.finalize(self, inner._cancel).atexit = False
+        weakref.finalize(self, inner._cancel_tasks).atexit = False
 
     @property
     def _inner(self) -> AsyncView:
@@ -133,7 +133,7 @@ class View(BlockingWrapper[AsyncView], ChangingMapping):
         _views_with_callbacks[id(self)] = self
 
         # A resting view has no thread for the first call, but the workers are to inherit its effects.
-        if self._inner_unchecked._is_resting:
+        if self._inner_unchecked._is_dormant:
             try:
                 callback(self.copy())
             except Exception:
@@ -171,7 +171,7 @@ class View(BlockingWrapper[AsyncView], ChangingMapping):
     changed = make_blocking(AsyncView.changed)
 
     def changes(self) -> BlockingIterator[dict[str, Item]]:
-        steps = BlockingIterator(self._runner, self._inner._states())
+        steps = BlockingIterator(self._runner, self._inner._iter_states())
         retain(self, as_long_as=steps)
         return steps
 
@@ -197,7 +197,7 @@ def _stop_callbacks_at_exit() -> None:
 
     Python ends daemon threads wherever they are, and not every extension module survives that.
     """
-    join_tasks([task for each in list(_views.values()) for task in each._inner_unchecked._end_callbacks()])
+    join_tasks([task for each in list(_views.values()) for task in each._inner_unchecked._stop_callbacks()])
 
 
 def _restart_all_views() -> None:

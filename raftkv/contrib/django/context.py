@@ -15,7 +15,7 @@ if django.VERSION >= (6,):
     _HANDLERS.append(task_backends)
 
 
-def task_context() -> Context:
+def copy_task_context() -> Context:
     """Copy this thread's context for one task or scheduled run. All copies share the thread's connections."""
     # A backend that was first created in the copy would be discarded with it, and reconnect for each task.
     for handler in _HANDLERS:

@@ -13,7 +13,7 @@ def is_in_transaction() -> bool:
 
 
 @contextmanager
-def fresh_connections() -> Iterator[None]:
+def recycle_connections() -> Iterator[None]:
     """Closes this thread's broken and old connections, before and after the block."""
     _close_old_connections()
     try:

@@ -11,21 +11,24 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 import raftkv
-from raftkv.contrib.django.conf import arguments_of, client, full_name
-from raftkv.contrib.django.context import task_context
-from raftkv.contrib.django.databases import fresh_connections
+from raftkv.contrib.django.conf import add_namespace, client, options_to_kwargs
+from raftkv.contrib.django.context import copy_task_context
+from raftkv.contrib.django.databases import recycle_connections
 
 _OPTIONS = ("call", "cron", "timezone", "missed", "retry", "max_attempts", "ttl", "grace", "time_limit")
 
 
-def schedules() -> dict[str, Callable[[], None]]:
+def load_schedules() -> dict[str, Callable[[], None]]:
     """Returns a function for each schedule, which runs it until a stop. Raises ``ImproperlyConfigured``."""
-    return {name: _schedule(name, entry) for name, entry in getattr(settings, "RAFTKV_SCHEDULES", {}).items()}
+    return {
+        name: _build_schedule_runner(name, entry)
+        for name, entry in getattr(settings, "RAFTKV_SCHEDULES", {}).items()
+    }
 
 
-def _schedule(name: str, entry: dict[str, Any]) -> Callable[[], None]:
+def _build_schedule_runner(name: str, entry: dict[str, Any]) -> Callable[[], None]:
     where = f"RAFTKV_SCHEDULES[{name!r}]"
-    options = {"timezone": settings.TIME_ZONE, "retry": True} | arguments_of(where, entry, _OPTIONS)
+    options = {"timezone": settings.TIME_ZONE, "retry": True} | options_to_kwargs(where, entry, _OPTIONS)
     if not {"call", "cron"} <= options.keys():
         raise ImproperlyConfigured(f"{where} needs the options CALL and CRON")
     if not isinstance(options["call"], str) or not isinstance(options["cron"], str):
@@ -46,9 +49,9 @@ def _schedule(name: str, entry: dict[str, Any]) -> Callable[[], None]:
         raise ImproperlyConfigured(f"{where} is invalid: {error}") from error
 
     def run_isolated(run: raftkv.Run) -> None:
-        task_context().run(_run, name, path, target, run)
+        copy_task_context().run(_run_or_enqueue, name, path, target, run)
 
-    return lambda: client.schedule(full_name(name), function=run_isolated, **options)
+    return lambda: client.schedule(add_namespace(name), function=run_isolated, **options)
 
 
 def _needs_arguments(target: Any) -> bool:
@@ -65,8 +68,8 @@ def _needs_arguments(target: Any) -> bool:
     return False
 
 
-def _run(name: str, path: str, target: Any, run: raftkv.Run) -> None:
-    with fresh_connections():
+def _run_or_enqueue(name: str, path: str, target: Any, run: raftkv.Run) -> None:
+    with recycle_connections():
         if not hasattr(target, "enqueue"):
             target()
         elif hasattr(backend := target.get_backend(), "enqueue_once"):

@@ -13,11 +13,11 @@ from django.test.runner import DiscoverRunner, ParallelTestSuite
 
 from raftkv.contrib.django.conf import TEST_WORKER_VARIABLE, current_client
 from raftkv.testing import LocalCluster
-from raftkv.testing.isolation import isolated
+from raftkv.testing.isolation import isolate_clients
 
 
 @contextmanager
-def _watchdog(cluster: LocalCluster) -> Iterator[None]:
+def _run_cleanup_watchdog(cluster: LocalCluster) -> Iterator[None]:
     """Kill the node and delete its data if this process dies in the block, as by an IDE's stop button."""
     [node] = cluster.nodes
 
@@ -52,8 +52,8 @@ class TestRunner(DiscoverRunner):
     def setup_test_environment(self, **kwargs: Any) -> None:
         with ExitStack() as stack:
             cluster = stack.enter_context(LocalCluster(1))
-            stack.enter_context(_watchdog(cluster))
-            stack.enter_context(isolated(cluster.endpoints, dict(os.environ)))
+            stack.enter_context(_run_cleanup_watchdog(cluster))
+            stack.enter_context(isolate_clients(cluster.endpoints, dict(os.environ)))
             stack.enter_context(current_client())
             super().setup_test_environment(**kwargs)
             self._raftkv_cleanup = stack.pop_all()

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from raftkv.archive.records import ChangeRecord, Former, RangeGap
+from raftkv.archive.records import ChangeRecord, HistoricalRange, RangeGap
 from raftkv.database.history.point_in_time import PointInTime, make_foreign_history_error
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
@@ -90,7 +90,7 @@ def merge_key_states(
     keys = set(rows).union(*(each.changes for each in pasts), *(each.unavailable_keys for each in pasts))
     prefixes = sorted(gap for each in pasts for gap in each.gaps if not gap.is_leased)
     for gap in prefixes:
-        keys = {key for key in keys if not gap.has(key)}
+        keys = {key for key in keys if not gap.contains_key(key)}
         if not reverse and rest is not None and gap.start < rest < gap.end:
             rest = gap.end if end is None or gap.end < end else None
     low = rest if reverse and rest is not None else start
@@ -128,19 +128,19 @@ class _MergedPastRange(NamedTuple):
     gaps: list[RangeGap]
 
     @staticmethod
-    def from_ranges(formers: Sequence[Former], *, has_point_in_time: bool) -> _MergedPastRange:
+    def from_ranges(formers: Sequence[HistoricalRange], *, has_point_in_time: bool) -> _MergedPastRange:
         records = [record for each in formers for record in each.records]
 
         # The last record of each key wins below.
         records.sort(key=_BY_REVISION, reverse=has_point_in_time)
         return _MergedPastRange(
             {each.key: each for each in records},
-            {key for each in formers for key in each.gone},
+            {key for each in formers for key in each.unknown_keys},
             [gap for each in formers for gap in each.range_gaps] if has_point_in_time else [],
         )
 
     def resolve_key(self, key: bytes, now: Item | None) -> KeyAtTime:
-        gaps = [each for each in self.gaps if each.has(key)]
+        gaps = [each for each in self.gaps if each.contains_key(key)]
         if key in self.unavailable_keys or not all(each.is_leased for each in gaps):
             return KeyAtTime(None, is_unavailable=True)
         change = self.changes.get(key)
@@ -158,10 +158,11 @@ class _MergedPastRange(NamedTuple):
         for gap in self.gaps:
             key = max(start, gap.start)
             while (
-                gap.has(key) and not self.resolve_key(key, _decode_optional_row(rows.get(key))).is_unavailable
+                gap.contains_key(key)
+                and not self.resolve_key(key, _decode_optional_row(rows.get(key))).is_unavailable
             ):
                 key += b"\0"
-            if gap.has(key):
+            if gap.contains_key(key):
                 yield key
 
 

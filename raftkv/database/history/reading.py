@@ -13,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from raftkv.archive.archive import Archive
-from raftkv.archive.records import ChangeRecord, Former, Gap
+from raftkv.archive.records import ChangeRecord, HistoricalRange, KeyGap
 from raftkv.base.text import format_duration
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.database.consistency import check_revision_applied
@@ -31,7 +31,7 @@ from raftkv.state_machine.store.row import format_stored_key
 
 MAX_PAGE_KEYS = 1_000  # per page
 _PAGE_BYTES = 1 << 20
-_UNCHANGED = Former([], [], None)
+_UNCHANGED = HistoricalRange([], [], None)
 
 
 class PageQuery(Struct, frozen=True, tag="window"):
@@ -68,7 +68,7 @@ class HistoryPage(Struct):
     # A revision is 0 if this member doesn't know it exactly.
     revisions: list[int]
     rows: list[tuple[bytes, bytes]]
-    formers: list[Former]
+    formers: list[HistoricalRange]
     rest: bytes | None
     # Deletions before this time may be missing. With 0, none are.
     since_ms: int = 0
@@ -90,7 +90,7 @@ class KeyChanges(Struct):
     row: bytes | None
     records: list[ChangeRecord]
     has_more: bool
-    gap: Gap | None
+    gap: KeyGap | None
     # Changes before this time may be missing. With 0, none are.
     since_ms: int
 
@@ -107,7 +107,7 @@ class HistoryReader:
         self._sharding = sharding
         self._optional_archive = archive
         if archive is not None:
-            archive.lost_ms = lambda: self._group_removed_ms
+            archive.lost_until_ms = lambda: self._group_removed_ms
 
     @property
     def _archive(self) -> Archive:
@@ -159,7 +159,7 @@ class HistoryReader:
                 error.extra["oldest"] = min(oldest, moved_at)
             raise
         exact = [
-            revision if pin.revision is not None or await archive.is_exact(revision) else 0
+            revision if pin.revision is not None or await archive.is_revision_exact(revision) else 0
             for pin, revision in zip(pins, revisions, strict=True)
         ]
         cluster_id = self._sharding.identity.incarnation
@@ -172,25 +172,25 @@ class HistoryReader:
         is_sparse = question.changed_only and not serving
         if not is_sparse:
             page.rows, page.rest = self._read_current_rows(start, end, question.limit, reverse=reverse)
-        formers: dict[int, Former] = {}
+        formers: dict[int, HistoricalRange] = {}
         keys: set[bytes] | None = None
         for revision in sorted(set(revisions)) or [-1]:
             low, high = (page.rest or start, end) if reverse else (start, page.rest or end)
             if not moments:
-                former = await archive.deletions(low, high, question.limit, deadline)
+                former = await archive.read_deletions(low, high, question.limit, deadline)
                 former = former._replace(records=self._convert_to_wall_times(former.records))
                 removed = (archive.timeline.to_wall_ms(each.wall_ms + 1) for each in former.range_gaps)
                 page.since_ms = max([self._history_start_ms, *removed])
             elif revision < store.revision:
-                former = await archive.former(low, high, revision, question.limit, reverse=reverse)
+                former = await archive.read_range_at(low, high, revision, question.limit, reverse=reverse)
             else:
                 former = _UNCHANGED
             # The earliest moment has all keys that differ.
             if is_sparse and keys is None:
-                keys = {*(each.key for each in former.records), *former.gone}
+                keys = {*(each.key for each in former.records), *former.unknown_keys}
                 page.rows = [(key, row) for key in keys if (row := store.get_row(key)) is not None]
             formers[revision] = former if keys is None else _filter_by_keys(former, keys)
-            page.rest = former.rest or page.rest
+            page.rest = former.next_key or page.rest
         page.formers = [_clip_range_gaps(formers[each], start, end) for each in revisions or [-1]]
         for pin, former in zip(pins, page.formers, strict=False):
             _reject_ambiguous_time(pin, former)
@@ -238,7 +238,9 @@ class HistoryReader:
         # was restored since then, the home cluster refuses the moment (``_resolve_position``).
         if moment.pins:
             return HistoryPosition(timeline.begins_after)
-        earliest_ms, latest_ms = self._archive.period_of(wall_ms, now_ms, is_age=moment.age_ms is not None)
+        earliest_ms, latest_ms = self._archive.resolve_wall_time(
+            wall_ms, now_ms, is_age=moment.age_ms is not None
+        )
         if earliest_ms >= timeline.now_ms and timeline.covers_time(earliest_ms):
             # Pin the revision, because a later batch may still get the same time.
             return HistoryPosition(self._store.revision)
@@ -249,7 +251,7 @@ class HistoryReader:
         if (revision := pin.revision) is None:
             return await self._archive.revision_at(pin.earliest_ms, deadline)
         check_revision_applied(self._store, revision)
-        await self._archive.require(revision, deadline)
+        await self._archive.require_revision(revision, deadline)
         return revision
 
     def _shard_departure_revision(self, start: bytes, end: bytes | None) -> int:
@@ -304,7 +306,7 @@ class HistoryReader:
         before = (self._store.revision if question.until is None else question.until) + 1
         size_bytes = 0
         while found.has_more and len(found.records) < (question.limit if size_bytes < _PAGE_BYTES else 2):
-            records, found.gap = await archive.of_key(key, before, question.limit, deadline)
+            records, found.gap = await archive.read_key_history(key, before, question.limit, deadline)
             found.records += self._convert_to_wall_times(records)
             size_bytes += sum(len(key) + len(each.old or b"") for each in records)
             found.has_more, before = bool(records), records[-1].revision if records else 0
@@ -313,7 +315,7 @@ class HistoryReader:
 
     @property
     def _history_start_ms(self) -> int:
-        return max(self._group_removed_ms, self._archive.since_ms)
+        return max(self._group_removed_ms, self._archive.history_start_ms)
 
     def _convert_to_wall_times(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
         """Returns the records with wall times instead of history times."""
@@ -323,7 +325,7 @@ class HistoryReader:
         return [each._replace(wall_ms=timeline.to_wall_ms(each.wall_ms)) for each in records]
 
 
-def _reject_ambiguous_time(pin: HistoryPosition, former: Former) -> None:
+def _reject_ambiguous_time(pin: HistoryPosition, former: HistoricalRange) -> None:
     """Raises ``RevisionCompacted`` if a key has changed within the period that a moment may mean."""
     if pin.revision is not None:
         return
@@ -337,12 +339,14 @@ def _reject_ambiguous_time(pin: HistoryPosition, former: Former) -> None:
             )
 
 
-def _filter_by_keys(former: Former, keys: set[bytes]) -> Former:
+def _filter_by_keys(former: HistoricalRange, keys: set[bytes]) -> HistoricalRange:
     records = [each for each in former.records if each.key in keys]
-    return Former(records, [key for key in former.gone if key in keys], former.rest, former.range_gaps)
+    return HistoricalRange(
+        records, [key for key in former.unknown_keys if key in keys], former.next_key, former.range_gaps
+    )
 
 
-def _clip_range_gaps(former: Former, start: bytes, end: bytes | None) -> Former:
+def _clip_range_gaps(former: HistoricalRange, start: bytes, end: bytes | None) -> HistoricalRange:
     """Cuts the range gaps down to a range that they overlap, because their bounds are the names of keys."""
     gaps = [
         gap._replace(start=max(start, gap.start), end=gap.end if end is None else min(end, gap.end))

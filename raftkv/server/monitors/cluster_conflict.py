@@ -13,7 +13,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.server.environment import NodeContext
 from raftkv.storage.cluster_conflict import record_conflict
 from raftkv.storage.files import FileSystem
-from raftkv.transport.wire.reports import Hello
+from raftkv.transport.wire.control_frames import Hello
 
 logger = get_logger(__name__)
 

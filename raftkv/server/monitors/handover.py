@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftkv.archive.archive import KEPT_SHARE, Archive
+from raftkv.archive.archive import EVICTION_TARGET_RATIO, Archive
 from raftkv.base.text import format_size
 from raftkv.consensus.membership import promote_learner
 from raftkv.consensus.types import Membership, NodeId, RemovalBlocker
@@ -52,7 +52,7 @@ def find_removal_blocker(
 
     NB: a smaller archive may reach back as far, but lack versions of the busiest keys.
     """
-    needed_bytes = KEPT_SHARE * min(held.size_bytes, held.limit_bytes)
+    needed_bytes = EVICTION_TARGET_RATIO * min(held.size_bytes, held.limit_bytes)
     roomy = {node: each for node, each in staying.items() if each is None or each.limit_bytes >= needed_bytes}
     if not needed_bytes or any(
         each is not None and each.after_revision <= held.after_revision for each in roomy.values()
@@ -129,7 +129,7 @@ class ArchiveHandoverGuard:
     def _local_coverage(self) -> ArchiveCoverage:
         if (archive := self._archive) is None:
             return ArchiveCoverage()
-        after, is_fetching = archive.reach
+        after, is_fetching = archive.coverage
         size_bytes = archive.size_bytes if after < self._core.machine.store.revision else 0
         return ArchiveCoverage(after, is_fetching, size_bytes, int(archive.limit_bytes))
 

@@ -11,7 +11,7 @@ import shlex
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority
 from raftkv.server.environment import NodeContext
-from raftkv.transport.hello import wrong_data_prefix
+from raftkv.transport.hello import format_wrong_data_prefix
 
 logger = get_logger(__name__)
 
@@ -34,7 +34,8 @@ class LostMajorityMonitor:
         lost = [
             peer.node
             for peer in self._network.get_peer_views()
-            if peer.node in voters and peer.rejection_reason.startswith(wrong_data_prefix(me, peer.node))
+            if peer.node in voters
+            and peer.rejection_reason.startswith(format_wrong_data_prefix(me, peer.node))
         ]
         if self._has_logged or me not in voters or len(voters) - len(lost) >= majority(len(voters)):
             return

@@ -187,7 +187,7 @@ class MemberTracker:
         """
         if self._has_warned or self.knows_members or self._core.config.add_self:
             return
-        if any(code is CloseCode.WRONG_DATA for code, _ in self._network.rejections().values()):
+        if any(code is CloseCode.WRONG_DATA for code, _ in self._network.get_rejections().values()):
             me = self._node.node_id
             self._has_warned = True
             logger.error(

@@ -92,7 +92,7 @@ class RejectionMonitor:
     @property
     def rejected_by(self) -> dict[str, str]:
         """For each peer that rejects this node, the reason."""
-        return {str(node): reason for node, (_, reason) in sorted(self._network.rejections().items())}
+        return {str(node): reason for node, (_, reason) in sorted(self._network.get_rejections().items())}
 
     def check(self) -> None:
         """Check whether this node is rejected or removed. Called several times a second."""
@@ -119,7 +119,7 @@ class RejectionMonitor:
         voters = self._node.membership.voters
         reasons = {
             node: reason
-            for node, (code, reason) in sorted(self._network.rejections().items())
+            for node, (code, reason) in sorted(self._network.get_rejections().items())
             if code is CloseCode.WRONG_DATA and node in voters
         }
         if not voters or len(reasons) < majority(len(voters)):

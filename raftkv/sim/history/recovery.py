@@ -64,7 +64,7 @@ class _Recovery:
             if server.node is None or server.name not in self._group.checks.membership.voters:
                 yield f"{server.name} is no running voter"
             elif (archive := server.node.database.archive) is not None:
-                if archive.failures and not server.archive.is_damaged:
+                if archive.corruption_count and not server.archive.is_damaged:
                     raise InvariantBroken(f"history: {server.name} has erased an archive without damage")
                 if server in self._unscrubbed:
                     self._unscrubbed.remove(server)

@@ -45,14 +45,14 @@ class _FailingFile(ArchiveFile):
         self._disk = disk
 
     @property
-    def _sql(self) -> apsw.Connection:
+    def _db(self) -> apsw.Connection:
         if self._disk.error is not None:
             raise self._disk.error()
-        return super()._sql
+        return super()._db
 
     @contextmanager
-    def _changing(self) -> Iterator[None]:
-        with super()._changing():
+    def _transaction(self) -> Iterator[None]:
+        with super()._transaction():
             yield
             if self._disk.files.space_error(_JOURNAL_BYTES):
                 raise apsw.FullError
@@ -110,7 +110,7 @@ class ArchiveDisk:
             (at, key)
             for at, key in rows
             if at > ends.get(key, 0)
-            and not any(gap.has(key) and at <= gap.revision for gap in state.range_gaps)
+            and not any(gap.contains_key(key) and at <= gap.revision for gap in state.range_gaps)
         }
         thinned = max((at for _, at, is_purged in gaps if not is_purged), default=0)
         return Contents(after, changes, thinned, self._file.size_bytes)

@@ -71,7 +71,7 @@ def _answer(asked: Discoverable, question: bytes) -> bytes | None:
     """Returns the answer of ``asked`` to an initial member's question at the peer port, or None."""
     if asked.bootstrap is not None:
         return asked.bootstrap.handle_bootstrap_request(question)
-    return None if asked.peers is None else asked.peers.events.on_question(question)
+    return None if asked.peers is None else asked.peers.events.on_bootstrap_request(question)
 
 
 def _describe_cluster(asked: Discoverable) -> bytes | None:

@@ -25,12 +25,12 @@ from raftkv.consensus.types import InvariantBroken, NodeId, Run
 from raftkv.replica.interfaces import PeerView
 from raftkv.sim.node.host import Host
 from raftkv.sim.world.loop import settle
-from raftkv.transport.events import IncomingSnapshot, PeerEvents
+from raftkv.transport.events import IncomingSnapshot, PeerCallbacks
 from raftkv.transport.hello import CloseCode
-from raftkv.transport.link import REJECTIONS
-from raftkv.transport.peers import Direction, PeerRegister
-from raftkv.transport.snapshot_transfer import SnapshotNotAccepted, SnapshotRejected
-from raftkv.transport.wire.reports import Hello
+from raftkv.transport.link import NODE_REJECTION_CODES
+from raftkv.transport.peers import LinkDirection, PeerRegistry
+from raftkv.transport.snapshot_transfer import SnapshotRejected, SnapshotTransferError
+from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 # The last piece has this many times the usual timeout, because the snapshot must become durable.
@@ -108,13 +108,13 @@ async def request(
 
 
 class SimPeers:
-    def __init__(self, server: Peer, own: Hello, events: PeerEvents) -> None:
+    def __init__(self, server: Peer, own: Hello, events: PeerCallbacks) -> None:
         self.server = server
         self._context = server.context
         self.events = events
         # The simulated network decides when a lost connection is noticed.
         register_events = replace(events, on_peer_lost=lambda peer: None)
-        self.register = PeerRegister(own, register_events, clock_s=server.loop.time)
+        self.register = PeerRegistry(own, register_events, clock_s=server.loop.time)
         self._addresses: dict[NodeId, str] = {}
 
         # Each accepted incoming link has the numbers of the peer's process and of the connection.
@@ -127,18 +127,21 @@ class SimPeers:
     async def close(self) -> None:
         pass
 
-    def rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
+    def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
         return dict(self.register.rejections)
 
     def has_connected(self, node: NodeId, directory: str) -> bool:
         return self.register.has_connected(node, directory)
 
     def set_peers(
-        self, peers: Mapping[NodeId, str], own_address: str = "", runs: Mapping[NodeId, Run] | None = None
+        self,
+        peers: Mapping[NodeId, str],
+        own_address: str = "",
+        incarnations: Mapping[NodeId, Run] | None = None,
     ) -> None:
         """Does what ``PeerNetwork.set_peers`` does."""
         self._addresses = dict(sorted(peers.items()))
-        self.register.set_peers(peers, own_address, runs or {}, self._disconnect)
+        self.register.set_peers(peers, own_address, incarnations or {}, self._disconnect)
 
     def _disconnect(self, node: NodeId) -> None:
         """Closes the connections with ``node``, which notices it."""
@@ -147,7 +150,7 @@ class SimPeers:
         if node in self._links or (other is not None and me in other._links):
             self._context.network.disconnect(me, node, notified=(node,))
         self._links.pop(node, None)
-        self.register.forget(node)
+        self.register.remove_peer(node)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         envelopes = [each for each in envelopes if each.receiver in self.register]
@@ -166,12 +169,12 @@ class SimPeers:
                 network.send_piece((name, peer), network.links[name, peer].connection, 0.0, receive)
 
     def get_peer_views(self) -> list[PeerView]:
-        return self.register.views()
+        return self.register.get_peer_views()
 
     def client_url(self, node: NodeId) -> str | None:
         return f"http://{self.server.context.client_host(node)}:2"
 
-    def dropped_messages(self) -> dict[NodeId, int]:
+    def count_dropped_messages(self) -> dict[NodeId, int]:
         return {}
 
     def accepts(self, sender: NodeId) -> bool:
@@ -196,19 +199,21 @@ class SimPeers:
         me = self.server.name
         other = listener.server.name
         register = self.register
-        others = listener.register
-        hello = register.hello_to(other)
-        rejection = others.check(hello, (me,) if others.has_room_for(hello) else (), others.all_known())
+        others = listener.registry
+        hello = register.build_hello(other)
+        rejection = others.validate_hello(
+            hello, (me,) if others.can_admit(hello) else (), others.get_known_peers()
+        )
         if rejection is not None:
-            if rejection.code in REJECTIONS:
+            if rejection.code in NODE_REJECTION_CODES:
                 register.rejections[other] = rejection.code, rejection.reason
             self._context.world.note(f"{other} rejects {me}: {rejection.reason}")
             return False
-        answer = others.hello_to(me)
-        if register.check(answer, (other,), register.all_known()) is not None:
+        answer = others.build_hello(me)
+        if register.validate_hello(answer, (other,), register.get_known_peers()) is not None:
             return False
-        others.link_up(Direction.IN, hello)
-        register.link_up(Direction.OUT, answer)
+        others.on_link_up(LinkDirection.IN, hello)
+        register.on_link_up(LinkDirection.OUT, answer)
         return True
 
     def lost(self, peer: NodeId) -> None:
@@ -218,9 +223,9 @@ class SimPeers:
         other = self.server.servers[peer].peers
         if self._links.get(peer, (0, -1))[1] != links[peer, me].connection:
             self._links.pop(peer, None)
-            self.register.link_down(peer, Direction.IN, "lost")
+            self.register.on_link_down(peer, LinkDirection.IN, "lost")
         if other is None or other._links.get(me) != (self.server.process, links[me, peer].connection):
-            self.register.link_down(peer, Direction.OUT, "lost")
+            self.register.on_link_down(peer, LinkDirection.OUT, "lost")
         self.events.on_peer_lost(peer)
 
     async def query_archive(self, peer: NodeId, question: bytes) -> bytes:
@@ -238,7 +243,7 @@ class SimPeers:
 
     async def answer_archive(self, question: bytes, reply: Reply) -> None:
         try:
-            answer = await self.events.on_archive_question(question)
+            answer = await self.events.on_archive_request(question)
         except Exception as error:
             self._context.world.fail(error)
         else:
@@ -249,11 +254,11 @@ class SimPeers:
     ) -> str:
         """Sends a snapshot, and returns the peer's answer.
 
-        Raises ``SnapshotNotAccepted``, and whatever ``chunks`` raises.
+        Raises ``SnapshotTransferError``, and whatever ``chunks`` raises.
         """
         server = self.server
         if peer not in self.server.servers:
-            raise SnapshotNotAccepted(f"{peer} can't be found")
+            raise SnapshotTransferError(f"{peer} can't be found")
         connection = self._context.network.links[server.name, peer].connection
         stream = _Stream(server, offer, connection, is_relayed=server.durable.has_installed)
         meta = offer.meta
@@ -268,7 +273,7 @@ class SimPeers:
     async def _send_piece(self, peer: NodeId, stream: _Stream, piece: Piece) -> str:
         """Sends one piece, and returns the reply, which is empty if the transfer should continue.
 
-        Raises ``SnapshotNotAccepted`` for a refusal, or if no reply arrives.
+        Raises ``SnapshotTransferError`` for a refusal, or if no reply arrives.
         """
         plan = self._context.plan.snapshots
         receiver = self.server.servers[peer]
@@ -287,7 +292,7 @@ class SimPeers:
         except TimeoutError:
             if stream.has_progress:
                 self._context.world.probes["stream cut in the middle"] += 1
-            raise SnapshotNotAccepted(f"{peer} took nothing in time") from None
+            raise SnapshotTransferError(f"{peer} took nothing in time") from None
         stream.has_progress = True
         return text
 
@@ -301,7 +306,7 @@ class SimPeers:
             self._refuse(reply, "it was given up")
 
     def _refuse(self, reply: Reply, reason: str) -> None:
-        reply(None, SnapshotNotAccepted(f"{self.server.name} refuses it: {reason}"))
+        reply(None, SnapshotTransferError(f"{self.server.name} refuses it: {reason}"))
 
     async def _receive(self, stream: _Stream) -> None:
         incoming: IncomingSnapshot | None = None
@@ -317,10 +322,10 @@ class SimPeers:
                         if isinstance(piece, SnapshotOffer):
                             if self.server.consensus is not None:
                                 stream.committed_before = self.server.consensus.commit_index
-                            incoming = self.events.on_offer(stream.sender.name, piece)
+                            incoming = self.events.on_snapshot_offer(stream.sender.name, piece)
                         else:
                             assert incoming is not None
-                            await (incoming.finish() if piece is None else incoming.chunk(piece))
+                            await (incoming.finish() if piece is None else incoming.write_chunk(piece))
                     except SnapshotRejected as refused:
                         self._count_result(stream, incoming, is_refused=True)
                         self._refuse(reply, str(refused))

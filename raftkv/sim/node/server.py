@@ -53,8 +53,8 @@ from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.segment import EXIT_CORRUPT
 from raftkv.storage.snapshot import SnapshotReader
 from raftkv.storage.wal import Wal
-from raftkv.transport.events import PeerEvents
-from raftkv.transport.wire.reports import Hello
+from raftkv.transport.events import PeerCallbacks
+from raftkv.transport.wire.control_frames import Hello
 
 POLL_S = 0.005
 
@@ -392,7 +392,7 @@ class SimServer:
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None:
         if self.peers is not None and self.peers.accepts(sender):
-            self.peers.register.report(sender, status)
+            self.peers.registry.record_status(sender, status)
 
     def take_snapshot(self) -> None:
         self._request("snapshot", 10_000.0, lambda service, deadline: service.take_snapshot(deadline))
@@ -548,7 +548,7 @@ class SimEnvironment:
         self._server.disk = SimDisk(self._server, wal, on_failure)
         return self._server.disk
 
-    def create_peer_transport(self, own: Hello, events: PeerEvents) -> SimPeers:
+    def create_peer_transport(self, own: Hello, events: PeerCallbacks) -> SimPeers:
         peers = self._server.peers = SimPeers(self._server, own, events)
         return peers
 

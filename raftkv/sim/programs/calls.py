@@ -16,8 +16,8 @@ from typing import Any
 from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.http.retries import RetryingCall
-from raftkv.client.recipes import life_cycle
-from raftkv.client.recipes.locks import Held
+from raftkv.client.recipes import lifecycle
+from raftkv.client.recipes.locks import BaseLock
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
@@ -46,9 +46,9 @@ _signature = cache(inspect.signature)
 @contextmanager
 def observed() -> Iterator[None]:
     observers: list[tuple[object, str, Method]] = [
-        (life_cycle, "_error_of", _function),
-        (Held, "acquire", _acquire),
-        (Held, "release", _release),
+        (lifecycle, "_capture_error", _function),
+        (BaseLock, "acquire", _acquire),
+        (BaseLock, "release", _release),
         (AsyncKeptLease, "start", _keep),
         (AsyncPartitions, "changed", _partitions),
         (RetryingCall, "run", _attempts),
@@ -59,7 +59,7 @@ def observed() -> Iterator[None]:
     with ExitStack() as stack:
         for owner, name, observer in observers:
             patch(stack, owner, name, _wrapped(getattr(owner, name), observer))
-        patch(stack, life_cycle, "stopping_on_sigterm", _stopping_on_sigterm)
+        patch(stack, lifecycle, "stop_on_sigterm", _stopping_on_sigterm)
         for name, observer in (
             ("execute_once", _execute_once),
             ("execute_new_numbered_writes", _write_new_once),
@@ -166,7 +166,7 @@ async def _function(loop: ProgramLoop, method: Method, function: Method) -> Any:
     return error
 
 
-async def _acquire(loop: ProgramLoop, method: Method, held: Held, **options: Any) -> int:
+async def _acquire(loop: ProgramLoop, method: Method, held: BaseLock, **options: Any) -> int:
     loop.waits_since_ms = run_of(loop).world.now_ms
     try:
         token: int = await method(held, **options)
@@ -184,8 +184,8 @@ async def _acquire(loop: ProgramLoop, method: Method, held: Held, **options: Any
     return token
 
 
-async def _release(loop: ProgramLoop, method: Method, held: Held, **options: Any) -> None:
-    if held._token is None:
+async def _release(loop: ProgramLoop, method: Method, held: BaseLock, **options: Any) -> None:
+    if held._fencing_token is None:
         await method(held, **options)
         return
     run = run_of(loop)

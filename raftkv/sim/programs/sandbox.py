@@ -167,7 +167,7 @@ def _block(loop: ProgramLoop, seconds: float) -> None:
 
 
 def _start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -> None:
-    """Replaces ``Thread.start`` to refuse threads. Python 3.11 has no audit event for starting one."""
+    """Replaces ``ThreadExecutor.start`` to refuse threads. Python 3.11 has no audit event for starting one."""
     loop = running_loop()
     if isinstance(loop, ProgramLoop) and not _is_tool():
         if thread.name == "raftkv-client":

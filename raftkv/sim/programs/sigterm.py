@@ -39,7 +39,7 @@ class Sigterm:
 
     @contextmanager
     def stopping(self, stop: Callable[[], None]) -> Iterator[None]:
-        """Replaces ``stopping_on_sigterm`` of the clients."""
+        """Replaces ``stop_on_sigterm`` of the clients."""
         self._stops.append(stop)
         try:
             if self._terminate is not None:

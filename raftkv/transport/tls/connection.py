@@ -13,36 +13,36 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Protocol
 
-from raftkv.transport.tls.verified import NodeContext
+from raftkv.transport.tls.trust import NodeSslContext
 
 _MAX_RECORD_BYTES = 16_384
 # One pass of the event loop encrypts this much, which takes a millisecond or two.
-_PASS_BYTES = 1 << 20
+_ENCRYPT_BATCH_BYTES = 1 << 20
 # Every TLS connection begins with this byte.
-_HANDSHAKE = 0x16
+_HANDSHAKE_RECORD_TYPE = 0x16
 
 
-class HandshakeEvents(Protocol):
+class HandshakeCallbacks(Protocol):
     """What a connection reports while it has no protocol yet."""
 
-    def arrived(self, connection: TlsConnection) -> None:
-        """Handshake data has arrived. The receiver of this event must call ``shake_hands`` soon."""
+    def on_handshake_data(self, connection: TlsConnection) -> None:
+        """Handshake data has arrived. The receiver of this event must call ``continue_handshake`` soon."""
         ...
 
-    def established(self, connection: TlsConnection) -> asyncio.BaseProtocol:
+    def on_handshake_complete(self, connection: TlsConnection) -> asyncio.BaseProtocol:
         """The handshake is complete. Returns the protocol for what follows."""
         ...
 
-    def failed(self, connection: TlsConnection, error: Exception) -> None:
+    def on_handshake_failed(self, connection: TlsConnection, error: Exception) -> None:
         """The handshake has failed."""
         ...
 
-    def is_plain(self, connection: TlsConnection) -> bytes:
+    def on_plaintext_client(self, connection: TlsConnection) -> bytes:
         """The other end doesn't use TLS. Returns what to tell it."""
         ...
 
-    def lost(self, connection: TlsConnection, *, within: bool) -> None:
-        """The connection has ended without a complete handshake. ``within`` is true if one was under way."""
+    def on_connection_lost(self, connection: TlsConnection, *, during_handshake: bool) -> None:
+        """The connection has ended without a complete handshake. ``during_handshake`` is true if one was under way."""
         ...
 
 
@@ -58,21 +58,21 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         "_context",
         "_error",
         "_events",
-        "_has_begun",
-        "_has_ended",
-        "_has_finished",
+        "_has_received_data",
+        "_has_received_eof",
+        "_has_sent_eof",
         "_incoming",
         "_is_open",
-        "_is_refused",
+        "_is_rejected",
         "_outgoing",
-        "_pauses",
-        "_plain",
+        "_pause_count",
+        "_pending_plaintext",
         "_protocol",
         "_socket",
         "_tls",
     )
 
-    def __init__(self, context: ssl.SSLContext, events: HandshakeEvents) -> None:
+    def __init__(self, context: ssl.SSLContext, events: HandshakeCallbacks) -> None:
         super().__init__()
         self._context = context
         self._events = events
@@ -82,9 +82,9 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         # This is None once the connection is lost.
         self._tls: ssl.SSLObject | Any = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         # This is the rest of large writes, to be encrypted in the next passes.
-        self._plain: deque[memoryview] | None = None
-        # This counts the reasons why the protocol must not write: a full socket, and data in ``_plain``.
-        self._pauses = 0
+        self._pending_plaintext: deque[memoryview] | None = None
+        # This counts the reasons why the protocol must not write: a full socket, and data in ``_pending_plaintext``.
+        self._pause_count = 0
         # The socket's transport is below this layer. The protocol is above it, and is set after the
         # handshake.
         self._socket: Any = None
@@ -96,12 +96,12 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         # This error has ended the connection.
         self._error: OSError | None = None
         # This is true once any data has arrived.
-        self._has_begun = False
+        self._has_received_data = False
         # This is true if the handshake was refused, and the other end was told why.
-        self._is_refused = False
+        self._is_rejected = False
         # The other end has "ended", and this end has "finished", when it sends nothing more.
-        self._has_ended = False
-        self._has_finished = False
+        self._has_received_eof = False
+        self._has_sent_eof = False
 
     # -- as the protocol of the socket's transport ---------------------------------------------------------
 
@@ -109,47 +109,47 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._socket = transport
 
     def _receive_handshake(self, data: bytes) -> None:
-        is_first = not self._has_begun
-        self._has_begun = True
-        if is_first and data[0] != _HANDSHAKE:
-            self._refuse(self._events.is_plain(self))
+        is_first = not self._has_received_data
+        self._has_received_data = True
+        if is_first and data[0] != _HANDSHAKE_RECORD_TYPE:
+            self._reject_handshake(self._events.on_plaintext_client(self))
             return
         self._incoming.write(data)
         # After the greeting, reading goes on, so that a client that gives up meanwhile costs no handshake.
         if not is_first:
             self._socket.pause_reading()
-        self._events.arrived(self)
+        self._events.on_handshake_data(self)
 
-    def shake_hands(self) -> None:
+    def continue_handshake(self) -> None:
         """Runs the next step of the handshake, which takes up to a few milliseconds."""
         if self._socket.is_closing():
             return
         self._socket.resume_reading()
         try:
             self._tls.do_handshake()
-            if isinstance(self._context, NodeContext):
+            if isinstance(self._context, NodeSslContext):
                 self._context.connections.add(self, self._context.authorities)
         except ssl.SSLWantReadError:
             self.flush()
             return
         except (ssl.SSLError, OSError) as error:
             # The outgoing buffer has a TLS alert with the reason.
-            self._refuse(self._outgoing.read())
-            self._events.failed(self, error)
+            self._reject_handshake(self._outgoing.read())
+            self._events.on_handshake_failed(self, error)
             return
         self.flush()
         self._is_open = True
-        self._protocol = self._events.established(self)
+        self._protocol = self._events.on_handshake_complete(self)
         self._protocol.connection_made(self)
         if self._incoming.pending:
             self.data_received(b"")
 
-    def _refuse(self, last_words: bytes) -> None:
+    def _reject_handshake(self, last_words: bytes) -> None:
         """Sends the reason for a refusal, and leaves it to the other end to close the connection.
 
         If we closed it, the other end might see a reset instead of the reason.
         """
-        self._is_refused = True
+        self._is_rejected = True
         self._socket.write(last_words)
         try:
             self._socket.write_eof()
@@ -158,8 +158,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self.abort()
 
     def data_received(self, data: bytes) -> None:
-        if self._has_ended or not self._is_open:
-            if self._protocol is None and not self._is_refused:
+        if self._has_received_eof or not self._is_open:
+            if self._protocol is None and not self._is_rejected:
                 self._receive_handshake(data)
             return
         try:
@@ -180,8 +180,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self.flush()
         if data:
             self._protocol.data_received(data)
-        if self._has_ended:
-            self._end()
+        if self._has_received_eof:
+            self._deliver_eof()
 
     def _decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypts ``data``, which should be small, because a buffer of ``ssl`` never shrinks."""
@@ -194,36 +194,38 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
                 plain += piece
                 if not incoming.pending:
                     return plain
-            self._has_ended = True
+            self._has_received_eof = True
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:
             # ``ssl`` raises this error instead of returning no data if our direction was closed first.
-            self._has_ended = True
+            self._has_received_eof = True
         return plain
 
     def eof_received(self) -> bool:
         if self._protocol is None:
             return False
-        if not self._has_ended:
-            self._has_ended = True
-            self._end()
+        if not self._has_received_eof:
+            self._has_received_eof = True
+            self._deliver_eof()
         return True
 
-    def _end(self) -> None:
+    def _deliver_eof(self) -> None:
         """Tells the protocol that the other end has closed its direction."""
         if self._is_open and not self._protocol.eof_received():
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open = False
-        if isinstance(self._context, NodeContext):
+        if isinstance(self._context, NodeSslContext):
             self._context.connections.discard(self)
         self._free_tls()
         if self._protocol is not None:
             self._protocol.connection_lost(self._error or exc)
         else:
-            self._events.lost(self, within=self._has_begun and not self._is_refused)
+            self._events.on_connection_lost(
+                self, during_handshake=self._has_received_data and not self._is_rejected
+            )
 
     def _free_tls(self) -> None:
         """Frees OpenSSL's memory at once, but keeps the certificate for requests that are still running.
@@ -238,53 +240,53 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._incoming = self._outgoing = ssl.MemoryBIO()
 
     def pause_writing(self) -> None:
-        self._pauses += 1
-        if self._pauses == 1 and self._protocol is not None:
+        self._pause_count += 1
+        if self._pause_count == 1 and self._protocol is not None:
             self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._pauses -= 1
-        if self._pauses == 0 and self._protocol is not None:
+        self._pause_count -= 1
+        if self._pause_count == 0 and self._protocol is not None:
             self._protocol.resume_writing()
 
     # -- as the transport of the protocol above ------------------------------------------------------------
 
     def write(self, data: Any) -> None:
-        if self._plain is not None or len(data) > _PASS_BYTES:
+        if self._pending_plaintext is not None or len(data) > _ENCRYPT_BATCH_BYTES:
             self.writelines([data])
         else:
             self._encrypt(data)
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         pieces = list(list_of_data)
-        if self._plain is not None:
-            self._plain += [memoryview(bytes(each)) for each in pieces]
-        elif sum(map(len, pieces)) <= _PASS_BYTES:
+        if self._pending_plaintext is not None:
+            self._pending_plaintext += [memoryview(bytes(each)) for each in pieces]
+        elif sum(map(len, pieces)) <= _ENCRYPT_BATCH_BYTES:
             for each in pieces:
                 self._encrypt(each)
-        elif self._is_open and not self._has_finished:
-            self._plain = deque([memoryview(bytes(each)) for each in pieces])
+        elif self._is_open and not self._has_sent_eof:
+            self._pending_plaintext = deque([memoryview(bytes(each)) for each in pieces])
             self.pause_writing()
-            self._encrypt_some()
+            self._encrypt_next_batch()
 
-    def _encrypt_some(self) -> None:
-        left_bytes = _PASS_BYTES
-        while self._plain and left_bytes > 0:
-            data = self._plain.popleft()
+    def _encrypt_next_batch(self) -> None:
+        left_bytes = _ENCRYPT_BATCH_BYTES
+        while self._pending_plaintext and left_bytes > 0:
+            data = self._pending_plaintext.popleft()
             if len(data) > left_bytes:
-                self._plain.appendleft(data[left_bytes:])
+                self._pending_plaintext.appendleft(data[left_bytes:])
             self._encrypt(data[:left_bytes])
             left_bytes -= len(data)
-        if self._plain and self._is_open:
-            asyncio.get_running_loop().call_soon(self._encrypt_some)
+        if self._pending_plaintext and self._is_open:
+            asyncio.get_running_loop().call_soon(self._encrypt_next_batch)
             return
-        self._plain = None
+        self._pending_plaintext = None
         if self._is_open:
             self.resume_writing()
 
     def _encrypt(self, data: Any) -> None:
         size = len(data)
-        if not size or not self._is_open or self._has_finished:
+        if not size or not self._is_open or self._has_sent_eof:
             return
         sent = self._tls.write(data)
         if sent == size:
@@ -307,14 +309,14 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return True
 
     def write_eof(self) -> None:
-        self._finish()
+        self._send_close_notify()
         self._socket.write_eof()
 
-    def _finish(self) -> None:
-        if self._is_open and not self._has_finished:
-            while self._plain:
-                self._encrypt(self._plain.popleft())
-            self._has_finished = True
+    def _send_close_notify(self) -> None:
+        if self._is_open and not self._has_sent_eof:
+            while self._pending_plaintext:
+                self._encrypt(self._pending_plaintext.popleft())
+            self._has_sent_eof = True
             # ``unwrap`` raises because it wants the client's own end of TLS, for which we don't wait.
             with suppress(ssl.SSLError, OSError):
                 self._tls.unwrap()
@@ -322,7 +324,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Closes the connection when all data is sent."""
-        self._finish()
+        self._send_close_notify()
         self._is_open = False
         self._socket.close()
 
@@ -357,7 +359,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return limits
 
     def get_write_buffer_size(self) -> int:
-        return int(self._socket.get_write_buffer_size()) + sum(map(len, self._plain or ()))
+        return int(self._socket.get_write_buffer_size()) + sum(map(len, self._pending_plaintext or ()))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Returns the socket's information, or ``sslcontext``, ``ssl_object`` or ``peercert``.

@@ -16,21 +16,21 @@ from collections.abc import Callable
 from time import perf_counter
 
 from raftkv.base.logs import get_logger
-from raftkv.transport.rejection_log import RejectionLog
-from raftkv.transport.tls.certificates import reason_of
+from raftkv.transport.rejection_log import RejectionLogThrottle
+from raftkv.transport.tls.certificates import describe_tls_error
 from raftkv.transport.tls.connection import TlsConnection
 
 logger = get_logger(__name__)
 
 MAX_HANDSHAKES = 128
-_DEADLINE_S = 10.0
+_HANDSHAKE_TIMEOUT_S = 10.0
 # At the limit, a client that has sent nothing for this long is dropped.
 _MAX_SILENCE_S = 0.25
 # Handshakes get this much time in each pass of the event loop.
-_TIME_PER_PASS_S = 0.002
+_HANDSHAKE_BUDGET_S = 0.002
 # When the node stops, it waits this long for handshakes.
-_FINISH_S = 1.0
-_PLAIN = {
+_DRAIN_TIMEOUT_S = 1.0
+_PLAINTEXT_ERROR = {
     "type": "urn:raftkv:error:bad_request",
     "title": "Bad request",
     "status": 400,
@@ -50,101 +50,101 @@ class TlsListener:
     def __init__(
         self, protocol: Callable[[], asyncio.BaseProtocol], context: Callable[[], ssl.SSLContext]
     ) -> None:
-        self._protocol = protocol
-        self._context = context
+        self._protocol_factory = protocol
+        self._get_context = context
         # Each unfinished handshake has a timer for its deadline.
         self._handshakes: dict[TlsConnection, asyncio.TimerHandle] = {}
         # These handshakes have been waiting for their clients since the given times.
-        self._silent: dict[TlsConnection, float] = {}
+        self._idle_since_s: dict[TlsConnection, float] = {}
         # These handshakes can continue, in this order.
         self._ready: dict[TlsConnection, None] = {}
-        self._log = RejectionLog()
+        self._log_throttle = RejectionLogThrottle()
 
     def __call__(self) -> TlsConnection:
         """Returns the protocol of a new connection."""
-        made = TlsConnection(self._context(), self)
+        made = TlsConnection(self._get_context(), self)
         loop = asyncio.get_running_loop()
-        self._handshakes[made] = loop.call_later(_DEADLINE_S, self._end, made)
-        self._silent[made] = loop.time()
+        self._handshakes[made] = loop.call_later(_HANDSHAKE_TIMEOUT_S, self._abort_handshake, made)
+        self._idle_since_s[made] = loop.time()
         return made
 
-    def has_room(self) -> bool:
+    def try_ensure_capacity(self) -> bool:
         """Whether another client may connect now."""
         if len(self._handshakes) < MAX_HANDSHAKES:
             return True
-        oldest, since_s = next(iter(self._silent.items()), (None, 0.0))
+        oldest, since_s = next(iter(self._idle_since_s.items()), (None, 0.0))
         if oldest is None or asyncio.get_running_loop().time() - since_s < _MAX_SILENCE_S:
             return False
-        self._end(oldest)
+        self._abort_handshake(oldest)
         return True
 
-    async def finish(self) -> None:
+    async def drain_handshakes(self) -> None:
         """Wait for the handshakes that have begun, but not for long."""
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + _FINISH_S
+        deadline_s = loop.time() + _DRAIN_TIMEOUT_S
         while self._handshakes and loop.time() < deadline_s:  # noqa: ASYNC110 - nothing else waits for this
             await asyncio.sleep(0.005)
 
     # -- reports of connections ----------------------------------------------------------------------------
 
-    def arrived(self, connection: TlsConnection) -> None:
-        self._silent.pop(connection, None)
+    def on_handshake_data(self, connection: TlsConnection) -> None:
+        self._idle_since_s.pop(connection, None)
         if not self._ready:
-            asyncio.get_running_loop().call_soon(self._continue)
+            asyncio.get_running_loop().call_soon(self._run_ready_handshakes)
         self._ready[connection] = None
 
-    def _continue(self) -> None:
+    def _run_ready_handshakes(self) -> None:
         loop = asyncio.get_running_loop()
-        until_s = perf_counter() + _TIME_PER_PASS_S
+        until_s = perf_counter() + _HANDSHAKE_BUDGET_S
         while self._ready:
             connection = next(iter(self._ready))
             del self._ready[connection]
-            connection.shake_hands()
+            connection.continue_handshake()
             if connection in self._handshakes:
-                self._silent[connection] = loop.time()
+                self._idle_since_s[connection] = loop.time()
             if perf_counter() >= until_s:
                 break
         if self._ready:
-            loop.call_soon(self._continue)
+            loop.call_soon(self._run_ready_handshakes)
 
-    def established(self, connection: TlsConnection) -> asyncio.BaseProtocol:
-        self._forget(connection)
-        return self._protocol()
+    def on_handshake_complete(self, connection: TlsConnection) -> asyncio.BaseProtocol:
+        self._untrack_handshake(connection)
+        return self._protocol_factory()
 
-    def lost(self, connection: TlsConnection, *, within: bool) -> None:
-        self._forget(connection)
-        remote = _remote(connection)
+    def on_connection_lost(self, connection: TlsConnection, *, during_handshake: bool) -> None:
+        self._untrack_handshake(connection)
+        remote = _get_remote_ip(connection)
         # This isn't a warning, because initial members abort handshakes, too.
-        if within and self._log.is_due(remote, "aborted"):
+        if during_handshake and self._log_throttle.should_log(remote, "aborted"):
             logger.info(
                 "A client aborted its TLS handshake: it was cancelled, or doesn't trust our CA", remote=remote
             )
 
-    def failed(self, connection: TlsConnection, error: Exception) -> None:
-        self._rejected(connection, reason_of(error))
+    def on_handshake_failed(self, connection: TlsConnection, error: Exception) -> None:
+        self._log_rejection(connection, describe_tls_error(error))
 
-    def is_plain(self, connection: TlsConnection) -> bytes:
-        self._rejected(connection, "it doesn't use TLS")
-        body = json.dumps(_PLAIN).encode() + b"\n"
+    def on_plaintext_client(self, connection: TlsConnection) -> bytes:
+        self._log_rejection(connection, "it doesn't use TLS")
+        body = json.dumps(_PLAINTEXT_ERROR).encode() + b"\n"
         head = "HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n"
         return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
-    def _rejected(self, connection: TlsConnection, reason: str) -> None:
-        remote = _remote(connection)
+    def _log_rejection(self, connection: TlsConnection, reason: str) -> None:
+        remote = _get_remote_ip(connection)
         port = (connection.get_extra_info("sockname") or ("", 0))[1]
-        if self._log.is_due(remote, reason):
+        if self._log_throttle.should_log(remote, reason):
             logger.warning("Rejected a connection: TLS failed", remote=remote, port=port, reason=reason)
 
-    def _end(self, connection: TlsConnection) -> None:
-        self._forget(connection)
+    def _abort_handshake(self, connection: TlsConnection) -> None:
+        self._untrack_handshake(connection)
         connection.abort()
 
-    def _forget(self, connection: TlsConnection) -> None:
-        self._silent.pop(connection, None)
+    def _untrack_handshake(self, connection: TlsConnection) -> None:
+        self._idle_since_s.pop(connection, None)
         timer = self._handshakes.pop(connection, None)
         if timer is not None:
             timer.cancel()
 
 
-def _remote(connection: TlsConnection) -> str:
+def _get_remote_ip(connection: TlsConnection) -> str:
     return str((connection.get_extra_info("peername") or ("",))[0])

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 
 from raftkv.base.logs import get_logger
 from raftkv.base.secret_files import ReloadableSecret
-from raftkv.transport.tls.certificates import Contexts, TlsFiles, load
-from raftkv.transport.tls.verified import VerifiedConnections
+from raftkv.transport.tls.certificates import TlsContexts, TlsFiles, load_tls_contexts
+from raftkv.transport.tls.trust import ConnectionTrustTracker
 
 logger = get_logger(__name__)
 
@@ -19,40 +19,40 @@ logger = get_logger(__name__)
 _CLOCK_SKEW_S = 5.0
 _WARNING_INTERVAL_S = 12 * 3600.0
 # Warnings begin this long before a certificate expires, or for a short one in its last fifth.
-_WARNING_S = 14 * 86_400.0
+_EXPIRY_WARNING_S = 14 * 86_400.0
 
 
-class Certificates(ReloadableSecret[Contexts]):
+class CertificateReloader(ReloadableSecret[TlsContexts]):
     def __init__(self, files: TlsFiles, host: str = "") -> None:
-        """Loads the files, or raises ``CertificateError``. For ``host``, see ``load``."""
+        """Loads the files, or raises ``CertificateError``. For ``host``, see ``load_tls_contexts``."""
         self._files = files
         self._host = host
-        self._connections = VerifiedConnections()
+        self._connections = ConnectionTrustTracker()
         self._warned_at_s = float("-inf")
         super().__init__("certificates", (files.certificate, files.key, files.ca))
 
-    def _load(self) -> Contexts:
-        return load(self._files, self._host, self._connections)
+    def _load(self) -> TlsContexts:
+        return load_tls_contexts(self._files, self._host, self._connections)
 
-    def _should_defer_activation(self, loaded: Contexts) -> bool:
-        return time.time() < min(loaded.begins_s + _CLOCK_SKEW_S, self.current.expires_s - _CLOCK_SKEW_S)
+    def _should_defer_activation(self, loaded: TlsContexts) -> bool:
+        return time.time() < min(loaded.valid_from_s + _CLOCK_SKEW_S, self.current.expires_s - _CLOCK_SKEW_S)
 
-    def _activate(self, loaded: Contexts) -> None:
+    def _activate(self, loaded: TlsContexts) -> None:
         self.current = loaded
         self._warned_at_s = float("-inf")
-        logger.info("Loaded the new certificates", expires=_date(loaded.expires_s))
-        self._connections.trust_only(loaded.peers.authorities)
+        logger.info("Loaded the new certificates", expires=_format_timestamp(loaded.expires_s))
+        self._connections.set_trusted_cas(loaded.peers.authorities)
 
     async def reload_if_changed(self) -> None:
         now_s = time.time()
-        self._warn(now_s)
+        self._warn_if_expiring(now_s)
         self._connections.close_expired(now_s)
         await super().reload_if_changed()
 
-    def _warn(self, now_s: float) -> None:
+    def _warn_if_expiring(self, now_s: float) -> None:
         """Log that the certificate, or a CA that it depends on, expires soon or has expired."""
         name, begins_s, expires_s = self.current.first_to_expire
-        is_soon = expires_s - now_s < min(_WARNING_S, (expires_s - begins_s) / 5)
+        is_soon = expires_s - now_s < min(_EXPIRY_WARNING_S, (expires_s - begins_s) / 5)
         has_just_expired = self._warned_at_s < expires_s <= now_s
         if not is_soon or (now_s - self._warned_at_s < _WARNING_INTERVAL_S and not has_just_expired):
             return
@@ -60,16 +60,16 @@ class Certificates(ReloadableSecret[Contexts]):
         if expires_s > now_s:
             logger.warning(
                 "The TLS certificate expires soon: replace its files",
-                expires=_date(expires_s),
+                expires=_format_timestamp(expires_s),
                 certificate=name,
             )
         else:
             logger.error(
                 "The TLS certificate has expired, so clients and nodes can't connect: replace its files",
-                expired=_date(expires_s),
+                expired=_format_timestamp(expires_s),
                 certificate=name,
             )
 
 
-def _date(unix_s: float) -> str:
+def _format_timestamp(unix_s: float) -> str:
     return datetime.fromtimestamp(unix_s, UTC).isoformat()

@@ -25,14 +25,14 @@ from raftkv.consensus.messages import (
     Propose,
 )
 from raftkv.consensus.types import EntryKind, NodeId, RegisterRun, Term, WireStruct
+from raftkv.transport.wire.control_frames import StatusFrame
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
-from raftkv.transport.wire.reports import StatusFrame
 
 # Valid frames have far fewer entries. Checking millions would block the event loop.
 MAX_FRAME_ENTRIES = 1 << 17
 
 
-class _SentEnvelope(WireStruct, frozen=True):
+class _WireEnvelope(WireStruct, frozen=True):
     """An ``Envelope`` without what only its sender needs."""
 
     sender: NodeId
@@ -42,18 +42,18 @@ class _SentEnvelope(WireStruct, frozen=True):
 
 
 class _EnvelopeFrame(WireStruct, frozen=True, tag=1):
-    envelopes: Annotated[list[_SentEnvelope], Meta(max_length=MAX_ARRAY_ITEMS)]
+    envelopes: Annotated[list[_WireEnvelope], Meta(max_length=MAX_ARRAY_ITEMS)]
 
 
-class _JoinedFrame(WireStruct, frozen=True, tag=1):
+class _RawEnvelopeFrame(WireStruct, frozen=True, tag=1):
     """An ``_EnvelopeFrame`` of envelopes that are already encoded."""
 
     envelopes: list[Raw]
 
 
-_WITH_ENTRIES = (AppendEntries, Promise)
-_LINK_FRAME: Decoder[_EnvelopeFrame | StatusFrame] = Decoder(_EnvelopeFrame | StatusFrame)
-_ENVELOPE_FRAME = Decoder(_EnvelopeFrame)
+_MESSAGES_WITH_ENTRIES = (AppendEntries, Promise)
+_LINK_FRAME_DECODER: Decoder[_EnvelopeFrame | StatusFrame] = Decoder(_EnvelopeFrame | StatusFrame)
+_ENVELOPE_FRAME_DECODER = Decoder(_EnvelopeFrame)
 
 
 def encode_envelope(envelope: Envelope) -> bytes:
@@ -61,17 +61,17 @@ def encode_envelope(envelope: Envelope) -> bytes:
     message = envelope.message
     if isinstance(message, InstallSnapshot):
         raise WireError("a snapshot can't be sent over a link")
-    if isinstance(message, _WITH_ENTRIES):
+    if isinstance(message, _MESSAGES_WITH_ENTRIES):
         _check_count(len(message.entries), "entries")
     elif isinstance(message, Propose):
         _check_count(len(message.batches), "batches")
-    sent = _SentEnvelope(envelope.sender, envelope.receiver, envelope.term, message)
+    sent = _WireEnvelope(envelope.sender, envelope.receiver, envelope.term, message)
     return encode(sent, "message", MAX_FRAME_BYTES)
 
 
 def join_envelopes(encoded: Iterable[bytes]) -> bytes:
     """One frame of the results of ``encode_envelope``. Raises ``WireError`` if it exceeds a limit."""
-    frame = _JoinedFrame(list(map(Raw, encoded)))
+    frame = _RawEnvelopeFrame(list(map(Raw, encoded)))
     _check_count(len(frame.envelopes), "envelopes")
     return encode(frame, "frame", MAX_FRAME_BYTES)
 
@@ -83,13 +83,13 @@ def encode_envelopes(envelopes: Iterable[Envelope]) -> bytes:
 
 def decode_frame(data: bytes) -> list[Envelope] | dict[str, Any]:
     """Decode a frame that follows the hello: envelopes, or a status report. Raises ``WireError``."""
-    frame = decode(_LINK_FRAME, data, "frame", MAX_FRAME_BYTES)
-    return frame.read() if isinstance(frame, StatusFrame) else _checked(frame)
+    frame = decode(_LINK_FRAME_DECODER, data, "frame", MAX_FRAME_BYTES)
+    return frame.decode_status() if isinstance(frame, StatusFrame) else _validate_envelopes(frame)
 
 
 def decode_envelopes(data: bytes) -> list[Envelope]:
     """Decode a frame that must have envelopes. Raises ``WireError``."""
-    return _checked(decode(_ENVELOPE_FRAME, data, "frame", MAX_FRAME_BYTES))
+    return _validate_envelopes(decode(_ENVELOPE_FRAME_DECODER, data, "frame", MAX_FRAME_BYTES))
 
 
 def _check_count(count: int, what: str, limit: int = MAX_ARRAY_ITEMS) -> None:
@@ -97,13 +97,13 @@ def _check_count(count: int, what: str, limit: int = MAX_ARRAY_ITEMS) -> None:
         raise WireError(f"{count} {what} exceed the limit of {limit}")
 
 
-def _checked(frame: _EnvelopeFrame) -> list[Envelope]:
+def _validate_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
     envelopes = []
     entries = 0
     try:
         for sent in frame.envelopes:
             message = sent.message
-            if isinstance(message, _WITH_ENTRIES):
+            if isinstance(message, _MESSAGES_WITH_ENTRIES):
                 entries += len(message.entries)
                 _check_count(entries, "entries in a frame", MAX_FRAME_ENTRIES)
                 _check_entries(message, sent.term)

@@ -40,14 +40,14 @@ def encode(value: object, what: str, max_bytes: int) -> bytes:
     except (EncodeError, TypeError, ValueError, OverflowError) as error:
         raise WireError(f"can't encode the {what}: {format_one_line(error, 200)}") from error
     if len(data) > max_bytes:
-        raise _too_large(data, what, max_bytes)
+        raise _make_size_limit_error(data, what, max_bytes)
     return data
 
 
 def decode(decoder: Decoder[T], data: bytes, what: str, max_bytes: int) -> T:
     """Decodes ``data``. Raises ``WireError``, in which ``what`` names the data."""
     if len(data) > max_bytes:
-        raise _too_large(data, what, max_bytes)
+        raise _make_size_limit_error(data, what, max_bytes)
     try:
         return decoder.decode(data)
     except Exception as error:
@@ -55,5 +55,5 @@ def decode(decoder: Decoder[T], data: bytes, what: str, max_bytes: int) -> T:
         raise WireError(f"invalid {what}: {format_one_line(error, 200)}") from error
 
 
-def _too_large(data: bytes, what: str, max_bytes: int) -> WireError:
+def _make_size_limit_error(data: bytes, what: str, max_bytes: int) -> WireError:
     return WireError(f"the {what} of {len(data)} bytes exceeds the limit of {max_bytes}")

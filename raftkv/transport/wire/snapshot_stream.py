@@ -16,21 +16,21 @@ import google_crc32c
 from msgspec.msgpack import Decoder
 
 from raftkv.consensus.types import SnapshotMeta, Term, WireStruct
+from raftkv.transport.wire.control_frames import MAX_HELLO_BYTES, Hello, decode_hello, encode_hello
 from raftkv.transport.wire.frames import WireError, decode, encode
-from raftkv.transport.wire.reports import MAX_HELLO_BYTES, Hello, decode_hello, encode_hello
 
 MAX_OFFER_BYTES = 1 << 20
 MAX_CHUNK_BYTES = 64 << 20
 
-_HEAD = struct.Struct("<IB3x")
-_CHECKED_HEAD = struct.Struct("<IB3sI")
+_HEADER = struct.Struct("<IB3x")
+_HEADER_WITH_CRC = struct.Struct("<IB3sI")
 _U32 = struct.Struct("<I")
-_END = struct.Struct("<Q")
+_END_PAYLOAD = struct.Struct("<Q")
 
-_extend = google_crc32c.extend
+_extend_crc = google_crc32c.extend
 
 
-class _Type(IntEnum):
+class _RecordType(IntEnum):
     """The type of a record. The values are sent to peers: never renumber them."""
 
     HELLO = 1
@@ -40,10 +40,10 @@ class _Type(IntEnum):
 
 
 _MAX_BYTES = {
-    _Type.HELLO: MAX_HELLO_BYTES,
-    _Type.OFFER: MAX_OFFER_BYTES,
-    _Type.CHUNK: MAX_CHUNK_BYTES,
-    _Type.END: _END.size,
+    _RecordType.HELLO: MAX_HELLO_BYTES,
+    _RecordType.OFFER: MAX_OFFER_BYTES,
+    _RecordType.CHUNK: MAX_CHUNK_BYTES,
+    _RecordType.END: _END_PAYLOAD.size,
 }
 
 
@@ -55,47 +55,49 @@ class SnapshotOffer(WireStruct, frozen=True):
     extra: bytes
 
 
-_OFFER = Decoder(SnapshotOffer)
+_OFFER_DECODER = Decoder(SnapshotOffer)
 
 
-class StreamEncoder:
+class SnapshotStreamEncoder:
     """Encodes the records, which must be sent in the same order."""
 
     def __init__(self) -> None:
-        self._chain = 0
-        self._chunks = 0
+        self._crc = 0
+        self._chunk_count = 0
 
-    def head(self, hello: Hello, offer: SnapshotOffer) -> bytes:
+    def encode_preamble(self, hello: Hello, offer: SnapshotOffer) -> bytes:
         """Returns the records of the hello and the offer. Raises ``WireError`` if a limit is exceeded."""
         packed = encode(offer, "offer", MAX_OFFER_BYTES)
-        return self._record(_Type.HELLO, encode_hello(hello)) + self._record(_Type.OFFER, packed)
+        return self._encode_record(_RecordType.HELLO, encode_hello(hello)) + self._encode_record(
+            _RecordType.OFFER, packed
+        )
 
-    def chunks(self, chunks: Iterable[bytes]) -> bytes:
-        records = [self._record(_Type.CHUNK, chunk) for chunk in chunks]
-        self._chunks += len(records)
+    def encode_chunks(self, chunks: Iterable[bytes]) -> bytes:
+        records = [self._encode_record(_RecordType.CHUNK, chunk) for chunk in chunks]
+        self._chunk_count += len(records)
         return b"".join(records)
 
-    def end(self) -> bytes:
-        return self._record(_Type.END, _END.pack(self._chunks))
+    def encode_end(self) -> bytes:
+        return self._encode_record(_RecordType.END, _END_PAYLOAD.pack(self._chunk_count))
 
-    def _record(self, kind: _Type, payload: bytes) -> bytes:
+    def _encode_record(self, kind: _RecordType, payload: bytes) -> bytes:
         if len(payload) > _MAX_BYTES[kind]:
             raise WireError(f"a record of {len(payload)} bytes exceeds the limit of {_MAX_BYTES[kind]}")
-        head = _HEAD.pack(len(payload), kind)
-        self._chain = _extend(_extend(self._chain, head), payload)
-        return b"".join((head, _U32.pack(self._chain), payload))
+        head = _HEADER.pack(len(payload), kind)
+        self._crc = _extend_crc(_extend_crc(self._crc, head), payload)
+        return b"".join((head, _U32.pack(self._crc), payload))
 
 
-class StreamDecoder:
+class SnapshotStreamDecoder:
     """Checks and decodes data as it arrives. Buffers at most one incomplete record."""
 
     def __init__(self) -> None:
         # The stream is done when its END record has arrived.
         self.is_done = False
         self._buffer = bytearray()
-        self._chain = 0
-        self._chunks = 0
-        self._seen = 0  # records
+        self._crc = 0
+        self._chunk_count = 0
+        self._record_count = 0  # records
 
     def feed(self, data: bytes) -> list[Hello | SnapshotOffer | bytes]:
         """Returns the records that ``data`` completes: the hello, the offer, and chunks.
@@ -104,45 +106,47 @@ class StreamDecoder:
         """
         self._buffer += data
         found: list[Hello | SnapshotOffer | bytes] = []
-        while (record := self._next()) is not None:
+        while (record := self._read_record()) is not None:
             kind, payload = record
-            if kind is _Type.HELLO:
+            if kind is _RecordType.HELLO:
                 found.append(decode_hello(payload))
-            elif kind is _Type.OFFER:
+            elif kind is _RecordType.OFFER:
                 found.append(_decode_offer(payload))
-            elif kind is _Type.CHUNK:
-                self._chunks += 1
+            elif kind is _RecordType.CHUNK:
+                self._chunk_count += 1
                 found.append(payload)
-            elif payload != _END.pack(self._chunks):
-                raise WireError(f"{self._chunks} chunks arrived, which contradicts the end record")
+            elif payload != _END_PAYLOAD.pack(self._chunk_count):
+                raise WireError(f"{self._chunk_count} chunks arrived, which contradicts the end record")
             else:
                 self.is_done = True
         if self.is_done and self._buffer:
             raise WireError("the stream continues after its end")
         return found
 
-    def _next(self) -> tuple[_Type, bytes] | None:
+    def _read_record(self) -> tuple[_RecordType, bytes] | None:
         """The next record if it is complete. Raises ``WireError`` if it isn't valid here."""
         buffer = self._buffer
-        if len(buffer) < _CHECKED_HEAD.size or self.is_done:
+        if len(buffer) < _HEADER_WITH_CRC.size or self.is_done:
             return None
-        length, number, zeros, checksum = _CHECKED_HEAD.unpack_from(buffer)
-        kind = self._expected(number)
+        length, number, zeros, checksum = _HEADER_WITH_CRC.unpack_from(buffer)
+        kind = self._parse_record_type(number)
         if any(zeros) or length > _MAX_BYTES[kind]:
             raise WireError(f"a record of {length} bytes, or with a reserved byte in use")
-        end = _CHECKED_HEAD.size + length
+        end = _HEADER_WITH_CRC.size + length
         if len(buffer) < end:
             return None
-        payload = bytes(buffer[_CHECKED_HEAD.size : end])
-        self._chain = _extend(_extend(self._chain, bytes(buffer[: _HEAD.size])), payload)
-        if self._chain != checksum:
+        payload = bytes(buffer[_HEADER_WITH_CRC.size : end])
+        self._crc = _extend_crc(_extend_crc(self._crc, bytes(buffer[: _HEADER.size])), payload)
+        if self._crc != checksum:
             raise WireError("a record doesn't match its checksum")
         del buffer[:end]
-        self._seen += 1
+        self._record_count += 1
         return kind, payload
 
-    def _expected(self, number: int) -> _Type:
-        allowed = ((_Type.HELLO,), (_Type.OFFER,), (_Type.CHUNK, _Type.END))[min(self._seen, 2)]
+    def _parse_record_type(self, number: int) -> _RecordType:
+        allowed = ((_RecordType.HELLO,), (_RecordType.OFFER,), (_RecordType.CHUNK, _RecordType.END))[
+            min(self._record_count, 2)
+        ]
         for kind in allowed:
             if number == kind:
                 return kind
@@ -150,7 +154,7 @@ class StreamDecoder:
 
 
 def _decode_offer(payload: bytes) -> SnapshotOffer:
-    offer = decode(_OFFER, payload, "offer", MAX_OFFER_BYTES)
+    offer = decode(_OFFER_DECODER, payload, "offer", MAX_OFFER_BYTES)
     meta = offer.meta
     if not meta.index > 0 or not 0 < meta.term <= offer.term:
         raise WireError(

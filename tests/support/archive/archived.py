@@ -10,8 +10,8 @@ from typing import Any
 from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
-from raftkv.archive.records import Report
-from raftkv.archive.watchdog import Thread
+from raftkv.archive.records import ArchiveReport
+from raftkv.archive.watchdog import ThreadExecutor
 from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
@@ -28,12 +28,12 @@ NEVER = float("inf")
 class SameThread:
     """Other tasks run before and after each call, as with a real thread."""
 
-    async def do(self, call: Callable[[], Any]) -> Any:
+    async def run(self, call: Callable[[], Any]) -> Any:
         result = call()
         await asyncio.sleep(0)
         return result
 
-    def later(self, call: Callable[[], object]) -> None:
+    def submit(self, call: Callable[[], object]) -> None:
         call()
 
 
@@ -43,7 +43,7 @@ class Archived(Driven):
         path: Path,
         machine: KvMachine | None = None,
         max_bytes: int = 1 << 30,
-        thread: Thread | None = None,
+        thread: ThreadExecutor | None = None,
     ) -> None:
         """The prefix ``busy/`` gives way."""
         super().__init__()
@@ -98,13 +98,16 @@ def fetching(node: Archived, *others: Archived | None) -> asyncio.Task[None]:
 
     async def ask(number: NodeId, question: bytes) -> bytes:
         other = others[int(number)]
-        if other is None or (answer := await backfill.answer(other.archive, question)) is None:
+        if (
+            other is None
+            or (answer := await backfill.handle_backfill_request(other.archive, question)) is None
+        ):
             raise OSError("no answer")
         return answer
 
     names = [NodeId(str(each)) for each in range(len(others))]
 
-    def reports() -> dict[NodeId, Report]:
-        return {name: each.archive.report() for name, each in zip(names, others, strict=True) if each}
+    def reports() -> dict[NodeId, ArchiveReport]:
+        return {name: each.archive.build_report() for name, each in zip(names, others, strict=True) if each}
 
-    return asyncio.create_task(backfill.backfill(node.archive, lambda: names, ask, reports))
+    return asyncio.create_task(backfill.run_backfill_loop(node.archive, lambda: names, ask, reports))

@@ -6,15 +6,15 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from raftkv.playground.relays import Relay, make_relays
+from raftkv.playground.relays import TcpRelay, make_relays
 from tests.support.cluster.harness import Cluster, Node, running
 
 
 class Network:
-    def __init__(self, relays: Sequence[Relay]) -> None:
+    def __init__(self, relays: Sequence[TcpRelay]) -> None:
         self._relays = relays
 
-    def _relays_of(self, node: Node) -> list[Relay]:
+    def _relays_of(self, node: Node) -> list[TcpRelay]:
         return [relay for relay in self._relays if node in (relay.source, relay.target)]
 
     def isolate(self, node: Node) -> None:

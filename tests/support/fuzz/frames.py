@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from raftkv.transport.wire.codec import encode_envelopes
+from raftkv.transport.wire.control_frames import Hello, encode_hello, encode_status
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
-from raftkv.transport.wire.reports import Hello, encode_hello, encode_status
 from tests.support.transport.wire.strategies import envelopes, json_values, names, numbers
 
 hellos = st.builds(

@@ -127,7 +127,9 @@ def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
         environment.clock, environment.random = asyncio.get_running_loop().time, Random(next(seeds))
 
     async def listen(acceptor: TcpAcceptor, host: str, port: int) -> None:
-        servers[acceptor] = await asyncio.get_running_loop().create_server(acceptor._protocol, host, port)
+        servers[acceptor] = await asyncio.get_running_loop().create_server(
+            acceptor._protocol_factory, host, port
+        )
 
     async def stop_listening(acceptor: TcpAcceptor) -> None:
         if acceptor in servers:

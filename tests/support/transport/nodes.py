@@ -13,13 +13,13 @@ import aiohttp
 from raftkv.consensus.messages import Envelope, HeartbeatReply, Message
 from raftkv.consensus.types import NodeId, Term
 from raftkv.launcher import reserve_ports
-from raftkv.transport.events import PeerEvents
+from raftkv.transport.events import PeerCallbacks
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.network import PeerNetwork
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.reloading import CertificateReloader
+from raftkv.transport.wire.control_frames import Hello, encode_hello
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
-from raftkv.transport.wire.reports import Hello, encode_hello
 from tests.support.waiting import DEADLINE_S
 
 # Links are retried quickly, and they don't time out on a busy machine.
@@ -67,7 +67,7 @@ class Node:
         cluster: str = "c1",
         incarnation: int = 1,
         hints: dict[str, str] | None = None,
-        certificates: Certificates | None = None,
+        certificates: CertificateReloader | None = None,
         **more: Any,
     ) -> None:
         """``more``: of its identity."""
@@ -79,12 +79,12 @@ class Node:
         self.bulk_up: list[NodeId] = []
         self.network = PeerNetwork(
             identity(name, cluster=cluster, incarnation=incarnation, **more),
-            PeerEvents(
+            PeerCallbacks(
                 on_envelopes=self.frames.append,
                 on_peer_lost=self.lost.append,
-                on_bulk_up=self.bulk_up.append,
+                on_bulk_link_up=self.bulk_up.append,
                 on_link_change=lambda node, direction, up: self.changes.append((node, direction, up)),
-                acknowledged=lambda node: self.acknowledged,
+                acknowledged_index=lambda node: self.acknowledged,
                 last_index=self.last_index,
             ),
             listen=("127.0.0.1", port),
@@ -101,12 +101,12 @@ class Node:
 
     @property
     def address(self) -> str:
-        host, port = self.network.listening
+        host, port = self.network.listen_address
         return f"{host}:{port}"
 
     @property
     def port(self) -> int:
-        return self.network.listening[1]
+        return self.network.listen_address[1]
 
     def set_peers(self, *others: Node, own_address: str = "") -> None:
         self.network.set_peers({other.name: other.address for other in others}, own_address)
@@ -124,11 +124,13 @@ class Node:
         return [one.message.round for one in self.envelopes if isinstance(one.message, HeartbeatReply)]
 
     def connected(self) -> bool:
-        return all(view.connected for view in self.network.views())
+        return all(view.connected for view in self.network.get_peer_views())
 
 
 def moved(network: PeerNetwork, node: str, address: str) -> None:
-    network.set_peers({view.node: view.address for view in network.views()} | {NodeId(node): address})
+    network.set_peers(
+        {view.node: view.address for view in network.get_peer_views()} | {NodeId(node): address}
+    )
 
 
 @asynccontextmanager
@@ -139,14 +141,14 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
             await node.network.start()
         for node in nodes:
             for other in nodes:
-                if any(view.node == other.name for view in node.network.views()):
+                if any(view.node == other.name for view in node.network.get_peer_views()):
                     node.move_peer(other.name, other.address)
         yield
     finally:
         # NB: asyncio (3.11) leaks a connection that is accepted in the very turn in which its server closes.
         # Between processes nobody sees that, here it is a warning: so all stop calling each other first.
         for node in nodes:
-            node.network._register.stop_reporting()
+            node.network._registry.stop_reporting()
             for link in list(node.network._links.values()):
                 await link.close()
         for _ in range(8):

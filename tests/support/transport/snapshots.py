@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from raftkv.consensus.types import NodeId
-from raftkv.transport.events import PeerEvents
+from raftkv.transport.events import PeerCallbacks
 from raftkv.transport.network import PeerNetwork
 from raftkv.transport.snapshot_transfer import (
     IncomingSnapshot,
@@ -38,7 +38,7 @@ class Receiver:
             raise self.refuses
         return self if self.needs else None
 
-    async def chunk(self, chunk: bytes) -> None:
+    async def write_chunk(self, chunk: bytes) -> None:
         if self.refuses_chunk is not None:
             raise self.refuses_chunk
         self.chunks.append(chunk)
@@ -59,16 +59,16 @@ async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tup
     """
     receiver = PeerNetwork(
         identity("n1"),
-        PeerEvents(lambda _: None, lambda _: None, receiving.offered),
+        PeerCallbacks(lambda _: None, lambda _: None, receiving.offered),
         listen=("127.0.0.1", 0),
     )
     receiver.set_peers({N2: "127.0.0.1:1"})
     await receiver.start()
-    host, port = receiver.listening
+    host, port = receiver.listen_address
     address = f"{host}:{port}"
     sender = PeerNetwork(
         identity("n2", cluster=cluster),
-        PeerEvents(lambda _: None, lambda _: None),
+        PeerCallbacks(lambda _: None, lambda _: None),
         listen=("127.0.0.1", 0),
     )
     sender.set_peers({N1: address})

@@ -20,7 +20,7 @@ from tests.support.waiting import DEADLINE_S
 
 @pytest.fixture(autouse=True)
 def _patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "_CLEANUP_S", DEADLINE_S)
+    monkeypatch.setattr(threads, "_CLEANUP_TIMEOUT_S", DEADLINE_S)
     for module in (aiohttp_transport, urllib3_transport, dispatcher, blocking_websockets, loop_websockets):
         monkeypatch.setattr(module, "MAX_IDLE_S", DEADLINE_S)
     monkeypatch.setattr(loop_websockets, "STALL_TIMEOUT_S", DEADLINE_S)

@@ -222,7 +222,7 @@ def test_copies_from_a_snapshot_do_not_hold_a_lock_together(url: str, clock: str
         from raftkv.client.recipes import spare_leases
 
         # By the monotonic clock, the spare lease stays recent on a busy machine, too.
-        spare_leases.SOON_S = 3600
+        spare_leases.REUSE_WINDOW_S = 3600
         time.time = lambda now=time.time(): now
         client = raftkv.Client(URL, timeout=600, learn=False)
         lock = lambda: client.lock("report", ttl=60, wait=0, value={value!r})

@@ -371,7 +371,7 @@ def test_a_running_callback_finishes_before_python_shuts_down(url: str) -> None:
         import raftkv
         from raftkv.client.runtime import native_threads, threads
 
-        threads._GRACE_S = native_threads._ENDING_S = 600
+        threads._GRACE_S = native_threads._EXIT_TIMEOUT_S = 600
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("ending/")
         calls, began, ending = [], threading.Event(), threading.Event()
@@ -403,7 +403,7 @@ def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
         import raftkv
         from raftkv.client.runtime import native_threads, threads
 
-        threads._GRACE_S = native_threads._ENDING_S = 600
+        threads._GRACE_S = native_threads._EXIT_TIMEOUT_S = 600
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("")
         assert view.is_current
@@ -660,7 +660,7 @@ def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
         url,
         """
         from raftkv.client.recipes import spare_leases
-        spare_leases.SOON_S = spare_leases.SNAPSHOT_PAUSE_S = spare_leases.MAX_TTL_S = 3600
+        spare_leases.REUSE_WINDOW_S = spare_leases.SNAPSHOT_PAUSE_S = spare_leases.MAX_TTL_S = 3600
         client = raftkv.Client(URL, timeout=600)
 
         def lease():
@@ -688,7 +688,7 @@ def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None
             raise error
 
         def wait_and_signal(*arguments):
-            if threading.current_thread() is main and waiter._inner._kept._lease:
+            if threading.current_thread() is main and waiter._inner._kept_lease._lease:
                 urllib3_transport.wait_for_read = wait
                 signal.raise_signal(signal.SIGALRM)
             return wait(*arguments)
@@ -716,7 +716,7 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
         from raftkv.client.runtime import threads
 
         attempts._FIRST_HEDGE_AFTER_S, limits.MAX_HEDGED_CALLS, limits.MAX_REQUESTS["ordinary"] = 0.5, 2, 4
-        CALLS, start, tasks, done = 60, threads.ThreadRuntime.start, [], []
+        CALLS, start, tasks, done = 60, threads.ThreadRuntime.start_task, [], []
 
         def count_tasks(runtime, task):
             start(runtime, task)
@@ -728,7 +728,7 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
         def read():
             done.append(client.page(prefix="none"))
 
-        threads.ThreadRuntime.start = count_tasks
+        threads.ThreadRuntime.start_task = count_tasks
         hanging = socket.create_server(("127.0.0.1", 0))
         port = hanging.getsockname()[1]
         time.sleep(0.001)

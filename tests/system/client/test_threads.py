@@ -22,7 +22,7 @@ def test_an_item_that_nobody_waits_for_any_more() -> None:
     async def items() -> AsyncGenerator[int]:
         try:
             yield 1
-            await runner.runtime.event().wait()
+            await runner.runtime.create_event().wait()
         finally:
             await runner.runtime.sleep(0)  # such as closing a connection
             ended.append(True)
@@ -73,7 +73,7 @@ async def test_a_thread_that_waits_for_a_lock_queues_again_when_its_lease_is_los
             lock = client.lock("l", ttl=3600)
             waiting = asyncio.ensure_future(asyncio.to_thread(lock.acquire))
             await until(lambda: len(node.requests) == 2)
-            lock._inner._kept._mark_lost("no renewal was answered")
+            lock._inner._kept_lease._mark_lost("no renewal was answered")
             assert await waiting == 9
 
 

@@ -34,11 +34,11 @@ from django.views import View
 from django.views.decorators.cache import never_cache
 
 from raftkv.contrib.django import client, limits, rate_limit
-from raftkv.contrib.django.conf import current_client, options
-from raftkv.contrib.django.schedules import schedules as configured_schedules
+from raftkv.contrib.django.conf import current_client, get_options
+from raftkv.contrib.django.schedules import load_schedules as configured_schedules
 from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
-from raftkv.testing.isolation import isolated
+from raftkv.testing.isolation import isolate_clients
 from tests.support.django_site import BACKEND, PATIENT, managing, set_up
 from tests.support.waiting import DEADLINE_S, block_until
 
@@ -108,10 +108,10 @@ def test_the_fixtures_redirect_a_client_that_was_in_use(raftkv_endpoints: str, t
     with override_settings(RAFTKV=PATIENT | {"ENDPOINTS": production, "TOKEN": tmp_path / "token"}):
         assert client.endpoints == (production,)
         (tmp_path / "token").unlink()
-        with isolated(raftkv_endpoints, dict(os.environ)), current_client():
+        with isolate_clients(raftkv_endpoints, dict(os.environ)), current_client():
             client.put("key", "value")
             assert client.endpoints == (raftkv_endpoints,)
-            assert options()["rate_limit_timeout"] is None
+            assert get_options()["rate_limit_timeout"] is None
         assert client.endpoints == (production,)
 
 

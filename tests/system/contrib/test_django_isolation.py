@@ -36,7 +36,7 @@ from django.core.management import call_command
 from django.http import HttpResponse
 from django.test import RequestFactory
 from raftkv.contrib.django import client, rate_limit
-from raftkv.contrib.django.conf import full_name
+from raftkv.contrib.django.conf import add_namespace
 
 if django.VERSION >= (6,):
     from django.tasks import task
@@ -48,12 +48,12 @@ if django.VERSION >= (6,):
 def use_empty_namespace():
     view = rate_limit(1, "1h", name="page")(lambda request: HttpResponse())
     assert [view(RequestFactory().get("/")).status_code for _ in range(2)] == [200, 429]
-    assert client.queue(full_name("default")).stats().waiting == 0
+    assert client.queue(add_namespace("default")).stats().waiting == 0
     if django.VERSION >= (6,):
         result = noop.enqueue()
         call_command("raftkv_worker", "--until-empty")
         assert noop.get_result(result.id).status == "SUCCESSFUL"
-    client.queue(full_name("default")).put("leftover")
+    client.queue(add_namespace("default")).put("leftover")
 """
 
 TESTS = """
@@ -71,7 +71,7 @@ class Tests(SimpleTestCase):
 PARALLEL_TESTS = """
 import subprocess, sys, time
 from django.test import SimpleTestCase
-from app import client, full_name, use_empty_namespace
+from app import client, add_namespace, use_empty_namespace
 
 class First(SimpleTestCase):
     def test(self):
@@ -80,9 +80,9 @@ class First(SimpleTestCase):
         while client.get("started").text != "2":
             time.sleep(0.05)
         use_empty_namespace()
-        code = "from app import *; print(client.endpoints, full_name('q'))"
+        code = "from app import *; print(client.endpoints, add_namespace('q'))"
         child = subprocess.check_output([sys.executable, "-c", code], text=True)
-        assert child.strip() == f"{client.endpoints} {full_name('q')}"
+        assert child.strip() == f"{client.endpoints} {add_namespace('q')}"
 
 class Second(First):
     pass

@@ -27,10 +27,10 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import RequestFactory, TestCase, override_settings
 
 import raftkv
-from raftkv.client.recipes.queues.worker_lease import worker_name
+from raftkv.client.recipes.queues.worker_lease import get_worker_name
 from raftkv.contrib.django import client, rate_limit, records
 from raftkv.contrib.django.conf import current_client
-from raftkv.contrib.django.schedules import schedules
+from raftkv.contrib.django.schedules import load_schedules
 from raftkv.contrib.django.tasks import GivenUp, TaskBackend
 from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
@@ -152,7 +152,7 @@ def test_with_retry_a_task_finishes_with_its_last_attempt(caplog: pytest.LogCapt
             work("--max-tasks", "1")
             assert (refreshed(result).status, result.errors[0].exception_class) == (status, KeyError)
             assert "in misbehave" in result.errors[0].traceback
-    assert result.worker_ids == ["", worker_name()]
+    assert result.worker_ids == ["", get_worker_name()]
     assert [each.name for each in caplog.records if each.exc_info] == [
         "raftkv.contrib.django",
         "django.tasks",
@@ -277,7 +277,7 @@ def test_a_dead_letter_has_failed_until_it_is_retried(monkeypatch: pytest.Monkey
 
     result = tasks.count.enqueue()
     with override_settings(TASKS=tasks_with(MAX_ATTEMPTS=2)), monkeypatch.context() as patch:
-        patch.setattr("raftkv.contrib.django.tasks._call", die)
+        patch.setattr("raftkv.contrib.django.tasks._call_task", die)
         work()
         work()
     assert (refreshed(result).status, result.attempts) == ("FAILED", 2)
@@ -295,7 +295,7 @@ def test_ctrl_c_gives_a_task_back(monkeypatch: pytest.MonkeyPatch) -> None:
         raise KeyboardInterrupt
 
     result = tasks.count.enqueue()
-    monkeypatch.setattr("raftkv.contrib.django.tasks._call", interrupt)
+    monkeypatch.setattr("raftkv.contrib.django.tasks._call_task", interrupt)
     with pytest.raises(CommandError, match="Interrupted"):
         work()
     assert refreshed(result).status == "READY"
@@ -440,7 +440,7 @@ def test_a_running_task_has_its_attempts_and_the_time_of_the_last() -> None:
     queue.get().retry(0)
     with queue.get() as job:
         assert (refreshed(result).status, result.attempts, len(result.errors)) == ("RUNNING", 2, 1)
-        assert result.worker_ids == ["", worker_name()]
+        assert result.worker_ids == ["", get_worker_name()]
         assert result.last_attempted_at == max(result.enqueued_at, queue.job(job.id).started)
 
 
@@ -475,7 +475,7 @@ def test_a_repeated_run_of_a_schedule_adds_no_task(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(current_client(), "schedule", schedule)
     with override_settings(RAFTKV_SCHEDULES={"daily": {"CALL": COUNT, "CRON": "0 0 * * *"}}):
-        schedules()["daily"]()
+        load_schedules()["daily"]()
     assert named == [(COUNT, "READY"), (COUNT, "SUCCESSFUL"), (COUNT, "READY")]
     assert counts("ticks/") == ["1", "1"]
 

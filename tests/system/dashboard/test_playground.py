@@ -94,7 +94,7 @@ def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]
         play(page)
         assert (
             len(page.request.post(url.replace("ui", "playground/next"), data="{}").json()["story"]["texts"])
-            == STORIES[name].steps
+            == STORIES[name].step_count
         )
         if name == "moving_shard":
             see(page, "g2128")

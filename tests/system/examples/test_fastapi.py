@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.base import build_recipe_prefix
 from tests.support.examples.programs import Site, needs
 from tests.support.waiting import DEADLINE_S, until
 
@@ -44,7 +44,7 @@ async def test_uvicorn(site: Site) -> None:
 
     killed, _ = (await until(lambda: uvicorn.find(POLLING), "a leader"))[-1]
     os.kill(int(killed), signal.SIGKILL)
-    elections = "feed", f"{prefix_of('schedules', 'clean-up')}leader"
+    elections = "feed", f"{build_recipe_prefix('schedules', 'clean-up')}leader"
     await site.expire(int(killed), *[await site.client.leader(name) for name in elections])
     await until(lambda: uvicorn.find(POLLING)[-1][0] != killed, "another worker takes over")
     await uvicorn.logs(CLEANING, len(uvicorn.find(CLEANING)) + 1)

@@ -20,8 +20,8 @@ from raftkv.consensus.types import NodeId, Term
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import decode_frame, encode_envelopes
+from raftkv.transport.wire.control_frames import encode_hello
 from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import encode_hello
 from tests.support.fuzz.cluster import Pair, quiet, serving_pair
 from tests.support.fuzz.frames import frames, hellos
 from tests.support.fuzz.mutations import mutated

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from raftkv import Client, Permission, PermissionDenied, backup
 from raftkv.archive.file import ArchiveFile
-from raftkv.archive.records import Cause
+from raftkv.archive.records import LossCause
 from raftkv.cli.data.changes import is_message
 from raftkv.client.recipes.view_cache import ViewCache
 from raftkv.launcher import PROGRAM
@@ -153,14 +153,14 @@ def test_the_archive_is_read(store: Path, tmp_path: Path) -> None:
     cluster_id = json.loads((data / "IDENTITY").read_text())["identity"]["cluster_id"]
     (path,) = data.glob("*.sqlite")
     with closing(ArchiveFile(path, cluster_id)) as archive:
-        changes = archive.of_key(b"config/color", before=1_000, limit=10)
+        changes = archive.read_key_history(b"config/color", before=1_000, limit=10)
     assert [each.old and unpack_item(each.old).value for each in changes] == [b"green", b"red", None]
     if is_from(store, "0.2.0"):
         copy = Path(shutil.copy(store / "lost-history.sqlite", tmp_path))
         with closing(ArchiveFile(copy, cluster_id)) as archive:
-            archive.of_key(b"config/color", before=1_000, limit=10)
+            archive.read_key_history(b"config/color", before=1_000, limit=10)
             assert archive.loss is not None
-            assert (archive.loss.cause, archive.loss.is_everywhere) == (Cause.MISSED, True)
+            assert (archive.loss.cause, archive.loss.is_cluster_wide) == (LossCause.MISSED, True)
 
 
 @backups

@@ -116,7 +116,7 @@ async def test_a_session_is_not_resumed_with_an_expired_certificate(
         assert session is not None
         assert not session.has_ticket
         later = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S)
-        monkeypatch.setattr("raftkv.transport.tls.verified.time", later)
+        monkeypatch.setattr("raftkv.transport.tls.trust.time", later)
         with suppress(OSError):
             assert (await asyncio.to_thread(read, session))[0] == b""
 
@@ -165,7 +165,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
             await client.put("k", "v")
             certificates = secrets_of(node).certificates
             assert certificates is not None
-            newest = list(certificates.current.clients.connections._open)[-1:]
+            newest = list(certificates.current.clients.connections._connections)[-1:]
             return [get_common_name(each.get_extra_info("peercert")) for each in newest]
 
         assert await names() == ["old"]

@@ -12,7 +12,7 @@ import pytest
 from raftkv import Node
 from raftkv.errors import FatalNodeError
 from raftkv.transport.hello import LINK_PATH
-from raftkv.transport.wire.reports import encode_hello
+from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.certificates import certificates, node_files, user_files
 from tests.support.server.embedded import configs
 from tests.support.transport.nodes import hello

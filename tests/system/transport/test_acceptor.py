@@ -82,10 +82,10 @@ async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.Monkey
             raise OSError(errno.EMFILE, "Too many open files")
         return accept(self)
 
-    monkeypatch.setattr("raftkv.transport.acceptor._RETRY_S", 0.01)
+    monkeypatch.setattr("raftkv.transport.acceptor._RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(socket.socket, "accept", failing)
     shortages: list[int] = []
-    acceptor = TcpAcceptor(Echo, on_shortage=lambda: shortages.append(len(failed)))
+    acceptor = TcpAcceptor(Echo, on_exhaustion=lambda: shortages.append(len(failed)))
     await acceptor.open("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", acceptor.port)
     writer.write(b"still there?")
@@ -98,7 +98,7 @@ async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.Monkey
 
 async def test_closing_waits_for_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that has connected is served, although the node is stopping."""
-    monkeypatch.setattr("raftkv.transport.tls.listener._FINISH_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.transport.tls.listener._DRAIN_TIMEOUT_S", DEADLINE_S)
     made: list[Echo] = []
 
     def protocol() -> Echo:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.transport.tls.certificates import TlsFiles
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.reloading import CertificateReloader
 from tests.support.certificates import HOST, ca, certificates
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import NOWHERE, Node, envelope, running
@@ -34,7 +34,10 @@ def nodes(*hosts: str) -> tuple[Node, Node]:
     first = second = None
     if hosts:
         issued = ca().issue_node(list(hosts))
-        first, second = certificates(), Certificates(TlsFiles(issued.certificate, issued.key, issued.ca), "")
+        first, second = (
+            certificates(),
+            CertificateReloader(TlsFiles(issued.certificate, issued.key, issued.ca), ""),
+        )
     return Node("n1", {}, certificates=first), Node("n2", {"n1": NOWHERE}, certificates=second)
 
 

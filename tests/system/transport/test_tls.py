@@ -20,14 +20,14 @@ import uvloop
 from raftkv.cli.admin.certificates import Issued
 from raftkv.consensus.messages import Propose
 from raftkv.transport.hello import BULK_PATH, LINK_PATH
-from raftkv.transport.peers import Route
+from raftkv.transport.peers import PeerRoute
 from raftkv.transport.port import BOOTSTRAP_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
-from raftkv.transport.socket import new_session, target
+from raftkv.transport.socket import build_request_kwargs, new_session
 from raftkv.transport.tls.connection import TlsConnection
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
-from raftkv.transport.tls.reloading import Certificates
-from raftkv.transport.tls.verified import Authorities
+from raftkv.transport.tls.reloading import CertificateReloader
+from raftkv.transport.tls.trust import CaBundle
 from tests.support.certificates import DAY_S, HOST, Minimal, ca, certificates, install, user_files
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running, silent_server
@@ -43,12 +43,12 @@ def log_lines() -> Iterator[Lines]:
         yield lines
 
 
-def unchecked(issued: Issued, monkeypatch: pytest.MonkeyPatch) -> Certificates:
+def unchecked(issued: Issued, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader:
     """Certificates that a node wouldn't load."""
     sound = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2099 GMT"}
     sound |= {"issuer": "", "subject": ""}
     with monkeypatch.context() as patch:
-        patch.setattr("raftkv.transport.tls.certificates._try", lambda *_: sound)
+        patch.setattr("raftkv.transport.tls.certificates._verify_node_certificate", lambda *_: sound)
         return certificates(issued)
 
 
@@ -61,7 +61,7 @@ async def test_messages_arrive_in_order() -> None:
         await until(lambda: one.connected() and two.connected() and one.bulk_up and two.bulk_up)
         one.network.send([envelope("n1", "n2", number) for number in range(3000)])
         # The link was idle, so nothing waits for a later pass of the event loop.
-        assert one.network._links[two.name].main.queue.take() is None
+        assert one.network._links[two.name].main.queue.pop_frame() is None
         await until(lambda: len(two.rounds) == 3000)
         assert two.rounds == list(range(3000))
 
@@ -92,7 +92,7 @@ CASES = {  # what is wrong with the second node: what a node that connects logs,
 }
 
 
-def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> Certificates | None:
+def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader | None:
     """The certificates of a node that others must reject."""
     if case == "no TLS":
         return None
@@ -127,16 +127,16 @@ async def test_both_logs_say_what_is_wrong(
 
 async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients that all connect at once must not delay heartbeats."""
-    monkeypatch.setattr("raftkv.transport.tls.listener._TIME_PER_PASS_S", 0.0)
+    monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_BUDGET_S", 0.0)
     done: list[str] = []
 
     class Handshake:
-        def shake_hands(self) -> None:
+        def continue_handshake(self) -> None:
             done.append("handshake")
 
     listener = TlsListener(asyncio.Protocol, lambda: certificates().current.clients)
     for _ in range(3):
-        listener.arrived(Handshake())  # type: ignore[arg-type]
+        listener.on_handshake_data(Handshake())  # type: ignore[arg-type]
     while done.count("handshake") < 3:
         done.append("other")
         await asyncio.sleep(0)
@@ -144,7 +144,7 @@ async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyP
 
 
 async def test_clients_that_give_up_in_the_queue_cost_no_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.transport.tls.listener._TIME_PER_PASS_S", 0.0)
+    monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_BUDGET_S", 0.0)
     answered: list[None] = []
     monkeypatch.setattr(TlsConnection, "flush", lambda _: answered.append(None))
     contexts = certificates().current
@@ -167,7 +167,7 @@ async def test_clients_that_give_up_in_the_queue_cost_no_handshake(monkeypatch: 
 
 async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Either after a while, or when there are too many. Nodes can connect all the time."""
-    monkeypatch.setattr("raftkv.transport.tls.listener._DEADLINE_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_TIMEOUT_S", DEADLINE_S)
     one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
     two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
     async with running(one):
@@ -179,7 +179,7 @@ async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPat
             one.set_peers(two)
             two.set_peers(one)
             await until(lambda: one.connected() and two.connected())
-        monkeypatch.setattr("raftkv.transport.tls.listener._DEADLINE_S", 0.01)
+        monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_TIMEOUT_S", 0.01)
         reader, writer = await asyncio.open_connection(HOST, one.port)
         with suppress(ConnectionResetError):
             assert await reader.read() == b""
@@ -193,7 +193,7 @@ async def test_an_attempt_that_is_cancelled_at_any_step_logs_no_error() -> None:
     own = certificates()
     async with silent_server() as address, new_session() as session:
         for passes in range(12):
-            attempt = asyncio.ensure_future(session.get(**target(Route(address), "/", own)))
+            attempt = asyncio.ensure_future(session.get(**build_request_kwargs(PeerRoute(address), "/", own)))
             for _ in range(passes):
                 await asyncio.sleep(0)
             attempt.cancel()
@@ -222,7 +222,7 @@ def test_an_outgoing_link_ends_with_the_certificate_of_its_peer(run: Any, reason
             if reason == "it expires":
                 trust.close_expired(inf)
             else:
-                trust.trust_only(Authorities(frozenset(), ()))
+                trust.set_trusted_cas(CaBundle(frozenset(), ()))
             one.network.send([envelope("n1", "n2")])
             await until(lambda: ("n2", "out", False) in one.changes)
             assert two.rounds == []
@@ -258,7 +258,7 @@ async def test_a_certificate_is_loaded_once_it_is_valid(
     monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCK_SKEW_S", 0)
     authority = Minimal("ca")
-    found = Certificates(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
+    found = CertificateReloader(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
     new = Minimal("node", authority, (2, 50 * DAY_S))
     install(tmp_path, [new], [authority])
     with capture_logs() as lines:

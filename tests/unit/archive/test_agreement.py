@@ -74,7 +74,7 @@ async def test_a_moment_that_a_thinned_member_pins_is_right_on_the_others(
     node.run(Put(b"quiet", b"2"))
     thinned, moment = member(), PointInTime(START_MS + 4000)
     await thinned.archive.flush()
-    thinned.file.thin([(b"busy", 5)], NEVER)
+    thinned.file.trim_hot_keys([(b"busy", 5)], NEVER)
     less, whole = await page_at(thinned, moment), await page_at(node, moment)
     assert (values_in(less), less.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
     assert (values_in(whole), whole.revisions) == ({b"busy": b"4", b"quiet": b"1"}, [4])
@@ -92,7 +92,9 @@ async def test_a_member_that_starts_during_a_setback_dates_changes_as_the_others
     node.run(*[Put(b"k", b"3")] * 10)
     for time_ms, data in node.log[known:]:
         late.machine.apply(time_ms, data)
-    assert await late.archive.of_key(b"k", 99, 10, NEVER) == await node.archive.of_key(b"k", 99, 10, NEVER)
+    assert await late.archive.read_key_history(b"k", 99, 10, NEVER) == await node.archive.read_key_history(
+        b"k", 99, 10, NEVER
+    )
 
 
 async def test_a_skipped_compaction_counts(node: Archived, member: Callable[..., Archived]) -> None:
@@ -112,10 +114,10 @@ async def test_a_skipped_purge_counts_although_no_member_remembers_its_key(
     await away.archive.flush()
     node.run(Purge(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
-    node.file.expire(node.time_ms - 1000)
+    node.file.expire_changes(node.time_ms - 1000)
     install(node, away)
     task = fetching(away, node)
-    assert await away.archive.of_key(b"key", 99, 10, NEVER) == ([], None)
+    assert await away.archive.read_key_history(b"key", 99, 10, NEVER) == ([], None)
     assert await away.values(3, b"other") == {b"other": b"1"}
     assert SECRET not in away.file.path.read_bytes()
     task.cancel()
@@ -149,10 +151,10 @@ async def test_a_member_that_is_behind_gives_nothing_purged_back(
     behind = member()
     node.run(Purge(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
-    node.file.expire(node.time_ms - 1000)
+    node.file.expire_changes(node.time_ms - 1000)
     new = member(is_new=True)
     task = fetching(new, node, behind)
-    assert await new.archive.of_key(b"key", 99, 10, NEVER) == ([], None)
+    assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == ([], None)
     task.cancel()
 
 
@@ -163,7 +165,7 @@ async def test_a_page_that_a_purge_has_overtaken_is_dropped(
     new = member(is_new=True)
 
     async def ask(_: NodeId, question: bytes) -> bytes:
-        answer = await backfill.answer(node.archive, question) or b""
+        answer = await backfill.handle_backfill_request(node.archive, question) or b""
         if SECRET in answer:
             node.run(Purge(b"key"))
             new.machine.apply(*node.log[-1])
@@ -171,9 +173,11 @@ async def test_a_page_that_a_purge_has_overtaken_is_dropped(
         return answer
 
     await new.archive.flush()
-    task = asyncio.create_task(backfill.backfill(new.archive, lambda: [NodeId("0")], ask))
+    task = asyncio.create_task(backfill.run_backfill_loop(new.archive, lambda: [NodeId("0")], ask))
     await advance(1000)
-    assert await new.archive.of_key(b"key", 99, 10, NEVER) == await node.archive.of_key(b"key", 99, 10, NEVER)
+    assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == await node.archive.read_key_history(
+        b"key", 99, 10, NEVER
+    )
     task.cancel()
 
 
@@ -191,10 +195,12 @@ async def test_a_page_is_dropped_if_a_purge_comes_while_room_is_made(
 
     await new.archive.flush()
     new.archive.free_disk_bytes = 0
-    monkeypatch.setattr(new.archive, "make_room", make_room)
+    monkeypatch.setattr(new.archive, "prune", make_room)
     task = fetching(new, node)
     await advance(1000)
-    assert await new.archive.of_key(b"key", 99, 10, NEVER) == await node.archive.of_key(b"key", 99, 10, NEVER)
+    assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == await node.archive.read_key_history(
+        b"key", 99, 10, NEVER
+    )
     task.cancel()
 
 

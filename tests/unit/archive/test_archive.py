@@ -94,7 +94,7 @@ async def test_it_answers_as_memory_does(node: Archived, seed: int) -> None:
 
 async def test_a_change_has_its_time_and_user(node: Archived) -> None:
     node.run(AsUser("ada", Put(b"k", b"1")), Put(b"k", b"2"), AsUser("bob", Batch([Delete(b"k")])))
-    records, gap = await node.archive.of_key(b"k", 99, 10, NEVER)
+    records, gap = await node.archive.read_key_history(b"k", 99, 10, NEVER)
     assert [(each.revision, each.user, each.wall_ms - START_MS, each.is_deletion) for each in records] == [
         (3, "bob", 3000, True),
         (2, "", 2000, False),
@@ -113,7 +113,9 @@ async def test_compaction_ends_reads_by_revision_but_not_by_time(node: Archived)
         await node.values(2)
     with pytest.raises(CompactedError):
         await node.watched(1)
-    former = await node.archive.former(b"k", None, await node.archive.revision_at(START_MS + 1000, NEVER), 9)
+    former = await node.archive.read_range_at(
+        b"k", None, await node.archive.revision_at(START_MS + 1000, NEVER), 9
+    )
     assert former.records[0].old.endswith(b"1")
 
 
@@ -124,13 +126,13 @@ async def test_changes_expire_by_cluster_time_and_not_by_the_clock(node: Archive
     node.run(Put(b"k", b"3"))
     node.trim()
     await node.archive.flush()
-    await node.archive.make_room()
+    await node.archive.prune()
     assert await node.values(1) == {b"k": b"1"}
     node.time_ms += 2 * DAY_MS
-    await node.archive.make_room()
+    await node.archive.prune()
     assert await node.values(2) == {b"k": b"2"}
     with pytest.raises(RevisionCompacted, match=r"the oldest is 2\..* after 7d.* 1\.0 GiB.* --archive-bytes"):
-        await node.archive.require(1, NEVER)
+        await node.archive.require_revision(1, NEVER)
     with pytest.raises(RevisionCompacted):
         await node.values(1)
     with pytest.raises(RevisionCompacted, match="it begins at 2027-01-15T08:00:02"):
@@ -146,7 +148,7 @@ async def test_a_busy_key_does_not_push_out_quiet_ones(tmp_path: Path, is_disk_f
     await node.archive.flush()
     node.archive.free_disk_bytes = 300_000 if is_disk_full else NEVER
     for _ in range(10):
-        await node.archive.make_room()
+        await node.archive.prune()
     assert 100_000 < node.file.size_bytes < 400_000
     assert await node.values(before, b"quiet") == {b"quiet": b"precious"}
     assert await node.values(node.store.revision - 9) == {b"busy": bytes(5000)}
@@ -156,7 +158,7 @@ async def test_a_busy_key_does_not_push_out_quiet_ones(tmp_path: Path, is_disk_f
         await node.watched(before)
     node.archive.free_disk_bytes = 0
     for _ in range(10):
-        await node.archive.make_room()
+        await node.archive.prune()
     node.file.close()
     assert node.file.path.stat().st_size < 50_000
 
@@ -234,14 +236,14 @@ async def test_a_damaged_file_is_fetched_again(node: Archived, tmp_path: Path) -
     await other.archive.flush()
     task = fetching(other, node)
     assert await other.archive.revision_at(START_MS - 1, NEVER) == 0
-    assert (await other.values(1), other.archive.failures) == ({b"k": b"1"}, 1)
+    assert (await other.values(1), other.archive.corruption_count) == ({b"k": b"1"}, 1)
     task.cancel()
 
 
 async def test_a_disk_that_hangs_costs_no_memory(node: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archive, "_MAX_WAITING_BYTES", 10_000)
+    monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 10_000)
     node.run(*[Put(b"k", bytes(1000))] * 50, Tick())
-    assert len(node.archive._notes) < 20
+    assert len(node.archive._pending_events) < 20
     node.trim()
     with pytest.raises(RevisionCompacted):
         await node.values(1)
@@ -283,9 +285,9 @@ async def test_a_bulk_load_does_not_wait_for_a_stalled_archive(
     await advance(1_000)
     node.run(*[Put(b"k", bytes(1000))] * 20)
     node.archive.accepted_bytes = 20_000
-    held_back = [node.archive.is_behind]
+    held_back = [node.archive.needs_backpressure]
     await advance(2_000)
-    assert [*held_back, node.archive.is_behind] == [True, False]
+    assert [*held_back, node.archive.needs_backpressure] == [True, False]
     thread.resume()
     await flushing
     node.file.close()
@@ -296,8 +298,8 @@ async def test_a_large_deletion_is_not_taken_for_a_slow_disk(
     node: Archived, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
 ) -> None:
     """Else all members would drop it at once, and with it all earlier history."""
-    monkeypatch.setattr(archive, "_MAX_WAITING_BYTES", 20_000)
-    monkeypatch.setattr(file, "_INSERTED_BYTES", 12_000)
+    monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 20_000)
+    monkeypatch.setattr(file, "_INSERT_BATCH_BYTES", 12_000)
     values = {b"k%d" % number: bytes(5000) for number in range(10)}
     before = node.run(*(Put(*each) for each in values.items()))
     if not are_keys_new:
@@ -309,18 +311,18 @@ async def test_a_large_deletion_is_not_taken_for_a_slow_disk(
 
 async def test_an_empty_end_is_not_an_open_one(node: Archived) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
-    assert not (await node.archive.former(b"a", b"", 1, 9)).records
-    assert not (await node.archive.deletions(b"a", b"", 9, NEVER)).records
-    assert await node.archive.changes(b"a", b"", 0) == ([], 2)
+    assert not (await node.archive.read_range_at(b"a", b"", 1, 9)).records
+    assert not (await node.archive.read_deletions(b"a", b"", 9, NEVER)).records
+    assert await node.archive.read_changes(b"a", b"", 0) == ([], 2)
 
 
 async def test_deleted_keys_are_listed_once_they_are_fetched(node: Archived, tmp_path: Path) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
     late = Archived(tmp_path / "late", restored(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
-        await late.archive.deletions(b"k", None, 9, 0)
+        await late.archive.read_deletions(b"k", None, 9, 0)
     task = fetching(late, node)
-    assert [each.key for each in (await late.archive.deletions(b"k", None, 9, NEVER)).records] == [b"k"]
+    assert [each.key for each in (await late.archive.read_deletions(b"k", None, 9, NEVER)).records] == [b"k"]
     task.cancel()
 
 
@@ -328,17 +330,17 @@ async def test_a_read_asks_again_before_it_says_that_history_is_gone(
     node: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a start, when the first attempt found no member connected."""
-    monkeypatch.setattr(backfill, "_RETRY_S", 1e6)
+    monkeypatch.setattr(backfill, "_RETRY_DELAY_S", 1e6)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     late, is_up = Archived(tmp_path / "late", restored(node.machine)), False
 
     async def ask(_: NodeId, question: bytes) -> bytes:
         if not is_up:
             raise OSError("it isn't connected")
-        return await backfill.answer(node.archive, question) or b""
+        return await backfill.handle_backfill_request(node.archive, question) or b""
 
     await late.archive.flush()
-    task = asyncio.create_task(backfill.backfill(late.archive, lambda: [NodeId("0")], ask))
+    task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], ask))
     with pytest.raises(RevisionCompacted):
         await late.archive.revision_at(START_MS - 1, NEVER)
     is_up = True
@@ -361,7 +363,7 @@ async def test_a_member_that_has_skipped_only_a_purge_erases_the_secret(
     late = Archived(path, restored(node.machine))
     await late.archive.flush()
     task = fetching(late, *[node] * has_donor)
-    await late.archive.deletions(b"a", None, 1, NEVER)  # waits for the backfill
+    await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
     assert not any(b"hunter2" in each.read_bytes() for each in path.parent.iterdir())
     task.cancel()
     late.file.close()
@@ -378,7 +380,7 @@ async def test_a_new_member_of_a_restored_cluster_reaches_back_to_the_restore(
     late.wall_ms += DAY_MS
     await late.archive.flush()
     task = fetching(late, node)
-    await late.archive.deletions(b"a", None, 1, NEVER)  # waits for the backfill
+    await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
     assert await late.archive.revision_at(START_MS + 2000, NEVER) == founded
     task.cancel()
 
@@ -394,7 +396,7 @@ async def test_a_flipped_bit_is_never_served(node: Archived, is_scrubbed: bool) 
     else:
         with pytest.raises(RevisionCompacted, match="archive has failed"):
             await node.values(1)
-    assert node.archive.failures == 1
+    assert node.archive.corruption_count == 1
 
 
 async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> None:
@@ -435,15 +437,17 @@ async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archi
     donors, sizes = [node], []
 
     async def ask(_: NodeId, question: bytes) -> bytes:
-        answer = await backfill.answer(donors[len(sizes) % len(donors)].archive, question) or b""
+        answer = (
+            await backfill.handle_backfill_request(donors[len(sizes) % len(donors)].archive, question) or b""
+        )
         sizes.append(len(answer))
         return answer
 
     for name in "ab":
         late = Archived(tmp_path / name, restored(node.machine))
         await late.archive.flush()
-        task = asyncio.create_task(backfill.backfill(late.archive, lambda: [NodeId("0")], ask))
-        await late.archive.require(0, NEVER)
+        task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], ask))
+        await late.archive.require_revision(0, NEVER)
         task.cancel()
         assert await late.watched(0) == await node.watched(0)
         donors.append(late)
@@ -452,23 +456,23 @@ async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archi
 
 @pytest.mark.usefixtures("small_steps")
 async def test_all_of_a_large_revision_is_scrubbed(node: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archive, "_SCRUB_PAUSE_S", 0)
+    monkeypatch.setattr(archive, "_SCRUB_DELAY_S", 0)
     with_large_revision(node)
     await node.archive.close()
     node.file.path.write_bytes(node.file.path.read_bytes().replace(b"value of k23", b"value of k2x"))
     await node.archive.scrub()
-    assert node.archive.failures == 1
+    assert node.archive.corruption_count == 1
 
 
 @pytest.mark.usefixtures("small_steps")
 async def test_a_large_revision_expires_in_steps_and_no_part_of_it_is_served(node: Archived) -> None:
     before = with_large_revision(node)
     await node.archive.flush()
-    assert all(node.file.expire(NEVER) for _ in range(6))
+    assert all(node.file.expire_changes(NEVER) for _ in range(6))
     with pytest.raises(RevisionCompacted):
         await node.values(before)
-    assert not (await node.archive.deletions(b"k", None, 99, NEVER)).records
-    assert [node.file.expire(NEVER) for _ in range(4)] == [True, True, True, False]
+    assert not (await node.archive.read_deletions(b"k", None, 99, NEVER)).records
+    assert [node.file.expire_changes(NEVER) for _ in range(4)] == [True, True, True, False]
 
 
 async def test_a_watch_does_not_load_all_values_of_a_large_deletion(

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftkv.archive.clock import REPORTED, WallClock
+from raftkv.archive.clock import CLOCK_STATUS_KEY, WallClock
 from raftkv.base.timestamps import format_rfc3339, parse_time_or_age
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
@@ -18,12 +18,14 @@ NOW, FUTURE, PAST = 1_800_000_000_000, 1_900_000_000_000, 1_000
 def stamp(own_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
     """None: that voter has never reported."""
     peers = [
-        PeerView(NodeId(f"n{at}"), "", True, None, None if each is None else {REPORTED: each - 100}, 100.0)
+        PeerView(
+            NodeId(f"n{at}"), "", True, None, None if each is None else {CLOCK_STATUS_KEY: each - 100}, 100.0
+        )
         for at, each in enumerate(others_ms)
     ]
     return WallClock(
         NodeId("me"),
-        own=lambda: own_ms / 1000,
+        local_clock=lambda: own_ms / 1000,
         monotonic=lambda: 5.0,
         voters=lambda: [NodeId("me"), *(each.node for each in peers)],
         peers=lambda: peers,

@@ -60,12 +60,15 @@ class Sample:
         """Each kind of lookup. None stands for an answer that says that the node doesn't know."""
         archive, last = node.archive, node.store.revision
         lookups: list[Callable[[], Awaitable[Any]]] = [
-            *(partial(archive.former, b"a", None, at, 1000) for at in (1, last // 2)),
-            *(partial(archive.of_key, key, last + 1, 9, 0) for key in (b"app/050", b"secret", LONG_KEY)),
+            *(partial(archive.read_range_at, b"a", None, at, 1000) for at in (1, last // 2)),
+            *(
+                partial(archive.read_key_history, key, last + 1, 9, 0)
+                for key in (b"app/050", b"secret", LONG_KEY)
+            ),
             *(partial(archive.revision_at, START_MS + 1000 * second, 0) for second in (2, 7, 14)),
-            partial(archive.deletions, b"a", None, 1000, 0),
-            partial(archive.changes, b"app/1", b"m", last // 2),
-            partial(archive.older, 0, last, 0),
+            partial(archive.read_deletions, b"a", None, 1000, 0),
+            partial(archive.read_changes, b"app/1", b"m", last // 2),
+            partial(archive.read_backfill_page, 0, last, 0),
         ]
         answers = []
         for lookup in lookups:
@@ -82,7 +85,7 @@ class Sample:
             assert answer in (right, None)
         await node.archive.scrub()
         node.file.close()
-        return node.archive.failures > 0
+        return node.archive.corruption_count > 0
 
 
 async def sample_in(directory: Path) -> Sample:
@@ -153,20 +156,27 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
     await node.archive.close()
     file, pages, end = node.file, pages_of(node.file.path.read_bytes()), purged + b"\0"
     lookups: list[Callable[[], Any]] = [
-        *(partial(file.former, start, end, 3, 9, reverse=way) for start in (b"a", deleted) for way in WAYS),
-        *(partial(file.of_key, key, 9, 9) for key in keys),
-        partial(file.gap_of, purged),
-        partial(file.deletions, b"a", None, 9),
-        *(partial(file.since, changed, key + b"\0", 0, with_previous=True) for key in (deleted, purged)),
-        partial(file.older, 0, 7, 0),
-        partial(file.is_exact, 5),
+        *(
+            partial(file.read_range_at, start, end, 3, 9, reverse=way)
+            for start in (b"a", deleted)
+            for way in WAYS
+        ),
+        *(partial(file.read_key_history, key, 9, 9) for key in keys),
+        partial(file.find_key_gap, purged),
+        partial(file.read_deletions, b"a", None, 9),
+        *(
+            partial(file.read_changes, changed, key + b"\0", 0, with_previous=True)
+            for key in (deleted, purged)
+        ),
+        partial(file.read_backfill_page, 0, 7, 0),
+        partial(file.is_revision_exact, 5),
     ]
     answers = [lookup() for lookup in lookups]
     for at in range(2, len(pages)):
         file.close()
         file.path.write_bytes(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]]))
         for lookup, right in zip(lookups, answers, strict=True):
-            with suppress(apsw.CorruptError, sqlite.DamagedArchive):
+            with suppress(apsw.CorruptError, sqlite.CorruptArchiveError):
                 is_right = lookup() == right
                 assert is_right, (at, lookups.index(lookup))
     file.close()
@@ -185,7 +195,7 @@ async def test_damage_that_only_disables_checksums_is_noticed(
     await node.archive.close()
     node.file.path.write_bytes(damage(node.file.path.read_bytes()))
     await node.archive.scrub()
-    assert node.archive.failures == 1
+    assert node.archive.corruption_count == 1
 
 
 async def test_a_file_that_has_become_empty_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
@@ -194,7 +204,7 @@ async def test_a_file_that_has_become_empty_is_not_taken_for_a_new_one(tmp_path:
     await node.archive.close()
     node.file.path.write_bytes(b"")
     with pytest.raises(RevisionCompacted, match="empty"):
-        await node.archive.former(b"k", None, 1, 9)
+        await node.archive.read_range_at(b"k", None, 1, 9)
 
 
 async def test_scrubbing_finds_a_lost_write_to_an_index(tmp_path: Path) -> None:
@@ -204,14 +214,14 @@ async def test_scrubbing_finds_a_lost_write_to_an_index(tmp_path: Path) -> None:
     before = pages_of(node.file.path.read_bytes())
     node.run(Put(b"b", b"1"))
     await node.archive.flush()
-    roots = node.file._all_rows("SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index'")
+    roots = node.file._fetch_all("SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index'")
     pages = pages_of(node.file.path.read_bytes())
     for (at,) in roots:
         node.file.close()
         node.file.path.write_bytes(b"".join([*pages[:at], before[at], *pages[at + 1 :]]))
         node = Archived(node.file.path, node.machine)
         await node.archive.scrub()
-        assert node.archive.failures == 1
+        assert node.archive.corruption_count == 1
 
 
 async def test_scrubbing_finds_damage_behind_the_cache_of_a_new_file(tmp_path: Path) -> None:
@@ -221,7 +231,7 @@ async def test_scrubbing_finds_damage_behind_the_cache_of_a_new_file(tmp_path: P
     data = node.file.path.read_bytes()
     node.file.path.write_bytes(flipped(data, 8 * (len(data) - 100)))
     await node.archive.scrub()
-    assert node.archive.failures == 1
+    assert node.archive.corruption_count == 1
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
@@ -234,16 +244,16 @@ async def test_a_crash_keeps_whole_commits(tmp_path: Path, is_committed: bool) -
     if is_committed:
         shutil.copytree(running, tmp_path / "crashed")
     else:
-        with node.file._changing():
-            node.file._all_rows("DELETE FROM changes")
-            node.file._sql.cache_flush()
+        with node.file._transaction():
+            node.file._fetch_all("DELETE FROM changes")
+            node.file._db.cache_flush()
             shutil.copytree(running, tmp_path / "crashed")
         assert (tmp_path / "crashed" / "archive").read_bytes() != before
     node.file.close()
     node.trim()
     again = Archived(tmp_path / "crashed" / "archive", node.machine)
     await again.archive.scrub()
-    assert (await again.values(1), again.archive.failures) == ({b"k": b"\1" * 5000}, 0)
+    assert (await again.values(1), again.archive.corruption_count) == ({b"k": b"\1" * 5000}, 0)
     again.file.close()
 
 
@@ -259,13 +269,13 @@ async def test_no_exception_of_the_file_stops_the_node(
     node = Archived(tmp_path / "archive")
     node.run(Put(b"k", b"1"))
     with monkeypatch.context() as patch:
-        patch.setattr(ArchiveFile, "_insert", fail)
+        patch.setattr(ArchiveFile, "_insert_rows", fail)
         await node.archive.flush()
     await node.archive.flush()
     node.run(Put(b"k", b"2"))
     node.trim()
     assert await node.values(1) == {b"k": b"1"}
-    assert node.archive.failures == isinstance(error, apsw.CorruptError)
+    assert node.archive.corruption_count == isinstance(error, apsw.CorruptError)
     node.file.close()
 
 
@@ -289,13 +299,13 @@ async def test_the_check_after_an_unknown_error_finds_damage(tmp_path: Path, dam
     node = Archived(tmp_path / "archive")
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.flush()
-    node.file._all_rows(damage)
-    task = asyncio.create_task(node.archive.check_for_ever())
+    node.file._fetch_all(damage)
+    task = asyncio.create_task(node.archive.run_error_check_loop())
     with pytest.raises(TimedOut, match="ZeroDivisionError"):
-        await node.archive._do(lambda: 1 / 0)
+        await node.archive._run_in_thread(lambda: 1 / 0)
     await node.archive.flush()
     await advance(1000)
-    assert node.archive.failures == 1
+    assert node.archive.corruption_count == 1
     task.cancel()
     node.file.close()
 
@@ -303,6 +313,6 @@ async def test_the_check_after_an_unknown_error_finds_damage(tmp_path: Path, dam
 async def test_a_number_that_is_too_large_does_not_erase_the_archive(tmp_path: Path) -> None:
     node = Archived(tmp_path / "archive")
     with pytest.raises(OverflowError):
-        await node.archive.of_key(b"k", 1 << 63, 1, 0)
-    assert node.archive.failures == 0
+        await node.archive.read_key_history(b"k", 1 << 63, 1, 0)
+    assert node.archive.corruption_count == 0
     node.file.close()

@@ -11,7 +11,7 @@ import pytest
 
 import raftkv
 from raftkv.archive import backfill, file, range_gaps
-from raftkv.archive.range_gaps import RECIPE_PREFIXES, key_range, prefix_range, with_gaps
+from raftkv.archive.range_gaps import RECIPE_PREFIXES, key_range, merge_gaps, prefix_range
 from raftkv.archive.records import RangeGap
 from raftkv.consensus.types import NodeId
 from raftkv.database.watching import CompactedError
@@ -46,7 +46,7 @@ async def traffic(node: Archived, prefix: bytes, *, ttl_ms: int = 0, rounds: int
         node.run(Batch([Put(key, bytes(400), ttl_ms=ttl_ms) for key in keys]), Batch(list(map(Delete, keys))))
         node.trim()
         await node.archive.flush()
-        await node.archive.make_room()
+        await node.archive.prune()
 
 
 def warnings(node: Archived) -> list[str]:
@@ -71,27 +71,27 @@ async def test_short_lived_keys_do_not_push_out_settings(node: Archived, prefix:
         "the newest changes stay"
     )
     assert len(node.file.state.range_gaps) <= 100
-    assert node.file._first_value("SELECT count(*) FROM gaps") == 0
+    assert node.file._fetch_value("SELECT count(*) FROM gaps") == 0
 
     node.time_ms += 8 * DAY_MS
-    await node.archive.make_room()
+    await node.archive.prune()
     assert not node.file.state.range_gaps
 
 
 async def test_changes_that_arrive_meanwhile_give_way_too(
     node: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    good, busiest = mistake(node), node.file.busiest
+    good, busiest = mistake(node), node.file.find_hot_keys
     node.run(*[Put(b"counter", bytes(5000))] * 50)
 
     def with_a_write() -> dict[bytes, int]:
         node.run(*[Put(b"busy/k%d" % (number % 20), bytes(5000)) for number in range(100)])
-        node.file.write(node.archive._notes, node.store.revision)
+        node.file.write(node.archive._pending_events, node.store.revision)
         return busiest()
 
     await node.archive.flush()
-    monkeypatch.setattr(node.file, "busiest", with_a_write)
-    await node.archive.make_room()
+    monkeypatch.setattr(node.file, "find_hot_keys", with_a_write)
+    await node.archive.prune()
     node.trim()
     assert await node.values(good, b"config/", b"config0") == {b"config/db": b"good"}
 
@@ -104,7 +104,7 @@ async def test_a_node_warns_while_its_history_is_shorter_than_configured(
     node.run(*(Put(b"k%d" % (0 if is_one_key else number % 30), bytes(5000)) for number in range(90)))
     await node.archive.flush()
     assert not warnings(node)
-    await node.archive.make_room()
+    await node.archive.prune()
     (warning,) = warnings(node)
     assert re.match(
         r"n1 lacks space for its history, and has removed changes that are only \d\ds old", warning
@@ -117,7 +117,7 @@ async def test_a_node_warns_while_its_history_is_shorter_than_configured(
     await again.archive.flush()
     assert "only 6d old" in warnings(again)[0]
     again.time_ms += DAY_MS
-    await again.archive.make_room()
+    await again.archive.prune()
     assert not warnings(again)
     again.file.close()
 
@@ -134,7 +134,7 @@ async def test_a_new_member_gets_the_settings_and_the_gaps(
     late = Archived(tmp_path / "late", restored(donor.machine), LIMIT_BYTES)
 
     async def ask(_: NodeId, question: bytes) -> bytes:
-        return await backfill.answer(donor.archive, question) or b""
+        return await backfill.handle_backfill_request(donor.archive, question) or b""
 
     await late.archive.flush()
     while not late.archive.state.span.is_final:
@@ -158,7 +158,7 @@ async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> 
     for keys in ((b"s/7", b"s/7\0"), (b"s/5", b"s/6")):
         with pytest.raises(RevisionCompacted):
             await node.values(good, *keys)
-    assert not (await node.archive.deletions(b"t", None, 9, NEVER)).range_gaps
+    assert not (await node.archive.read_deletions(b"t", None, 9, NEVER)).range_gaps
 
 
 def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
@@ -166,17 +166,17 @@ def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
     keys = [*locks, *(b"s/%x" % rng.getrandbits(60) for _ in range(2000)), b"\xff" * 200, b"long" * 99]
     gaps: tuple[RangeGap, ...] = ()
     for at in range(0, len(keys), 300):
-        gaps = with_gaps(gaps, [RangeGap(*key_range(key), at, at, True) for key in keys[at : at + 300]])
+        gaps = merge_gaps(gaps, [RangeGap(*key_range(key), at, at, True) for key in keys[at : at + 300]])
         assert len(gaps) <= range_gaps._MAX_LEASED_GAPS
     for at, key in list(enumerate(keys))[::-7]:
-        assert any(gap.has(key) and gap.revision >= at // 300 * 300 for gap in gaps)
+        assert any(gap.contains_key(key) and gap.revision >= at // 300 * 300 for gap in gaps)
     for setting in (b"config/service-1/db", b"config/service-1/lock-timeout", b"other"):
-        assert not any(gap.has(setting) for gap in gaps)
+        assert not any(gap.contains_key(setting) for gap in gaps)
 
 
 def test_all_recipes_and_plugins_give_way() -> None:
     package = Path(raftkv.__file__).parent
     paths = [*package.glob("client/recipes/**/*.py"), *package.glob("contrib/**/*.py")]
     sources = "".join(path.read_text() for path in paths)
-    kinds = re.findall(r"prefix_of\(\W([\w-]+)", sources) + re.findall(r'f"([\w-]+)/\{\{', sources)
+    kinds = re.findall(r"build_recipe_prefix\(\W([\w-]+)", sources) + re.findall(r'f"([\w-]+)/\{\{', sources)
     assert {b"%s/{" % kind.encode() for kind in kinds} == set(RECIPE_PREFIXES)

@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from raftkv.archive import backfill, file, guard
-from raftkv.archive.file import ArchiveFile, State
-from raftkv.archive.records import Cause
+from raftkv.archive.file import ArchiveFile, ArchiveState
+from raftkv.archive.records import LossCause
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.state_machine.commands.commands import Purge
@@ -60,11 +60,11 @@ def warnings(node: Archived) -> dict[str, str]:
 
 
 def contents(node: Archived) -> list[Any]:
-    changes = node.file._all_rows(f"SELECT {file._COLUMNS} FROM changes ORDER BY revision, position")
+    changes = node.file._fetch_all(f"SELECT {file._COLUMNS} FROM changes ORDER BY revision, position")
     return [
         node.file.state.span.after,
         node.file.state.range_gaps,
-        node.file._gaps("revision > ?", 0),
+        node.file._query_gaps("revision > ?", 0),
         changes,
     ]
 
@@ -75,12 +75,12 @@ def failing_commits(node: Archived, error: Exception) -> Iterator[None]:
 
     @contextmanager
     def changing() -> Iterator[None]:
-        with ArchiveFile._changing(node.file):
+        with ArchiveFile._transaction(node.file):
             yield
             raise error
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.file, "_changing", changing)
+        patch.setattr(node.file, "_transaction", changing)
         yield
 
 
@@ -90,7 +90,7 @@ async def shortage(node: Archived, share: float) -> None:
     target_bytes = share * node.file.size_bytes
     for _ in range(10):
         node.archive.free_disk_bytes = max(0, 2 * target_bytes - node.file.size_bytes)
-        await node.archive.make_room()
+        await node.archive.prune()
     node.archive.free_disk_bytes = NEVER
 
 
@@ -123,7 +123,7 @@ async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, 
             await node.values(1)
     await node.archive.flush()
     assert [(await node.values(at))[b"k"] for at in (1, 2, 3)] == [b"1", b"2", b"3"]
-    assert (warnings(node), node.archive.failures) == ({}, 0)
+    assert (warnings(node), node.archive.corruption_count) == ({}, 0)
 
 
 @pytest.mark.parametrize("kind", [apsw.SQLError, TypeError, msgspec.DecodeError])
@@ -131,7 +131,8 @@ async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Except
     node.run(Put(b"k", b"1"), Put(b"secret", b"hunter2"), Put(b"secret", b"new"), Purge(b"other"))
     await node.archive.flush()
     tasks = [
-        asyncio.create_task(each()) for each in (node.archive.write_for_ever, node.archive.check_for_ever)
+        asyncio.create_task(each())
+        for each in (node.archive.run_flush_loop, node.archive.run_error_check_loop)
     ]
     with failing_commits(node, kind("hunter2")):
         node.run(Put(b"k", b"2"))
@@ -145,7 +146,7 @@ async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Except
     await advance(15_000)
     assert await node.values(1, b"k", b"l") == {b"k": b"1"}
     assert b"hunter2" not in node.file.path.read_bytes()
-    assert (warnings(node), node.archive.failures) == ({}, 0)
+    assert (warnings(node), node.archive.corruption_count) == ({}, 0)
     for task in tasks:
         task.cancel()
 
@@ -156,7 +157,7 @@ async def test_a_recurring_unknown_error_is_reported_although_writes_succeed(nod
     node.time_ms += 8 * DAY_MS
     for _ in range(15):
         with failing_commits(node, TypeError()), pytest.raises(TimedOut):
-            await node.archive.make_room()
+            await node.archive.prune()
         await node.archive.flush()
         assert "n1/archive_blocked" in warnings(node)
         await advance(1000)
@@ -164,14 +165,14 @@ async def test_a_recurring_unknown_error_is_reported_although_writes_succeed(nod
 
 async def test_a_full_disk_is_recognized_after_sqlite_has_rolled_back(node: Archived) -> None:
     await node.archive.flush()
-    node.file._all_rows("PRAGMA max_page_count = 1")
+    node.file._fetch_all("PRAGMA max_page_count = 1")
 
     def grow() -> None:
-        with node.file._changing():
-            node.file._all_rows("INSERT INTO state VALUES (?)", bytes(100_000))
+        with node.file._transaction():
+            node.file._fetch_all("INSERT INTO state VALUES (?)", bytes(100_000))
 
     with pytest.raises(TimedOut, match="short of space"):
-        await node.archive._do(grow)
+        await node.archive._run_in_thread(grow)
 
 
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN EXCLUSIVE"])
@@ -197,27 +198,27 @@ async def test_an_unwritten_purge_is_served_to_no_client_and_no_member(node: Arc
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
     await node.archive.flush()
     purged = node.run(Purge(b"k"))
-    question = msgspec.msgpack.encode(backfill._Question("cluster", 0, 2, 0, purged))
+    question = msgspec.msgpack.encode(backfill._BackfillRequest("cluster", 0, 2, 0, purged))
     with failing_commits(node, apsw.FullError()):
         with pytest.raises(TimedOut):
-            await node.archive.of_key(b"k", 9, 9, NEVER)
-        assert await backfill.answer(node.archive, question) is None
+            await node.archive.read_key_history(b"k", 9, 9, NEVER)
+        assert await backfill.handle_backfill_request(node.archive, question) is None
     await node.archive.flush()
     assert b"hunter2" not in node.file.path.read_bytes()
-    assert await backfill.answer(node.archive, question)
+    assert await backfill.handle_backfill_request(node.archive, question)
 
 
 async def test_a_blocked_archive_takes_limited_memory(node: Archived, member: Member) -> None:
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
     await node.archive.flush()
-    node.archive._guard._max_waiting_bytes = 10_000
+    node.archive._guard._max_pending_bytes = 10_000
     with failing_commits(node, apsw.BusyError()):
         node.run(Purge(b"secret"))
         for _ in range(50):
             node.run(Put(b"k", bytes(1000)))
             await node.archive.flush()
-        assert node.archive._guard._unwritten is not None
-        assert len(node.archive._guard._unwritten.notes) < 20
+        assert node.archive._guard._pending_batch is not None
+        assert len(node.archive._guard._pending_batch.events) < 20
     await node.archive.flush()
     assert b"hunter2" not in node.file.path.read_bytes()
     assert "couldn't write its archive" in warnings(node)["n1/history_missing"]
@@ -252,7 +253,7 @@ async def test_a_file_that_cannot_shrink_only_goes_if_the_log_waits(
     monkeypatch.setattr(node.archive, "_is_log_waiting", lambda: is_log_waiting)
     node.archive.free_disk_bytes = 0
     with failing_commits(node, apsw.FullError()):
-        task = asyncio.create_task(node.archive.remove_for_ever())
+        task = asyncio.create_task(node.archive.run_prune_loop())
         await advance(1500)
         task.cancel()
         assert node.file.path.exists() != is_log_waiting
@@ -271,7 +272,7 @@ async def test_a_blockage_is_logged_once_although_small_writes_succeed(node: Arc
     with capture_logs() as logs:
         for _ in range(30):
             with failing_commits(node, apsw.FullError()), pytest.raises(TimedOut):
-                await node.archive.make_room()
+                await node.archive.prune()
             await node.archive.flush()
             await advance(1000)
         assert [each["event"] for each in logs] == ["The archive is blocked, retrying"]
@@ -344,8 +345,8 @@ async def test_space_that_is_freed_while_changes_are_removed_is_room(
     short = member()
     await short.archive.flush()
     short.archive.free_disk_bytes = 0
-    free_the_disk_during(short, "thin", monkeypatch)
-    await short.archive.make_room()
+    free_the_disk_during(short, "trim_hot_keys", monkeypatch)
+    await short.archive.prune()
     assert list(warnings(short)) == ["n1/history_cut_short"]
     task = fetching(short, node)
     await advance(1000)
@@ -391,11 +392,11 @@ async def test_what_does_not_fit_is_not_fetched_again_and_again(node: Archived, 
 
     async def ask(_: NodeId, question: bytes) -> bytes:
         questions.append(question)
-        return await backfill.answer(node.archive, question) or b""
+        return await backfill.handle_backfill_request(node.archive, question) or b""
 
     await small.archive.flush()
-    await small.archive.make_room()
-    task = asyncio.create_task(backfill.backfill(small.archive, lambda: [NodeId("0")], ask))
+    await small.archive.prune()
+    task = asyncio.create_task(backfill.run_backfill_loop(small.archive, lambda: [NodeId("0")], ask))
     await advance(10_000)
     assert (questions, list(warnings(small))) == ([], ["n1/history_cut_short"])
     task.cancel()
@@ -436,7 +437,7 @@ async def test_a_new_member_does_not_take_expired_history_for_lost(node: Archive
     node.time_ms += 8 * DAY_MS
     node.trim()
     await node.archive.flush()
-    await node.archive.make_room()
+    await node.archive.prune()
     new = Archived(tmp_path / "new", restored(node.machine))
     new.wall_ms, new.time_ms = node.wall_ms, node.time_ms
     await new.archive.flush()
@@ -452,7 +453,7 @@ async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) 
     await node.archive.close()
     node.file.path.write_bytes(b"no database" * 1000)
     with pytest.raises(RevisionCompacted):
-        await node.archive.former(b"k", None, 1, 9)
+        await node.archive.read_range_at(b"k", None, 1, 9)
     await node.archive.flush()
     assert "damaged" in warnings(node)["n1/history_missing"]
     task = fetching(node)
@@ -464,8 +465,8 @@ async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) 
     await again.archive.flush()
     assert "damaged" in warnings(again)["history_lost"]
     # Release 0.1.0 reads the first row, and accepts exactly these fields.
-    first = again.file._first_value("SELECT json FROM state")
-    assert (len(msgspec.json.decode(first, type=State)), again.file.state.version) == (8, 4)
+    first = again.file._fetch_value("SELECT json FROM state")
+    assert (len(msgspec.json.decode(first, type=ArchiveState)), again.file.state.version) == (8, 4)
     again.wall_ms += 8 * DAY_MS
     assert warnings(again) == {}
     again.file.close()
@@ -594,13 +595,13 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     purged = purge_and_overwrite(node)
     whole, thinned = member(), member()
     await shortage(thinned, 0.6)
-    ((_, end, _),) = thinned.file._gaps("revision > ?", 0)
+    ((_, end, _),) = thinned.file._query_gaps("revision > ?", 0)
     # In release 0.1.0, a gap stays purged when it gets longer.
-    thinned.file._all_rows("UPDATE gaps SET is_purged = 1")
+    thinned.file._fetch_all("UPDATE gaps SET is_purged = 1")
     await node.archive.flush()
-    with node.file._changing():
-        node.file._remove_until(end - 1, node.wall_ms)
-        node.file._note_loss(Cause.SPACE, node.wall_ms)
+    with node.file._transaction():
+        node.file._delete_changes_until(end - 1, node.wall_ms)
+        node.file._record_loss(LossCause.SPACE, node.wall_ms)
     task = fetching(node, thinned, whole)
     await advance(3000)
     task.cancel()
@@ -618,7 +619,7 @@ async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> N
     node.trim()
     await node.archive.flush()
     thread.pause()
-    writing = asyncio.create_task(node.archive.write_for_ever())
+    writing = asyncio.create_task(node.archive.run_flush_loop())
     reading = asyncio.create_task(node.values(1))
     with capture_logs() as logs:
         await advance(29_000)
@@ -645,13 +646,13 @@ async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> N
 
 async def test_writes_and_long_statements_show_progress(node: Archived) -> None:
     await node.archive.flush()
-    steps = node.file.steps
+    steps = node.file.progress_count
     node.run(*[Put(b"k", b"v")] * 2_000)
     await node.archive.flush()
-    assert node.file.steps >= steps + 10
-    steps = node.file.steps
-    assert node.file._first_value("SELECT count(*) FROM changes, changes") == 4_000_000
-    assert node.file.steps > steps + 1
+    assert node.file.progress_count >= steps + 10
+    steps = node.file.progress_count
+    assert node.file._fetch_value("SELECT count(*) FROM changes, changes") == 4_000_000
+    assert node.file.progress_count > steps + 1
 
 
 async def test_a_nearly_full_archive_does_not_take_purged_changes_for_missing(
@@ -669,7 +670,7 @@ async def test_a_nearly_full_archive_does_not_take_purged_changes_for_missing(
     task = fetching(full, node)
     await advance(1000)
     task.cancel()
-    assert not full.archive.has_room
+    assert not full.archive.has_capacity
     assert (contents(full), warnings(full)) == (contents(node), {})
 
 

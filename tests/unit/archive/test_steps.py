@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.archive import file
 from raftkv.archive.file import ArchiveFile
-from raftkv.archive.records import Changed
+from raftkv.archive.records import ChangeEvent
 from raftkv.state_machine.commands.operations import Put
 from tests.support.archive.archived import NEVER, START_MS, Archived
 
@@ -26,7 +26,7 @@ def archive(tmp_path: Path) -> Iterator[ArchiveFile]:
 def write(archive: ArchiveFile, count: int, row_bytes: int = 50) -> None:
     """Add changes of the key ``k``, whose times are their revisions."""
     after, row = archive.state.span.until, bytes(row_bytes)
-    notes = [Changed([(at, b"k", row, row)], at, at, "") for at in range(after + 1, after + count + 1)]
+    notes = [ChangeEvent([(at, b"k", row, row)], at, at, "") for at in range(after + 1, after + count + 1)]
     archive.write(notes, after + count)
 
 
@@ -38,22 +38,22 @@ def test_a_statement_inserts_few_rows_and_bytes(
 
     def trace(_: Any, query: str, values: Any) -> bool:
         if "INTO changes" in query:
-            inserted.append(len(values) // file._WIDTH)
+            inserted.append(len(values) // file._COLUMN_COUNT)
         return True
 
-    archive._sql.exec_trace = trace
+    archive._db.exec_trace = trace
     write(archive, count, row_bytes)
     assert inserted == rows
-    assert archive._first_value("SELECT count(*) FROM changes") == count
+    assert archive._fetch_value("SELECT count(*) FROM changes") == count
 
 
 def test_new_pages_do_not_pass_through_the_journal(archive: ArchiveFile) -> None:
     def other_bytes() -> int:
         return sum(each.stat().st_size for each in archive.path.parent.iterdir() if each != archive.path)
 
-    with archive._changing():
+    with archive._transaction():
         write(archive, 200, 2000)
-        archive._sql.cache_flush()
+        archive._db.cache_flush()
         assert 0 < other_bytes() < 50_000
     assert other_bytes() == 0
 
@@ -66,12 +66,12 @@ def test_changes_are_removed_without_returning_each(archive: ArchiveFile) -> Non
         return row
 
     write(archive, 300, 2000)
-    archive._sql.row_trace = trace
-    assert archive.expire(101)
-    assert not archive.expire(101)
+    archive._db.row_trace = trace
+    assert archive.expire_changes(101)
+    assert not archive.expire_changes(101)
     assert archive.state.span.after == 100
-    assert archive.thin([(b"k", 100)], NEVER) == {b"k": 100}
-    assert archive.state.cut_cluster_ms == 200
+    assert archive.trim_hot_keys([(b"k", 100)], NEVER) == {b"k": 100}
+    assert archive.state.evicted_cluster_ms == 200
     assert len(returned) < 20
 
 
@@ -81,11 +81,11 @@ def test_a_step_removes_few_rows_and_bytes(
 ) -> None:
     monkeypatch.setattr(file, limit, value)
     write(archive, 30)
-    assert archive.expire(NEVER)
+    assert archive.expire_changes(NEVER)
     assert archive.state.span.after == 4
-    assert archive.thin([(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
-    assert archive.give_way([b"k"], NEVER)
-    assert archive._first_value("SELECT min(revision) FROM changes") == 13
+    assert archive.trim_hot_keys([(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
+    assert archive.evict_low_priority([b"k"], NEVER)
+    assert archive._fetch_value("SELECT min(revision) FROM changes") == 13
 
 
 @pytest.mark.parametrize("turn", [0.25, 0.75])
@@ -95,7 +95,7 @@ async def test_a_node_writes_once_a_second_in_its_turn(
     loop, node = asyncio.get_running_loop(), Archived(tmp_path / "archive")
     began_s, written_s = loop.time(), []
     monkeypatch.setattr(node.machine, "wall_clock", lambda: START_MS + int((loop.time() - began_s) * 1000))
-    writing = asyncio.create_task(node.archive.write_for_ever(lambda: turn))
+    writing = asyncio.create_task(node.archive.run_flush_loop(lambda: turn))
     await asyncio.sleep(0.01)
     for _ in range(3):
         revision = node.run(Put(b"k", b"v"))

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import raftkv
 from raftkv.client.http.tls import TlsContextLoader, TlsSettings
-from raftkv.transport.tls.certificates import load
+from raftkv.transport.tls.certificates import load_tls_contexts
 from tests.support.certificates import files_of, node_files
 
 
 def test_no_context_has_the_defaults_of_this_python() -> None:
     """They differ between versions, so a test with real connections would only fail on some."""
-    contexts = load(files_of(node_files()))
+    contexts = load_tls_contexts(files_of(node_files()))
     of_clients = [TlsContextLoader(TlsSettings(ca)).get_context() for ca in ("", str(node_files().ca))]
     for context in (contexts.clients, contexts.grpc, contexts.peers, contexts.outgoing, *of_clients):
         assert context.verify_flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.transport.tls.certificates import TlsFiles, load
+from raftkv.transport.tls.certificates import TlsFiles, load_tls_contexts
 
 
 def cert(*arguments: str) -> tuple[int, str]:
@@ -27,14 +27,14 @@ def test_each_host_gets_what_its_node_needs(tmp_path: Path) -> None:
     assert code == 0, output
     assert [str(certs / name) in output for name in ("10.0.0.2", "alice", "ca.crt")] == [True] * 3
     for host in ("kv1.example.com", "n7.kv.svc", "10.0.0.1", "localhost", "127.0.0.1"):
-        load(files(certs / "kv1.example.com"), host)
-    load(files(certs / "10.0.0.2"), "10.0.0.2")
+        load_tls_contexts(files(certs / "kv1.example.com"), host)
+    load_tls_contexts(files(certs / "10.0.0.2"), "10.0.0.2")
     secrets = [certs / "ca.key", certs / "alice" / "tls.key", certs / "10.0.0.2" / "tls.key"]
     assert [path.stat().st_mode & 0o777 for path in secrets] == [0o600] * 3
     authority = (certs / "ca.crt").read_bytes()
     assert cert(str(certs), "10.0.0.3")[0] == 0  # later, by the same CA
     assert (certs / "10.0.0.3" / "ca.crt").read_bytes() == authority
-    load(files(certs / "10.0.0.3"), "10.0.0.3")
+    load_tls_contexts(files(certs / "10.0.0.3"), "10.0.0.3")
 
 
 def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

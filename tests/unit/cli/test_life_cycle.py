@@ -16,7 +16,7 @@ from click.testing import Result
 
 from raftkv import Client, Job, Queue, RunRecord
 from raftkv.cli.coordination.child import child
-from raftkv.client.runtime.releasing import RELEASE_S
+from raftkv.client.runtime.release_timeout import RELEASE_TIMEOUT_S
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, Unauthenticated
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import LEADER_STATUS
@@ -133,7 +133,7 @@ def test_a_stop_ends_in_time_during_an_outage(node: RestNode, children: FakeChil
 
     children.program, children.ignores_sigterm = program, True
     supervise(node, name)
-    assert time.monotonic() - stopped[0] < 1 + RELEASE_S + 0.5
+    assert time.monotonic() - stopped[0] < 1 + RELEASE_TIMEOUT_S + 0.5
 
 
 def test_a_service_leaves_the_list_when_its_stop_begins(node: RestNode, children: FakeChildren) -> None:

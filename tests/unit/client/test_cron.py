@@ -16,7 +16,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.client.recipes.cron import Cron
+from raftkv.client.recipes.cron import CronExpression
 
 MINUTE = timedelta(minutes=1)
 WINDOW_S = 3 * 3600  # on each side of a change
@@ -130,12 +130,16 @@ def check(zone: ZoneInfo, change: int) -> None:
                 for second in times.seconds
             }
         )
-        cron, end = Cron(expression, zone.key), change + WINDOW_S
+        cron, end = CronExpression(expression, zone.key), change + WINDOW_S
         for start in {change - WINDOW_S, change - 1000, change - 0.5, change, change + 1000, *due}:
             expected = [*due, end][bisect_right(due, start)]
-            assert min(cron.after(start), end) == expected, (expression, zone.key, cron.local(start))
+            assert min(cron.next_due_after(start), end) == expected, (
+                expression,
+                zone.key,
+                cron.to_local_time(start),
+            )
         if due:
-            assert cron.last(due[0], end - 1) == due[-1], (expression, zone.key)
+            assert cron.find_last_due(due[0], end - 1) == due[-1], (expression, zone.key)
 
 
 @pytest.mark.parametrize(
@@ -187,12 +191,12 @@ def field_of(values: range) -> st.SearchStrategy[str]:
 def test_a_second_of_zero_changes_nothing(
     name: str, year: int, minute: str, hour: str, offset_s: int
 ) -> None:
-    five, six = (Cron(f"{second}{minute} {hour} * * *", name) for second in ("", "0 "))
+    five, six = (CronExpression(f"{second}{minute} {hour} * * *", name) for second in ("", "0 "))
     for change in changes(ZoneInfo(name), range(year, year + 1)):
         instant: float = change + offset_s
         for _ in range(3):
-            assert six.after(instant) == five.after(instant)
-            instant = five.after(instant)
+            assert six.next_due_after(instant) == five.next_due_after(instant)
+            instant = five.next_due_after(instant)
 
 
 @pytest.mark.parametrize(
@@ -205,14 +209,16 @@ def test_a_second_of_zero_changes_nothing(
 )
 def test_a_schedule_goes_on_from_the_last_run_of_a_worker_of_0_1_0(last: str, following: str) -> None:
     """Such a worker takes six fields for an interval. It starts anew if the stored expression differs."""
-    cron = Cron("0 30 2 * * *", "Europe/Berlin")
+    cron = CronExpression("0 30 2 * * *", "Europe/Berlin")
     assert cron.expression == "0 30 2 * * *"
     assert (
-        cron.local(cron.after(datetime.fromisoformat(last).timestamp())).isoformat("T", "minutes")
+        cron.to_local_time(cron.next_due_after(datetime.fromisoformat(last).timestamp())).isoformat(
+            "T", "minutes"
+        )
         == following
     )
 
 
 def test_an_interval_that_the_clocks_always_skip_is_never_due() -> None:
     with pytest.raises(ValueError, match="is never due"):
-        Cron("*/30 2 * 3 0L", "Europe/Berlin").after(1_700_000_000)
+        CronExpression("*/30 2 * 3 0L", "Europe/Berlin").next_due_after(1_700_000_000)

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, PermissionDenied, Put, RaftkvError
-from raftkv.client.recipes.life_cycle import GRACE_S
+from raftkv.client.recipes.lifecycle import DEFAULT_GRACE_S
 from raftkv.client.retry_state import compute_backoff_s
-from raftkv.client.runtime.releasing import RELEASE_S
+from raftkv.client.runtime.release_timeout import RELEASE_TIMEOUT_S
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
 from tests.support.client.growth import size_of_clients
@@ -229,8 +229,8 @@ def signal_handlers() -> Iterator[dict[int, Any]]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("signal.signal", handlers.__setitem__)
         patch.setattr("signal.getsignal", handlers.get)
-        patch.setattr("raftkv.client.runtime.sigterm._terminate", lambda: None)
-        patch.setattr("raftkv.client.runtime.event_loop.EventLoopRuntime.gets_signals", lambda _: True)
+        patch.setattr("raftkv.client.runtime.sigterm._raise_sigterm", lambda: None)
+        patch.setattr("raftkv.client.runtime.event_loop.EventLoopRuntime.can_handle_signals", lambda _: True)
         yield handlers
 
 
@@ -274,7 +274,7 @@ async def test_a_barrier_leaves_sigterm_alone(client: AsyncClient, monkeypatch: 
         async with client.barrier("b", 2) as barrier:
             await barrier.wait()
 
-    monkeypatch.delattr("raftkv.client.recipes.life_cycle.stopping_on_sigterm")
+    monkeypatch.delattr("raftkv.client.recipes.lifecycle.stop_on_sigterm")
     await asyncio.gather(party(), party())
 
 
@@ -401,7 +401,7 @@ async def test_a_stop_ends_in_time_during_an_outage(
     kind: Kind, loop: MemoryLoop, node: RestNode, monkeypatch: pytest.MonkeyPatch, work_s: float
 ) -> None:
     monkeypatch.setitem(globals(), "TTL_S", 60)
-    grace_s, options = (2, {"grace": 2}) if kind.has_grace else (GRACE_S, {})
+    grace_s, options = (2, {"grace": 2}) if kind.has_grace else (DEFAULT_GRACE_S, {})
     behave = takes(work_s if kind.calls_function else min(work_s, grace_s))
     with suppress(RaftkvError):
         async with running(kind, node, behave, **options) as process:
@@ -411,7 +411,7 @@ async def test_a_stop_ends_in_time_during_an_outage(
             process.client.stop()
             await asyncio.wait([process.task])
     loop.sockets.reconnect(str(node.port))
-    assert now() - stopped < (grace_s if work_s else 0) + RELEASE_S + 0.1
+    assert now() - stopped < (grace_s if work_s else 0) + RELEASE_TIMEOUT_S + 0.1
 
     # Only a loop's own "async with job" reports that its acknowledgement has failed.
     assert kind.run is queue_loop or process.task.exception() is None

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv import AsyncClient, AsyncJob, Increment, NotANumber, Put, QuotaExceeded
 from raftkv.api.rest import queues as routes
-from raftkv.client.recipes.queues.worker_lease import worker_name
+from raftkv.client.recipes.queues.worker_lease import get_worker_name
 from raftkv.errors import BadRequest
 from tests.support.api.node import RestNode
 
@@ -24,7 +24,7 @@ async def test_a_job_keeps_its_last_failure(client: AsyncClient, max_attempts: i
     await queue.put("secret", id="a")
     await queue.work(charge, until_empty=True)
     job = await queue.job("a")
-    assert (job.state, job.error, job.worker) == (state, "KeyError(6)", worker_name())
+    assert (job.state, job.error, job.worker) == (state, "KeyError(6)", get_worker_name())
     assert job.traceback.splitlines()[1].endswith("in charge")
     assert "secret" not in job.traceback
 
@@ -110,7 +110,7 @@ async def test_a_running_job_names_its_worker_without_a_further_write(
     await queue.put("", id="a")
     revision = node.store.revision
     async with await queue.get():
-        assert ((await queue.job("a")).worker, node.store.revision) == (worker_name(), revision + 1)
+        assert ((await queue.job("a")).worker, node.store.revision) == (get_worker_name(), revision + 1)
 
 
 @pytest.mark.parametrize("end", ["ack", "give_up", "cancel", "clear"])

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import AsyncClient, LockLost, Outcome, RaftkvError
 from raftkv.client.http.idempotency import MAX_RETRY_S
-from raftkv.client.runtime.suspends import CHECK_S
+from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S
 from tests.support.client.stub import HANGS, LOST, Answer, Stub
 
 TTL_S = 60
@@ -23,7 +23,7 @@ async def test_a_lock_is_lost_at_once(client: AsyncClient, clock: SimpleNamespac
             clock.suspended_s += TTL_S
             assert lock.lost
             assert lock.valid_until < clock.monotonic()
-            await asyncio.sleep(2 * CHECK_S)
+            await asyncio.sleep(2 * SUSPEND_CHECK_INTERVAL_S)
             pytest.fail("The block wasn't cancelled")
 
     with pytest.raises(LockLost):
@@ -57,7 +57,7 @@ async def test_a_renewal_without_an_answer_is_given_up(clock: SimpleNamespace) -
         await lease.start()
         await asyncio.sleep(TTL_S / 3 + 1)
         clock.suspended_s += TTL_S
-        assert await lease.wait_lost(2 * CHECK_S)
+        assert await lease.wait_lost(2 * SUSPEND_CHECK_INTERVAL_S)
 
 
 async def test_an_old_spare_lease_is_not_used(client: AsyncClient, clock: SimpleNamespace) -> None:
@@ -81,7 +81,7 @@ async def test_a_job_is_lost_at_once(client: AsyncClient, clock: SimpleNamespace
 async def test_partitions_are_reported_as_lost(client: AsyncClient, clock: SimpleNamespace) -> None:
     async with client.partitions("name", 1, ttl=TTL_S) as partitions:
         assert await partitions.round()
-        changing = asyncio.ensure_future(partitions.changed(2 * CHECK_S + 1))
+        changing = asyncio.ensure_future(partitions.changed(2 * SUSPEND_CHECK_INTERVAL_S + 1))
         await asyncio.sleep(0.5)
         clock.suspended_s += TTL_S
         assert not partitions.owned
@@ -89,7 +89,7 @@ async def test_partitions_are_reported_as_lost(client: AsyncClient, clock: Simpl
         change = await changing
         assert change is not None
         assert change.lost == {0}
-        assert clock.monotonic() - began_s <= CHECK_S
+        assert clock.monotonic() - began_s <= SUSPEND_CHECK_INTERVAL_S
 
 
 async def test_a_view_is_current_again_once_it_hears_from_a_node(

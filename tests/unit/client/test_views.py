@@ -38,7 +38,7 @@ async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited(
         view = client.view("")
         view.on_change(note)
         followers = []
-        monkeypatch.setattr(view, "_follow", lambda: followers.append(True) or asyncio.Event().wait())
+        monkeypatch.setattr(view, "_follow_changes", lambda: followers.append(True) or asyncio.Event().wait())
         await asyncio.gather(view.start(), view.start())
         await until(lambda: bool(seen))
         await view.stop()

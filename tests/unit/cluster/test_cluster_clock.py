@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import AsyncClient, NodeStatus, NoQuorum, Run, Unreachable
-from raftkv.client.recipes.clock import REFRESH_S, ClusterClock
+from raftkv.client.recipes.clock import REFRESH_INTERVAL_S, ClusterClock
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.server.os_environment import OsEnvironment
 from tests.support.api.accounts import ROOT_TOKEN, bearer
@@ -105,12 +105,12 @@ async def test_schedule_stalled_by_clock_jump_is_late_until_it_resumes(
         scheduler = asyncio.create_task(client.schedule("tick", "*/5 * * * * *", runs.put))
         await runs.get()
         errors_s.clear()
-        await asyncio.sleep(3 * REFRESH_S)
+        await asyncio.sleep(3 * REFRESH_INTERVAL_S)
         reply = await cluster.request("GET", cluster.nodes[0], "/v1/schedules")
         (stalled,) = reply.body["schedules"]
 
         errors_s["n1"] = DAY_S
-        await asyncio.sleep(REFRESH_S + 1)
+        await asyncio.sleep(REFRESH_INTERVAL_S + 1)
         resumed = (await client.schedules())["tick"]
         scheduler.cancel()
         await asyncio.wait([scheduler])
@@ -154,7 +154,7 @@ async def test_the_clock_asks_seldom_and_counts_on_during_an_outage() -> None:
     clock, found = ClusterClock(EventLoopRuntime(), status), []
     with pytest.raises(NoQuorum):
         await clock.read()
-    for pause_s in (0, 1, REFRESH_S, 60):
+    for pause_s in (0, 1, REFRESH_INTERVAL_S, 60):
         await asyncio.sleep(pause_s)
         found.append(await clock.read())
     assert found == pytest.approx([1000, 1001, 5000, 5060])

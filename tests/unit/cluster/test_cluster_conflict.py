@@ -12,7 +12,7 @@ from raftkv import backup
 from raftkv.backup.recovery import recover
 from raftkv.storage.cluster_conflict import CONFLICT_NAME
 from raftkv.transport.hello import LINK_PATH, CloseCode
-from raftkv.transport.wire.reports import encode_hello
+from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.backup.files import content, sample
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.members import remove, start_new_node, until_voters

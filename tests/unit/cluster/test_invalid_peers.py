@@ -10,8 +10,8 @@ import aiohttp
 
 from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH
+from raftkv.transport.wire.control_frames import Hello, encode_hello
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
-from raftkv.transport.wire.reports import Hello, encode_hello
 from tests.support.cluster.harness import Cluster, Node, running
 
 UPGRADE = (

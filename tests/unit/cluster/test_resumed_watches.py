@@ -106,7 +106,7 @@ def test_all_members_send_the_same_events(
     with ExitStack() as stack:
         with monkeypatch.context() as patch:
             # Until the watches exist, the member gets neither history nor entries.
-            patch.setattr(backfill._Review, "run", AsyncMock(return_value=True))
+            patch.setattr(backfill._Backfiller, "run_once", AsyncMock(return_value=True))
             if fault in ("got a snapshot", "restarted"):
                 member.kill()
                 member.start()

@@ -15,8 +15,8 @@ from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import check_hello
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelopes
+from raftkv.transport.wire.control_frames import decode_hello, encode_hello, encode_status
 from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import decode_hello, encode_hello, encode_status
 from tests.support.fuzz.frames import frames
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples

@@ -10,18 +10,22 @@ from datetime import datetime
 import pytest
 
 from raftkv import LockHeld, Run
-from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.schedule import Missed
+from raftkv.client.recipes.cron import CronExpression
+from raftkv.client.recipes.schedule import MissedRunPolicy
 from raftkv.testing import Sim, simulate
 
 without_faults = simulate(replay="0:none")
 
 
 def instants(expression: str, after: str, count: int) -> list[str]:
-    cron, instant, found = Cron(expression, "Europe/Berlin"), datetime.fromisoformat(after).timestamp(), []
+    cron, instant, found = (
+        CronExpression(expression, "Europe/Berlin"),
+        datetime.fromisoformat(after).timestamp(),
+        [],
+    )
     for _ in range(count):
-        instant = cron.after(instant)
-        found.append(f"{cron.local(instant):%d %H:%M%z}")
+        instant = cron.next_due_after(instant)
+        found.append(f"{cron.to_local_time(instant):%d %H:%M%z}")
     return found
 
 
@@ -50,9 +54,9 @@ def test_an_interval_continues_in_the_repeated_hour() -> None:
 
 @pytest.mark.parametrize(("expression", "step_s"), [("* * * * *", 60), ("0 0 * * *", 86_400)])
 def test_the_last_instant_of_ten_years(expression: str, step_s: int) -> None:
-    cron, now = Cron(expression, "UTC"), 3650 * 86_400 + 7_000
-    assert cron.last(0, now) == now // step_s * step_s
-    assert cron.last(step_s, step_s + 1) == step_s
+    cron, now = CronExpression(expression, "UTC"), 3650 * 86_400 + 7_000
+    assert cron.find_last_due(0, now) == now // step_s * step_s
+    assert cron.find_last_due(step_s, step_s + 1) == step_s
 
 
 async def run_for(sim: Sim, duration_s: float, *, run_s: float = 0, **options: object) -> list[float]:
@@ -73,7 +77,7 @@ async def run_for(sim: Sim, duration_s: float, *, run_s: float = 0, **options: o
 
 async def until_due(offset_s: float) -> float:
     """Sleep until ``offset_s`` from an instant, and return that."""
-    due = Cron("*/2 * * * *", "Asia/Kathmandu").after(time.time() + 10)
+    due = CronExpression("*/2 * * * *", "Asia/Kathmandu").next_due_after(time.time() + 10)
     await asyncio.sleep(due + offset_s - time.time())
     return due
 
@@ -81,7 +85,7 @@ async def until_due(offset_s: float) -> float:
 @pytest.mark.parametrize(("missed", "offsets_s"), [("once", [120]), ("all", [0, 120]), ("skip", [])])
 @without_faults
 async def test_missed_instants(
-    sim: Sim, missed: Missed, offsets_s: list[int], caplog: pytest.LogCaptureFixture
+    sim: Sim, missed: MissedRunPolicy, offsets_s: list[int], caplog: pytest.LogCaptureFixture
 ) -> None:
     """A restart keeps the due time. APScheduler's ``replace_existing`` loses the missed run."""
     due = await until_due(-5)
@@ -110,7 +114,7 @@ async def test_runs_do_not_overlap(sim: Sim) -> None:
 
 
 def test_an_expression_can_have_a_name() -> None:
-    assert Cron("@daily", "UTC").after(1) == 86_400
+    assert CronExpression("@daily", "UTC").next_due_after(1) == 86_400
 
 
 @pytest.mark.parametrize(
@@ -138,7 +142,7 @@ async def test_one_of_two_replicas_runs_each_instant(sim: Sim) -> None:
 
 @pytest.mark.parametrize("missed", ["once", "all", "skip"])
 @without_faults
-async def test_a_schedule_is_late_until_a_scheduler_returns(sim: Sim, missed: Missed) -> None:
+async def test_a_schedule_is_late_until_a_scheduler_returns(sim: Sim, missed: MissedRunPolicy) -> None:
     async def listed() -> tuple[float, bool]:
         found = (await sim.client().schedules())["report"]
         return found.next_run.timestamp(), found.late

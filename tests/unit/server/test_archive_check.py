@@ -18,8 +18,8 @@ async def test_only_a_damaged_file_is_erased(tmp_path: Path, is_damaged: bool) -
         assert archive is not None
         await client.put("k", "v")
         await archive.flush()
-        archive._file._all_rows("UPDATE changes SET checksum = checksum + ?", is_damaged)
+        archive._file._fetch_all("UPDATE changes SET checksum = checksum + ?", is_damaged)
         with pytest.raises(TimedOut):
-            await archive._do(lambda: 1 / 0)
+            await archive._run_in_thread(lambda: 1 / 0)
         await asyncio.sleep(3)
-        assert (archive.failures, archive.is_blocked) == (is_damaged, False)
+        assert (archive.corruption_count, archive.is_blocked) == (is_damaged, False)

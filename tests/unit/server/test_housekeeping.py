@@ -34,7 +34,7 @@ def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> LeaderHo
         replica=SimpleNamespace(node=node),
         machine=table.machine,
         driver=table,
-        network=SimpleNamespace(views=lambda: peers),
+        network=SimpleNamespace(get_peer_views=lambda: peers),
     )
     return LeaderHousekeeper(core)
 

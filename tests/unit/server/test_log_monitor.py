@@ -67,7 +67,7 @@ def test_a_follower_believes_only_its_leader_in_this_term() -> None:
     cluster = Cluster()
     leader, (follower, other) = cluster.elect(), cluster.followers
     term, view = follower.replica.node.current_term, SimpleNamespace()
-    network = SimpleNamespace(views=lambda: [view])
+    network = SimpleNamespace(get_peer_views=lambda: [view])
     monitor = StuckLogMonitor(cast(Any, SimpleNamespace(replica=follower.replica, network=network)))
     for sender, of_term, is_stuck in ((leader, term, True), (leader, term - 1, False), (other, term, False)):
         view.node, view.status = sender.name, {"log_stuck": True, "term": of_term}

@@ -37,7 +37,7 @@ from tests.support.virtual_time import advance, after
 from tests.support.waiting import until
 
 MIB = 1 << 20
-NO_PEERS: Any = SimpleNamespace(views=list)
+NO_PEERS: Any = SimpleNamespace(get_peer_views=list)
 V2 = "30 20 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw"
 V1 = "40 36 0:36 {} /cg/memory rw - cgroup cgroup rw,memory"
 
@@ -117,7 +117,7 @@ def test_a_restored_store_shares_its_rows_with_the_history() -> None:
 
 
 def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor:
-    network: Any = SimpleNamespace(views=lambda: peers)
+    network: Any = SimpleNamespace(get_peer_views=lambda: peers)
     core = replace(node.core, network=network, memory_bytes=memory_bytes)
     monitor = MemoryMonitor(core, node.snapshots, LeaderHousekeeper(core))
     monitor.check()

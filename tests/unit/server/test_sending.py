@@ -15,7 +15,7 @@ import pytest
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, NodeId, Term, WriteMark
 from raftkv.server.snapshots.sending import SnapshotSender
-from raftkv.transport.snapshot_transfer import SnapshotNotAccepted
+from raftkv.transport.snapshot_transfer import SnapshotTransferError
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 from tests.support.server.in_memory import MemoryWorker
 from tests.support.server.lone import Lone, lone
@@ -53,7 +53,7 @@ class Wire:
                 await self.open.wait()
             if self.failures:
                 self.failures -= 1
-                raise SnapshotNotAccepted("broken")
+                raise SnapshotTransferError("broken")
             self.arrived.append((peer, offer, got))
             return "taken"
         finally:

@@ -77,7 +77,7 @@ async def test_a_long_write_is_waited_for_up_to_a_limit(
         async def write() -> None:
             for _ in range(write_s):
                 await asyncio.sleep(1)
-                archive._file.steps += not is_disk_slow
+                archive._file.progress_count += not is_disk_slow
             thread.resume()
 
         thread.pause()
@@ -103,5 +103,5 @@ async def test_a_stop_without_the_archive_loses_no_history(tmp_path: Path) -> No
         assert archive_of(node).is_blocked
         thread.resume()
         await asyncio.sleep(2)
-        changes, _ = await archive_of(node).changes(b"k", None, 0)
+        changes, _ = await archive_of(node).read_changes(b"k", None, 0)
     assert [each[0] for each in changes] == [revision - 1, revision, revision + 1]

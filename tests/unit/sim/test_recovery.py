@@ -39,6 +39,6 @@ def test_an_ailment_in_a_sharded_store_is_noticed(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.deep
 def test_a_small_archive_may_not_warn_without_a_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Archive, "_cut_short_ms", 1_000)
+    monkeypatch.setattr(Archive, "_evicted_change_age_ms", 1_000)
     plan = HistoryPlan(duration_ms=2_000.0, size=1, archives=(FOR_SETTINGS_BYTES,))
     assert "lacks space for its history" in str(report(HistoryRun(0, plan=plan)).failure)

@@ -129,7 +129,7 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
         with pytest.raises(PowerCut):
             initialize_log(files, DIRECTORY, identity, BEGINNING)
         files.crash(tear)
-        files.repair()
+        files.clear_faults()
         again = load_or_create_identity(files, DIRECTORY, N1)
         if again.cluster_id:
             members += 1
@@ -179,7 +179,7 @@ def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: Tear) ->
         with pytest.raises(PowerCut):
             change(files)
         files.crash(tear)
-        files.repair()
+        files.clear_faults()
         change(files)
         assert start(files)[0].cluster_id == CLUSTER_ID
 
@@ -195,7 +195,7 @@ def test_no_node_starts_from_half_a_restore(tear: Tear) -> None:
         with pytest.raises(PowerCut):
             restored(files, 30)
         files.crash(tear)
-        files.repair()
+        files.clear_faults()
         names = files.list_directory(DIRECTORY)
         if IDENTITY_NAME in names:
             assert load_or_create_identity(files, DIRECTORY, N1).starting_data is not None

@@ -36,7 +36,7 @@ class Relay:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
-        there, back = await asyncio.open_connection(*self._node.network.listening)
+        there, back = await asyncio.open_connection(*self._node.network.listen_address)
         back.write(head)
         is_bulk = BULK_PATH.encode() in head
         if is_bulk:

@@ -13,8 +13,8 @@ import pytest
 
 from raftkv.base.certificate_names import get_common_name, is_node_certificate
 from raftkv.cli.admin.certificates import Issued, TrialCa
-from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load
-from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load_tls_contexts
+from raftkv.transport.tls.reloading import CertificateReloader
 from tests.support.certificates import DAY_S, HOST, Minimal, ca, files_of, install
 from tests.support.logs import capture_logs
 from tests.support.waiting import until
@@ -49,13 +49,13 @@ def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
 def test_what_is_wrong_is_found_at_the_start(tmp_path: Path) -> None:
     for case, (files, message) in broken_files(tmp_path).items():
         with pytest.raises(CertificateError, match=message) as found:
-            load(files, "kv2" if case == "another host" else "")
+            load_tls_contexts(files, "kv2" if case == "another host" else "")
         assert "\n" not in str(found.value)
 
 
 def test_host_names_are_always_verified() -> None:
     for host in ("", HOST):
-        assert load(files_of(ca().issue_node(["some"])), host).outgoing.check_hostname
+        assert load_tls_contexts(files_of(ca().issue_node(["some"])), host).outgoing.check_hostname
 
 
 def test_nodes_and_users_are_told_apart() -> None:
@@ -74,7 +74,7 @@ def replace(files: TlsFiles, issued: Issued) -> None:
 async def test_changed_files_are_loaded(tmp_path: Path) -> None:
     """Broken ones aren't, and the log says why."""
     files = files_of(TrialCa(tmp_path).issue_node([HOST], days=30))
-    found = Certificates(files, HOST)
+    found = CertificateReloader(files, HOST)
     first = found.current
     with capture_logs() as lines:
         following = asyncio.create_task(found.watch_files())
@@ -94,7 +94,7 @@ async def test_changed_files_are_loaded(tmp_path: Path) -> None:
 
 
 async def test_they_are_loaded_when_asked_for() -> None:
-    found = Certificates(files_of(ca().issue_node([HOST])), HOST)
+    found = CertificateReloader(files_of(ca().issue_node([HOST])), HOST)
     first = found.current
     following = asyncio.create_task(found.watch_files())
     found.request_reload()
@@ -115,7 +115,7 @@ async def test_they_are_loaded_when_asked_for() -> None:
 async def test_a_warning_comes_in_time(
     lifetime_days: float, left_days: float, event: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = Certificates(files_of(ca().issue_node(["old"], lifetime_days)), HOST)
+    found = CertificateReloader(files_of(ca().issue_node(["old"], lifetime_days)), HOST)
     now_s = found.current.expires_s - left_days * 86_400
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", SimpleNamespace(time=lambda: now_s))
     with capture_logs() as lines:
@@ -136,7 +136,7 @@ async def test_the_expiry_is_the_earliest_in_the_chain(
         issuer = made[name] = Minimal(name, issuer, (-90 * DAY_S, DAY_S if name == first else 90 * DAY_S))
     root, issuing, node = made.values()
     chain, cas = ([node], [root, issuing]) if is_issuer_trusted else ([node, issuing], [root])
-    found = Certificates(install(tmp_path, chain, cas), HOST)
+    found = CertificateReloader(install(tmp_path, chain, cas), HOST)
     assert found.current.expires_s == made[first].expires_s
     with capture_logs() as lines:
         await found.reload_if_changed()
@@ -150,7 +150,10 @@ def test_only_the_ca_that_signed_it_counts(tmp_path: Path) -> None:
     old, new = Minimal("ca", None, (-DAY_S, DAY_S)), Minimal("ca", None, (-DAY_S, 9 * DAY_S))
     for signer in (old, new):
         for cas in ([old, new], [new, old]):
-            assert load(install(tmp_path, [Minimal("node", signer)], cas)).expires_s == signer.expires_s
+            assert (
+                load_tls_contexts(install(tmp_path, [Minimal("node", signer)], cas)).expires_s
+                == signer.expires_s
+            )
 
 
 @pytest.mark.parametrize("order", list(permutations(["certificate", "key", "ca"])), ids="-".join)
@@ -159,7 +162,7 @@ async def test_files_are_replaced_in_any_order(tmp_path: Path, order: tuple[str,
     old_ca, new_ca = Minimal("old ca"), Minimal("new ca")
     new = Minimal("node", new_ca, (-DAY_S, 50 * DAY_S))
     files = install(tmp_path, [Minimal("node", old_ca)], [old_ca])
-    found = Certificates(files, HOST)
+    found = CertificateReloader(files, HOST)
     first = found.current
     for name in order:
         whole = {"certificate": new.pem, "key": new.key, "ca": new_ca.pem}[name]
@@ -178,7 +181,7 @@ async def test_a_fresh_certificate_waits_for_clocks_that_are_behind(
     """Unless the old one is about to expire."""
     authority, clock = Minimal("ca"), SimpleNamespace(time=lambda: now_s)
     old, new = Minimal("node", authority, (-DAY_S, DAY_S)), Minimal("node", authority, (0, 50 * DAY_S))
-    found = Certificates(install(tmp_path, [old], [authority]), HOST)
+    found = CertificateReloader(install(tmp_path, [old], [authority]), HOST)
     now_s = new.expires_s - 50 * DAY_S + 1
     chain = (found.current.chain[0]._replace(expires_s=now_s + left_s),)
     found.current = dataclasses.replace(found.current, chain=chain)

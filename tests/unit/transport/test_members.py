@@ -11,8 +11,8 @@ import pytest
 from raftkv.consensus.types import NodeId, Run
 from raftkv.transport.hello import CloseCode
 from raftkv.transport.link import OutgoingLink
-from raftkv.transport.peers import MAX_GUESTS
-from raftkv.transport.wire.reports import encode_hello
+from raftkv.transport.peers import MAX_NON_MEMBERS
+from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import (
     NOWHERE,
@@ -31,7 +31,7 @@ N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 
 
 def names(node: Node) -> list[str]:
-    return [view.node for view in node.network.views()]
+    return [view.node for view in node.network.get_peer_views()]
 
 
 async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
@@ -44,12 +44,12 @@ async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
         assert (names(one), names(two)) == ([N2], [N1])
         one.network.send([envelope("n1", "n2", 7)])
         await until(lambda: two.rounds == [7])
-        await until(lambda: two.network.views()[0].status == {"of": "n1"})
+        await until(lambda: two.network.get_peer_views()[0].status == {"of": "n1"})
 
 
 async def test_peers_may_be_set_before_the_start() -> None:
     one, two = Node("n1", {}), listening("n2", {"n1": NOWHERE})
-    one.network.set_peers({N2: two.network._register.own.peer_address})
+    one.network.set_peers({N2: two.network._registry.local_hello.peer_address})
     async with running(two), running(one):
         await until(lambda: ("n2", "out", True) in one.changes)
 
@@ -62,7 +62,7 @@ async def test_a_removed_peer_s_links_end_and_its_messages_are_dropped() -> None
         one.set_peers()
         await until(lambda: ("n1", "in", False) in two.changes)
         assert one.changes == [("n2", "out", True), ("n2", "out", False)]
-        assert (names(one), one.network.dropped_messages(), one.lost) == ([], {}, [])
+        assert (names(one), one.network.count_dropped_messages(), one.lost) == ([], {}, [])
         one.network.send([envelope("n1", "n2", 1)])  # the core may still send to it
         one.set_peers(two)
         await until(lambda: one.changes[2:] == [("n2", "out", True)])
@@ -76,7 +76,7 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
     async with running(two), running(one):
         one.network.set_peers({N2: NOWHERE})
         link = one.network._links[N2]
-        await until(lambda: link._failures)
+        await until(lambda: link._last_failures)
         link.reconnect_now()
         one.set_peers()
         assert link._task is not None
@@ -97,7 +97,7 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
             assert link._task is not None
             await until(link._task.done)
         assert (one.changes, mistakes) == ([], [])
-        assert N2 not in one.network._register
+        assert N2 not in one.network._registry
 
 
 async def test_one_that_is_no_peer_any_more_is_answered_while_it_has_a_link() -> None:
@@ -144,11 +144,11 @@ async def test_strangers_are_so_many_at_most_and_must_say_where_they_are() -> No
         async with raw_link(one) as socket:
             await socket.send_bytes(encode_hello(hello("n99")))
             assert (await close_of(socket))[0] == CloseCode.UNKNOWN_NODE
-        links = [raw_link(one) for _ in range(MAX_GUESTS + 1)]
+        links = [raw_link(one) for _ in range(MAX_NON_MEMBERS + 1)]
         sockets = [await link.__aenter__() for link in links]
         for number, each in enumerate(sockets[:-1]):
             await greeted(each, node=f"x{number}", peer_address=NOWHERE)
-        await until(lambda: len(one.network._links) == 1 + MAX_GUESTS)
+        await until(lambda: len(one.network._links) == 1 + MAX_NON_MEMBERS)
         await sockets[-1].send_bytes(encode_hello(hello("x99", peer_address=NOWHERE)))
         assert (await close_of(sockets[-1]))[0] == CloseCode.UNKNOWN_NODE
         async with raw_link(one) as peer:  # for a peer there is always room
@@ -165,10 +165,10 @@ async def test_a_peer_whose_address_changed_is_found_there() -> None:
         one.set_peers(two)
         two.set_peers(one)
         await until(lambda: one.connected() and two.connected())
-        assert one.network.views()[0].address == two.address
+        assert one.network.get_peer_views()[0].address == two.address
         one.network.set_peers({N2: NOWHERE})
         assert one.connected()  # a link that is up stays
-        assert one.network.views()[0].address == NOWHERE
+        assert one.network.get_peer_views()[0].address == NOWHERE
 
 
 async def test_a_peer_that_has_moved_is_found_where_it_says() -> None:
@@ -178,7 +178,7 @@ async def test_a_peer_that_has_moved_is_found_where_it_says() -> None:
         two.network.set_peers({N1: one.address}, own_address=NOWHERE)
         one.network.set_peers({N2: NOWHERE})
         await until(lambda: one.connected() and two.connected())
-        assert one.network.views()[0].address == NOWHERE  # the list is the list until it is changed
+        assert one.network.get_peer_views()[0].address == NOWHERE  # the list is the list until it is changed
 
 
 async def test_a_peer_that_has_not_moved_is_looked_for_where_the_list_has_it() -> None:
@@ -188,12 +188,12 @@ async def test_a_peer_that_has_not_moved_is_looked_for_where_the_list_has_it() -
         one.network.set_peers({N2: NOWHERE})
         two.network.set_peers({N1: one.address}, own_address=two.address)
         await until(lambda: ("n2", "in", True) in one.changes)
-        assert one.network._register.addresses(N2) == (NOWHERE,)
+        assert one.network._registry.get_addresses(N2) == (NOWHERE,)
 
 
 async def test_it_looks_first_where_it_was_told_to() -> None:
     two = listening("n2", {"n1": NOWHERE})
-    one = Node("n1", {"n2": NOWHERE}, hints={"n2": two.network._register.own.peer_address})
+    one = Node("n1", {"n2": NOWHERE}, hints={"n2": two.network._registry.local_hello.peer_address})
     async with running(two), running(one):
         await until(lambda: ("n2", "out", True) in one.changes)
 
@@ -235,40 +235,40 @@ async def test_only_the_registered_data_directory_is_let_in(
 ) -> None:
     """Also where the process that knew it has ended: it is in the log."""
     one = Node("n1", {"n2": NOWHERE})
-    one.network.set_peers({N2: NOWHERE}, runs={N2: REGISTERED})
+    one.network.set_peers({N2: NOWHERE}, incarnations={N2: REGISTERED})
     async with running(one):
         assert await says(one, **fields) == (CloseCode.WRONG_DATA if is_rejected else None)
 
 
 async def test_a_later_start_is_known_from_its_link_before_it_is_registered() -> None:
     one = Node("n1", {"n2": NOWHERE})
-    one.network.set_peers({N2: NOWHERE}, runs={N2: Run("d1", 5, "e")})
+    one.network.set_peers({N2: NOWHERE}, incarnations={N2: Run("d1", 5, "e")})
     async with running(one):
         assert await says(one, **DISK) is None
         await until(lambda: one.lost == [N2])
         assert await says(one, directory="d1", incarnation=6, runs={6: "f"}) is CloseCode.WRONG_DATA
         assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is CloseCode.WRONG_DATA
         # The log says that the other of two copies is the member.
-        one.network.set_peers({N2: NOWHERE}, runs={N2: Run("d1", 7, "other")})
+        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Run("d1", 7, "other")})
         assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is None
 
 
 async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place() -> None:
     """A copy that was taken while the member ran counts one start more, and may be gone again soon."""
     one = Node("n1", {"n2": NOWHERE})
-    one.network.set_peers({N2: NOWHERE}, runs={N2: REGISTERED})
+    one.network.set_peers({N2: NOWHERE}, incarnations={N2: REGISTERED})
     copy = {"directory": "d1", "incarnation": 8, "runs": {7: "g", 8: "copy"}}
     async with running(one):
         assert await says(one, **DISK) is None
         assert await says(one, **copy) is None, "as after a restart"
-        await until(lambda: one.network._register.known(N2).heard == Run("d1", 8, "copy"))
+        await until(lambda: one.network._registry.get_known_peer(N2).last_incarnation == Run("d1", 8, "copy"))
         assert await says(one, **DISK) is None, "it lives"
-        await until(lambda: one.network._register.known(N2).heard == REGISTERED)
+        await until(lambda: one.network._registry.get_known_peer(N2).last_incarnation == REGISTERED)
         assert await says(one, **copy) is CloseCode.WRONG_DATA
         again = {"directory": "d1", "incarnation": 9, "runs": {7: "g", 8: "copy", 9: "i"}}
         assert await says(one, **again) is CloseCode.WRONG_DATA
         assert await says(one, directory="d1", incarnation=8, runs={7: "g", 8: "h"}) is None
-        one.network.set_peers({N2: NOWHERE}, runs={N2: Run("d1", 8, "copy")})
+        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Run("d1", 8, "copy")})
         assert await says(one, **copy) is None, "the log decides"
 
 
@@ -290,22 +290,22 @@ async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
         one.set_peers(two)
         two.set_peers(one)
         await until(lambda: one.connected() and two.connected())
-        one.network.set_peers({N2: two.address}, runs={N2: REGISTERED})
-        await until(lambda: N1 in two.network.rejections())
-        code, reason = two.network.rejections()[N1]
+        one.network.set_peers({N2: two.address}, incarnations={N2: REGISTERED})
+        await until(lambda: N1 in two.network.get_rejections())
+        code, reason = two.network.get_rejections()[N1]
         assert code is CloseCode.WRONG_DATA
         assert "started from a copy" in reason
-        one.network.set_peers({N2: two.address}, runs={N2: Run("d1", 7, "x")})
-        await until(lambda: not two.network.rejections())
+        one.network.set_peers({N2: two.address}, incarnations={N2: Run("d1", 7, "x")})
+        await until(lambda: not two.network.get_rejections())
 
 
 async def test_links_that_a_peer_begins_and_rejects_are_not_logged_each_time() -> None:
     """A rejected node goes on for days, and its peers try again every second."""
     one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE}, directory="d1", incarnation=7, runs={7: "x"})
     async with running(two), running(one):
-        one.network.set_peers({N2: two.address}, runs={N2: REGISTERED})
+        one.network.set_peers({N2: two.address}, incarnations={N2: REGISTERED})
         two.set_peers(one)
-        await until(lambda: N1 in two.network.rejections())
+        await until(lambda: N1 in two.network.get_rejections())
         told = len(two.changes)
         with capture_logs() as lines:
             await until(lambda: len(two.changes) >= told + 10)

@@ -43,7 +43,7 @@ async def test_delivers_in_order_both_ways() -> None:
         await until(lambda: len(one.rounds) == len(two.rounds) == 1000)
         assert two.rounds == list(range(1000))
         assert one.rounds == list(range(1000, 2000))
-        assert one.network.dropped_messages() == {N2: 0}
+        assert one.network.count_dropped_messages() == {N2: 0}
 
 
 async def test_what_is_sent_together_is_one_frame() -> None:
@@ -78,13 +78,13 @@ async def test_three_nodes_each_get_their_own() -> None:
         await until(lambda: all(node.connected() for node in nodes))
         nodes[0].network.send([envelope("n1", "n3", 3), envelope("n1", "n2", 2)])
         await until(lambda: nodes[1].rounds == [2] and nodes[2].rounds == [3])
-        assert [view.node for view in nodes[1].network.views()] == ["n1", "n3"]
+        assert [view.node for view in nodes[1].network.get_peer_views()] == ["n1", "n3"]
 
 
 async def test_views_and_status() -> None:
     one, two = pair()
     async with running(one, two):
-        before = one.network.views()[0]
+        before = one.network.get_peer_views()[0]
         assert (before.connected, before.client_url, before.status, before.status_age_ms) == (
             False,
             None,
@@ -92,26 +92,26 @@ async def test_views_and_status() -> None:
             None,
         )
         two.network.publish_status({"role": "follower"})
-        await until(lambda: one.connected() and one.network.views()[0].status is not None)
-        view = one.network.views()[0]
+        await until(lambda: one.connected() and one.network.get_peer_views()[0].status is not None)
+        view = one.network.get_peer_views()[0]
         assert (view.node, view.address, view.client_url) == ("n2", two.address, "http://n2:8001")
         assert view.status == {"role": "follower"}
         assert view.status_age_ms is not None
         assert view.status_age_ms >= 0
         two.network.publish_status({"role": "candidate"})
         two.network.publish_status({"role": "leader", "peers": [1, None]})
-        await until(lambda: one.network.views()[0].status == {"role": "leader", "peers": [1, None]})
+        await until(lambda: one.network.get_peer_views()[0].status == {"role": "leader", "peers": [1, None]})
 
 
 async def test_the_latest_status_goes_out_again_on_a_new_link() -> None:
     one, two = pair()
     async with running(one, two):
         one.network.publish_status({"run": 1})
-        await until(lambda: two.network.views()[0].status == {"run": 1})
+        await until(lambda: two.network.get_peer_views()[0].status == {"run": 1})
         await two.network.close()
         again = Node("n2", {"n1": one.address}, port=two.port, incarnation=2)
         async with running(again):
-            await until(lambda: again.network.views()[0].status == {"run": 1})
+            await until(lambda: again.network.get_peer_views()[0].status == {"run": 1})
 
 
 async def test_a_closed_peer_is_lost_once_and_found_again() -> None:
@@ -124,7 +124,7 @@ async def test_a_closed_peer_is_lost_once_and_found_again() -> None:
         assert one.lost == [N2]
         assert two.lost == []  # it left by itself
         one.network.send([envelope("n1", "n2", 1)])  # to nobody: dropped, not kept
-        assert one.network.dropped_messages() == {N2: 1}
+        assert one.network.count_dropped_messages() == {N2: 1}
         again = Node("n2", {"n1": one.address}, port=two.port, incarnation=2)
         async with running(again):
             await until(lambda: one.connected() and again.connected())
@@ -142,13 +142,13 @@ async def test_a_failing_reconnect_is_no_loss_and_logged_once(monkeypatch: pytes
         async with running(one):
             link = one.network._links[N2]
             attempts: list[float] = []
-            next_s = link._backoff.next_s
+            next_s = link._backoff.next_delay_s
 
             def counted() -> float:
                 attempts.append(next_s())
                 return 0.0
 
-            monkeypatch.setattr(link._backoff, "next_s", counted)
+            monkeypatch.setattr(link._backoff, "next_delay_s", counted)
             await until(lambda: len(attempts) >= 10)
     assert one.lost == []
     assert one.changes == []
@@ -165,7 +165,7 @@ async def test_an_incoming_link_ends_the_wait_for_the_next_attempt() -> None:
             await until(lambda: lines)  # the first attempt has failed
             two = Node("n2", {"n1": one.address})
             async with running(two):
-                one.network._register._peers[N2].address = two.address
+                one.network._registry._peers[N2].address = two.address
                 await until(one.connected)
 
 
@@ -176,11 +176,11 @@ async def test_an_incoming_link_ends_an_attempt_that_hangs() -> None:
         one = Node("n1", {"n2": address}, limits=patient)
         async with running(one):
             link = one.network._links[N2]
-            await until(lambda: link._attempt is not None)
+            await until(lambda: link._connect_timeout is not None)
             await advance(1000)
             two = Node("n2", {"n1": one.address})
             async with running(two):
-                one.network._register._peers[N2].address = two.address
+                one.network._registry._peers[N2].address = two.address
                 await until(one.connected)
 
 
@@ -208,7 +208,7 @@ async def test_close_before_start_and_while_connecting() -> None:
     async with silent_server() as address:
         one = Node("n1", {"n2": address})
         async with running(one):
-            await until(lambda: one.network._links[N2]._attempt is not None)
+            await until(lambda: one.network._links[N2]._connect_timeout is not None)
 
 
 async def test_a_failing_handler_closes_the_link_and_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

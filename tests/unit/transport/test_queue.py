@@ -22,7 +22,7 @@ from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.queue import SendQueue
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelope
-from raftkv.transport.wire.reports import encode_hello, encode_status
+from raftkv.transport.wire.control_frames import encode_hello, encode_status
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import Node, envelope, hello, running
 from tests.support.waiting import until
@@ -42,7 +42,7 @@ def blob(size: int) -> Envelope:
 
 def taken(queue: SendQueue) -> list[list[Envelope]]:
     frames = []
-    while (frame := queue.take()) is not None:
+    while (frame := queue.pop_frame()) is not None:
         frames.append(decode_envelopes(frame))
     return frames
 
@@ -50,13 +50,13 @@ def taken(queue: SendQueue) -> list[list[Envelope]]:
 def test_a_closed_queue_drops() -> None:
     queue = SendQueue(N2, LinkLimits())
     queue.push(envelope("n1", "n2"))
-    assert queue.take() is None
+    assert queue.pop_frame() is None
     assert queue.dropped_messages == 1
     queue.open()
     queue.push(envelope("n1", "n2"))
     queue.close()
     queue.open()
-    assert queue.take() is None
+    assert queue.pop_frame() is None
 
 
 def test_overflow_in_messages_drops_the_newest_and_says_so_once() -> None:
@@ -101,7 +101,7 @@ def test_what_cannot_be_encoded_is_an_error_and_others_pass() -> None:
     queue = opened()
     with capture_logs() as lines:
         queue.push(envelope("n1", "n2", message=HeartbeatReply(2**64)))
-    assert queue.take() is None
+    assert queue.pop_frame() is None
     assert [line["log_level"] for line in lines] == ["error"]
     queue.push(envelope("n1", "n2"))
     assert len(taken(queue)) == 1
@@ -114,13 +114,13 @@ def test_frames_keep_order_and_bounds(sizes: list[int], target_frame_bytes: int)
     for one in sent:
         queue.push(one)
     frames = []
-    while (frame := queue.take()) is not None:
+    while (frame := queue.pop_frame()) is not None:
         assert len(frame) <= 4000
         frames.append(decode_envelopes(frame))
         if len(frames[-1]) > 1:
             assert len(frame) <= target_frame_bytes + 16
     assert [one for frame in frames for one in frame] == sent[: len(sent)]
-    assert queue._waiting_bytes == 0
+    assert queue._pending_bytes == 0
 
 
 def test_many_small_messages_stay_under_the_protocols_array_limit() -> None:
@@ -132,15 +132,15 @@ def test_many_small_messages_stay_under_the_protocols_array_limit() -> None:
 
 def test_the_latest_status_goes_after_the_messages() -> None:
     queue = opened()
-    queue.publish(encode_status({"n": 1}))
+    queue.publish_status(encode_status({"n": 1}))
     queue.push(envelope("n1", "n2"))
-    queue.publish(encode_status({"n": 2}))
-    first, second = queue.take(), queue.take()
+    queue.publish_status(encode_status({"n": 2}))
+    first, second = queue.pop_frame(), queue.pop_frame()
     assert first is not None
     assert second is not None
     assert len(decode_envelopes(first)) == 1
     assert decode_frame(second) == {"n": 2}
-    assert queue.take() is None
+    assert queue.pop_frame() is None
 
 
 async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
@@ -171,18 +171,18 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
         await until(lambda: ("n2", "out", True) in one.changes)
         queue = one.network._links[N2].main.queue
         written = 0
-        while not one.network.dropped_messages()[N2]:
+        while not one.network.count_dropped_messages()[N2]:
             one.network.send([blob(50_000)])
             written += 50_000
             await asyncio.sleep(0)
             # The kernel's buffers, the transport's and the queue: a deaf peer takes no more than these.
             assert written < 40 << 20
-        assert queue._waiting_bytes <= limits.max_queue_bytes
+        assert queue._pending_bytes <= limits.max_queue_bytes
         for _ in range(100):
             one.network.send([blob(50_000)])
             await asyncio.sleep(0)
-        assert queue._waiting_bytes <= limits.max_queue_bytes
-        assert one.network.dropped_messages()[N2] >= 100
+        assert queue._pending_bytes <= limits.max_queue_bytes
+        assert one.network.count_dropped_messages()[N2] >= 100
         assert one.lost == []
         release.set()
         await until(lambda: one.lost == [N2])
@@ -224,4 +224,4 @@ def test_push_and_take_leave_nothing(count: int) -> None:
     for number in range(count):
         queue.push(envelope("n1", "n2", number))
     assert len(taken(queue)) == 1
-    assert queue._waiting_bytes == 0
+    assert queue._pending_bytes == 0

@@ -15,8 +15,8 @@ from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH, CloseCode, check_hello
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
+from raftkv.transport.wire.control_frames import encode_hello, encode_status
 from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import encode_hello, encode_status
 from tests.support.logs import capture_logs
 from tests.support.scale import examples
 from tests.support.transport.nodes import (
@@ -115,7 +115,7 @@ async def test_the_refused_side_says_why_once(settings: dict[str, Any], reason: 
             one.move_peer(NodeId("n2"), other.address)
             attempts = count_attempts(one)
             await until(lambda: len(attempts) >= 5)
-            assert [view.rejection_reason for view in one.network.views()] == [reason]
+            assert [view.rejection_reason for view in one.network.get_peer_views()] == [reason]
     refused = [
         line for line in lines if line["event"] == "Rejected by peer, retrying" and line["peer"] == "n2"
     ]
@@ -141,13 +141,13 @@ async def test_a_node_that_calls_itself() -> None:
 def count_attempts(node: Node) -> list[float]:
     attempts: list[float] = []
     link = node.network._links[NodeId("n2")]
-    next_s = link._backoff.next_s
+    next_s = link._backoff.next_delay_s
 
     def counted() -> float:
         attempts.append(next_s())
         return attempts[-1] / 100
 
-    pytest.MonkeyPatch().setattr(link._backoff, "next_s", counted)
+    pytest.MonkeyPatch().setattr(link._backoff, "next_delay_s", counted)
     return attempts
 
 

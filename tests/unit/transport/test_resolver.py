@@ -13,8 +13,8 @@ from raftkv.base.resolver import CACHE_TTL_S, SharedResolver
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.discovery import _resolve_any_host, http_discovery
-from raftkv.transport.peers import Route
-from raftkv.transport.port import ask_archive
+from raftkv.transport.peers import PeerRoute
+from raftkv.transport.port import send_archive_request
 
 
 class FakeDns:
@@ -90,7 +90,7 @@ async def test_failed_lookup_clears_the_cache(dns: FakeDns) -> None:
 
 async def test_peer_error_names_dns() -> None:
     with pytest.raises(OSError, match="DNS lookup of dead failed: no response"):
-        await ask_archive(Route("dead:80"), b"", None)
+        await send_archive_request(PeerRoute("dead:80"), b"", None)
 
 
 async def test_join_waits_for_first_address_only(dns: FakeDns) -> None:

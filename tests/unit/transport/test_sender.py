@@ -10,7 +10,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.queue import SendQueue
-from raftkv.transport.sender import Sender
+from raftkv.transport.sender import FrameSender
 from raftkv.transport.wire.codec import decode_envelopes
 from tests.support.transport.nodes import envelope, pair, running
 from tests.support.waiting import until
@@ -20,7 +20,7 @@ class Connection:
     """A sender with a socket that records the rounds in each frame. It waits while ``has_room`` isn't set."""
 
     def __init__(self) -> None:
-        self.sender = Sender(SendQueue(NodeId("n2"), LinkLimits()))
+        self.sender = FrameSender(SendQueue(NodeId("n2"), LinkLimits()))
         self.sender.queue.open()
         self.frames: list[list[int]] = []
         self.error: Exception | None = None
@@ -29,7 +29,7 @@ class Connection:
 
     async def open(self) -> asyncio.Task[str]:
         socket: Any = self
-        serving = asyncio.create_task(self.sender.serve(socket))
+        serving = asyncio.create_task(self.sender.send_until_failure(socket))
         await asyncio.sleep(0)
         return serving
 
@@ -51,9 +51,9 @@ async def test_an_idle_link_sends_at_once_without_a_task() -> None:
         tasks = asyncio.all_tasks()
         one.network.send([envelope("n1", "n2", 1), envelope("n1", "n2", 2)])
         one.network.publish_status({"n": 1})
-        assert one.network._links[two.name].main.queue.take() is None
+        assert one.network._links[two.name].main.queue.pop_frame() is None
         assert asyncio.all_tasks() == tasks
-        await until(lambda: two.network.views()[0].status)
+        await until(lambda: two.network.get_peer_views()[0].status)
         assert two.rounds == [1, 2]
 
 

@@ -15,11 +15,11 @@ from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.transport.snapshot_transfer import (
     SNAPSHOT_PATH,
     IncomingSnapshot,
-    SnapshotNotAccepted,
     SnapshotRejected,
+    SnapshotTransferError,
 )
-from raftkv.transport.wire.reports import Hello
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamEncoder
+from raftkv.transport.wire.control_frames import Hello
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, SnapshotStreamEncoder
 from tests.support.transport.nodes import hello, moved
 from tests.support.transport.snapshots import N1, N2, Receiver, pair
 from tests.support.waiting import DEADLINE_S, until
@@ -59,7 +59,7 @@ async def test_a_refusal_is_heard_before_all_is_sent(when: str) -> None:
     no = SnapshotRejected(409, "term 7 is over")
     receiving = Receiver(refuses=no) if when == "at the offer" else Receiver(refuses_chunk=no)
     async with pair(receiving) as (sender, _):
-        with pytest.raises(SnapshotNotAccepted, match=r"rejected by n1 \(409\): term 7 is over"):
+        with pytest.raises(SnapshotTransferError, match=r"rejected by n1 \(409\): term 7 is over"):
             await sender.send_snapshot(N1, OFFER, endless())
     assert receiving.ends == ([] if when == "at the offer" else ["given up"])
 
@@ -67,7 +67,7 @@ async def test_a_refusal_is_heard_before_all_is_sent(when: str) -> None:
 async def test_a_node_of_another_cluster_is_refused() -> None:
     receiving = Receiver()
     async with pair(receiving, cluster="c2") as (sender, _):
-        with pytest.raises(SnapshotNotAccepted, match=r"403.*n1 belongs to cluster c1, not c2"):
+        with pytest.raises(SnapshotTransferError, match=r"403.*n1 belongs to cluster c1, not c2"):
             await sender.send_snapshot(N1, OFFER, given())
     assert receiving.offers == []
 
@@ -83,7 +83,7 @@ async def test_a_node_of_another_cluster_is_refused() -> None:
 async def test_strangers_are_refused(said: Hello, reason: str) -> None:
     receiving = Receiver()
     async with pair(receiving) as (_, address):
-        status, text = await post(address, StreamEncoder().head(said, OFFER))
+        status, text = await post(address, SnapshotStreamEncoder().encode_preamble(said, OFFER))
     assert status == 403
     assert reason in text
     assert receiving.offers == []
@@ -107,8 +107,8 @@ async def test_garbage_is_refused(body: bytes) -> None:
 
 async def test_one_without_its_end_is_not_finished() -> None:
     receiving = Receiver()
-    encoder = StreamEncoder()
-    body = encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS)
+    encoder = SnapshotStreamEncoder()
+    body = encoder.encode_preamble(hello(), OFFER) + encoder.encode_chunks(CHUNKS)
     async with pair(receiving) as (_, address):
         status, text = await post(address, body)
     assert (status, text) == (400, "the stream ended before the snapshot did\n")
@@ -117,10 +117,10 @@ async def test_one_without_its_end_is_not_finished() -> None:
 
 async def test_a_damaged_one_is_not_finished() -> None:
     async def body() -> AsyncIterator[bytes]:
-        encoder = StreamEncoder()
-        yield encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS)
+        encoder = SnapshotStreamEncoder()
+        yield encoder.encode_preamble(hello(), OFFER) + encoder.encode_chunks(CHUNKS)
         await until(lambda: receiving.chunks == CHUNKS)
-        damaged = bytearray(encoder.end())
+        damaged = bytearray(encoder.encode_end())
         damaged[-1] ^= 1
         yield bytes(damaged)
 
@@ -152,8 +152,8 @@ async def test_what_the_sender_meets_ends_it_on_both_sides() -> None:
 
 async def test_one_that_stops_coming_is_given_up() -> None:
     async def stuck() -> AsyncIterator[bytes]:
-        encoder = StreamEncoder()
-        yield encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS)
+        encoder = SnapshotStreamEncoder()
+        yield encoder.encode_preamble(hello(), OFFER) + encoder.encode_chunks(CHUNKS)
         await asyncio.Event().wait()
 
     receiving = Receiver()
@@ -178,7 +178,7 @@ async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
     async with pair(Receiver()) as (sender, _), asyncio.timeout(DEADLINE_S):
         moved(sender, N1, f"127.0.0.1:{port}")
         for chunks in (nothing(), endless()):
-            with pytest.raises(SnapshotNotAccepted, match="no progress"):
+            with pytest.raises(SnapshotTransferError, match="no progress"):
                 await sender.send_snapshot(N1, OFFER, chunks)
     gone.set()
     server.close()
@@ -188,7 +188,7 @@ async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
 async def test_a_receiver_that_never_answers_is_given_up() -> None:
     receiving = Receiver(hangs=True)
     async with pair(receiving) as (sender, _):
-        with pytest.raises(SnapshotNotAccepted, match="no progress"):
+        with pytest.raises(SnapshotTransferError, match="no progress"):
             await sender.send_snapshot(N1, OFFER, given())
 
 
@@ -196,7 +196,7 @@ async def test_nobody_there() -> None:
     receiving = Receiver()
     async with pair(receiving) as (sender, _):
         moved(sender, N1, "127.0.0.1:1")
-        with pytest.raises(SnapshotNotAccepted, match=r"127\.0\.0\.1:1"):
+        with pytest.raises(SnapshotTransferError, match=r"127\.0\.0\.1:1"):
             await sender.send_snapshot(N1, OFFER, given())
 
 
@@ -205,18 +205,18 @@ async def test_what_was_received_is_freed_when_the_connection_breaks(monkeypatch
     receiving, parts = Receiver(), weakref.WeakSet[Any]()
 
     class Part:
-        chunk, finish, abort = receiving.chunk, receiving.finish, receiving.abort
+        write_chunk, finish, abort = receiving.write_chunk, receiving.finish, receiving.abort
 
     def offered(sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
         parts.add(part := Part())
         return part
 
     monkeypatch.setattr(receiving, "offered", offered)
-    encoder = StreamEncoder()
+    encoder = SnapshotStreamEncoder()
     head = f"POST {SNAPSHOT_PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
     async with pair(receiving) as (_, address):
         _, writer = await asyncio.open_connection(*address.split(":"))
-        writer.write(head.encode() + encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS))
+        writer.write(head.encode() + encoder.encode_preamble(hello(), OFFER) + encoder.encode_chunks(CHUNKS))
         await until(lambda: receiving.chunks == CHUNKS)
         gc.disable()
         try:

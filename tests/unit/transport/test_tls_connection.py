@@ -86,19 +86,19 @@ class End:
         self.tls = TlsConnection(CURRENT.clients, self)
         self.tls.connection_made(self.below)  # type: ignore[arg-type]
 
-    def arrived(self, connection: TlsConnection) -> None:
-        connection.shake_hands()
+    def on_handshake_data(self, connection: TlsConnection) -> None:
+        connection.continue_handshake()
 
-    def established(self, connection: TlsConnection) -> Above:
+    def on_handshake_complete(self, connection: TlsConnection) -> Above:
         return self.above
 
-    def failed(self, connection: TlsConnection, error: Exception) -> None:
+    def on_handshake_failed(self, connection: TlsConnection, error: Exception) -> None:
         self.errors.append(error)
 
-    def is_plain(self, connection: TlsConnection) -> bytes:
+    def on_plaintext_client(self, connection: TlsConnection) -> bytes:
         return b"use TLS"
 
-    def lost(self, connection: TlsConnection, *, within: bool) -> None:
+    def on_connection_lost(self, connection: TlsConnection, *, during_handshake: bool) -> None:
         pass
 
     def taken(self) -> bytes:

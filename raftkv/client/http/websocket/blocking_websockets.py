@@ -98,7 +98,7 @@ class _BlockingWebSocket:
     async def wait(self, until: float = inf) -> None:
         waiter = current_waiter.get()
         while self.result is None and time.monotonic() < until:
-            self._read(min(waiter.check(), TICK_S))
+            self._read(min(waiter.check_interrupts(), TICK_S))
 
     def close(self) -> None:
         """Ends the call. Without an answer, the socket is closed, which also ends a wait at the node."""

@@ -11,12 +11,12 @@ from functools import partial
 from typing import TypeVar
 
 from raftkv.client.forks import register_fork_listener
-from raftkv.client.runtime.interface import Runtime, Signal, Timeout, cut_short
+from raftkv.client.runtime.interface import Notifier, Runtime, Timeout, expire_now
 
 T = TypeVar("T")
 
 # The wait is limited, because another job may hang, or wait for a job that the exclusive lock holds back.
-_LONGEST_WAIT_S = 600.0
+_UPGRADE_TIMEOUT_S = 600.0
 
 
 class WorkerLock:
@@ -33,12 +33,12 @@ class WorkerLock:
     def after_fork(self) -> None:
         self._holders: set[object] = set()
         # These holders have tried to upgrade the lock. The first of them has succeeded.
-        self._upgrading: list[object] = []
-        self._changed = Signal(self._runtime)
+        self._upgraders: list[object] = []
+        self._changed = Notifier(self._runtime)
 
     @property
     def is_shared(self) -> bool:
-        return not self._upgrading
+        return not self._upgraders
 
     async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T:
         """Acquires the lock once it is shared, and returns the result of ``wait``.
@@ -46,18 +46,18 @@ class WorkerLock:
         An upgrade cancels ``wait``, which is called again when the lock is shared again.
         """
         while True:
-            await self._changed.until(lambda: not self._upgrading)
+            await self._changed.wait_until(lambda: not self._upgraders)
             self._holders.add(holder)
             with suppress(TimeoutError):
                 async with self._runtime.timeout(None) as timeout:
-                    with self._changed.calling(partial(self._interrupt_at_upgrade, timeout)):
-                        if not self._upgrading:
+                    with self._changed.subscribe(partial(self._interrupt_if_upgrading, timeout)):
+                        if not self._upgraders:
                             return await wait()
             self.release(holder)
 
-    def _interrupt_at_upgrade(self, timeout: Timeout) -> None:
-        if self._upgrading:
-            cut_short(timeout)
+    def _interrupt_if_upgrading(self, timeout: Timeout) -> None:
+        if self._upgraders:
+            expire_now(timeout)
 
     async def upgrade(self, holder: object) -> bool:
         """Makes the lock exclusive, and waits until the other holders have released it.
@@ -65,16 +65,16 @@ class WorkerLock:
         Returns False if another holder has upgraded it first.
         """
         # Appending is atomic, so threads need no lock.
-        self._upgrading.append(holder)
-        if self._upgrading[0] is not holder:
+        self._upgraders.append(holder)
+        if self._upgraders[0] is not holder:
             return False
         self._changed.notify()
-        await self._changed.until(lambda: len(self._holders) == 1, _LONGEST_WAIT_S)
+        await self._changed.wait_until(lambda: len(self._holders) == 1, _UPGRADE_TIMEOUT_S)
         return True
 
     def release(self, holder: object) -> None:
         """Removes a holder, and ends its upgrade, if any. This may be repeated."""
         self._holders.discard(holder)
         with suppress(ValueError):
-            self._upgrading.remove(holder)
+            self._upgraders.remove(holder)
         self._changed.notify()

@@ -10,13 +10,13 @@ from traceback import format_exception, format_stack
 from raftkv.base.queues import MAX_TRACEBACK_CHARACTERS, escape_surrogates
 
 # In an exception group, each line has a margin.
-_FRAME = re.compile(r'[ |]+File "')
+_FRAME_PATTERN = re.compile(r'[ |]+File "')
 
 # A long message keeps this many characters at each end.
 _KEPT_CHARACTERS = 500
 
 
-def traceback_of(error: BaseException) -> str:
+def format_user_traceback(error: BaseException) -> str:
     """Returns the traceback from the user's function on, or "" if raftkv alone has raised the error.
 
     A job stores only the end of an oversized traceback, so its messages are shortened to keep the frames.
@@ -31,13 +31,13 @@ def traceback_of(error: BaseException) -> str:
         return "".join(chunks)
 
     # Each line of a note is a separate chunk, so all text between two frames is shortened together.
-    sections = groupby(chunks, key=lambda chunk: bool(_FRAME.match(chunk)))
+    sections = groupby(chunks, key=lambda chunk: bool(_FRAME_PATTERN.match(chunk)))
     return "".join(
-        "".join(section) if is_frame else _shorten("".join(section)) for is_frame, section in sections
+        "".join(section) if is_frame else _truncate_middle("".join(section)) for is_frame, section in sections
     )
 
 
-def _shorten(message: str) -> str:
+def _truncate_middle(message: str) -> str:
     omitted = len(message) - 2 * _KEPT_CHARACTERS
     marker = f" [... {omitted:,} characters omitted ...] "
     if omitted <= len(marker):
@@ -45,7 +45,7 @@ def _shorten(message: str) -> str:
     return message[:_KEPT_CHARACTERS] + marker + message[-_KEPT_CHARACTERS:]
 
 
-def stack_of(thread_id: int) -> str:
+def format_thread_stack(thread_id: int) -> str:
     """Returns where a thread is now, or "" if that is unknown, as for a greenlet."""
     frame = sys._current_frames().get(thread_id)
     return "" if frame is None else "".join(["Stack (most recent call last):\n", *format_stack(frame)])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.playground.relays import Relay
+from raftkv.playground.relays import TcpRelay
 from tests.support.cluster.harness import Node
 from tests.support.tools.fake_node import respond, server
 from tools.nemesis.bad_clients import send_costly_commands
@@ -38,12 +38,12 @@ async def test_any_other_response_is_a_bug(status: int, body: dict[str, Any], tm
 
 def test_connections_share_the_bandwidth_of_a_relay(tmp_path: Path) -> None:
     source, target = Host("h1", 8001, 9001, tmp_path), Host("h2", 8002, 9002, tmp_path)
-    relay = Relay(source, target)
-    assert relay.transfer_s(1 << 20, target, now_s=5.0) == 0.0
+    relay = TcpRelay(source, target)
+    assert relay.reserve_transfer_time_s(1 << 20, target, now_s=5.0) == 0.0
     relay.bytes_per_s = 1000.0
-    assert relay.transfer_s(500, target, now_s=5.0) == 0.5
-    assert relay.transfer_s(500, target, now_s=5.25) == 0.75
-    assert relay.transfer_s(500, source, now_s=5.25) == 0.5
-    assert relay.transfer_s(500, target, now_s=9.0) == 0.5
+    assert relay.reserve_transfer_time_s(500, target, now_s=5.0) == 0.5
+    assert relay.reserve_transfer_time_s(500, target, now_s=5.25) == 0.75
+    assert relay.reserve_transfer_time_s(500, source, now_s=5.25) == 0.5
+    assert relay.reserve_transfer_time_s(500, target, now_s=9.0) == 0.5
     relay.bytes_per_s = math.inf
-    assert relay.transfer_s(500, target, now_s=10.0) == 0.0
+    assert relay.reserve_transfer_time_s(500, target, now_s=10.0) == 0.0

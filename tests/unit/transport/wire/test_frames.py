@@ -12,8 +12,8 @@ import pytest
 from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Propose
 from raftkv.transport.wire import codec
 from raftkv.transport.wire.codec import decode_frame, encode_envelopes, join_envelopes
+from raftkv.transport.wire.control_frames import decode_hello, encode_status
 from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import decode_hello, encode_status
 from tests.support.transport.nodes import envelope
 
 ENVELOPE = b"\x94\xa2n1\xa2n2\x07"  # up to its message

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from raftkv.consensus.types import NodeId
 from raftkv.transport.wire.codec import decode_frame
+from raftkv.transport.wire.control_frames import Hello, decode_hello, encode_hello, encode_status
 from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello, encode_status
 from tests.support.transport.wire.strategies import json_values, names, numbers, packable
 
 HELLO = Hello(1, "c1", NodeId("n1"), NodeId("n2"), 77, "http://a:8001")
@@ -55,7 +55,7 @@ def test_golden_hello() -> None:
 
 def test_golden_hello_of_a_node_that_speaks_version_1_only() -> None:
     assert decode_hello(b"\x92\x00\x86" + _GOLDEN) == HELLO
-    assert HELLO.versions == (1, 1)
+    assert HELLO.version_range == (1, 1)
 
 
 def test_golden_status() -> None:

@@ -9,9 +9,9 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.transport.wire import snapshot_stream
+from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import Hello
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamDecoder, StreamEncoder
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, SnapshotStreamDecoder, SnapshotStreamEncoder
 
 HELLO = Hello(1, "c1", NodeId("n2"), NodeId("n1"), 4, "http://n2")
 OFFER = SnapshotOffer(Term(7), SnapshotMeta(Index(4711), Term(6), 90_000), b"members")
@@ -20,13 +20,17 @@ CHUNKS = [b"first", b"", b"x" * 300, b"last"]
 
 def stream(chunks: list[bytes] = CHUNKS) -> list[bytes]:
     """Its records."""
-    encoder = StreamEncoder()
-    return [encoder.head(HELLO, OFFER), *(encoder.chunks([chunk]) for chunk in chunks), encoder.end()]
+    encoder = SnapshotStreamEncoder()
+    return [
+        encoder.encode_preamble(HELLO, OFFER),
+        *(encoder.encode_chunks([chunk]) for chunk in chunks),
+        encoder.encode_end(),
+    ]
 
 
 def decoded(data: bytes, size: int = 1 << 30) -> list[object]:
     """What a decoder makes of a whole stream that comes ``size`` bytes at a time."""
-    decoder = StreamDecoder()
+    decoder = SnapshotStreamDecoder()
     found = [item for at in range(0, len(data), size) for item in decoder.feed(data[at : at + size])]
     if not decoder.is_done:
         raise WireError("not whole")
@@ -43,19 +47,19 @@ def test_the_bytes_stay() -> None:
 
     NB: the checksums begin with the hello, and change where it says more.
     """
-    encoder = StreamEncoder()
-    offer = encoder.head(HELLO, OFFER)[-52:]
+    encoder = SnapshotStreamEncoder()
+    offer = encoder.encode_preamble(HELLO, OFFER)[-52:]
     assert offer[:12].hex() == "2800000002000000373d5379"
     assert (
         offer[12:].hex() == "930783a5696e646578cd1267a47465726d06a774696d655f6d73ce00015f90c4076d656d62657273"
     )
-    assert encoder.chunks([b"chunk"]).hex() == "050000000300000065442f2e6368756e6b"
-    assert encoder.end().hex() == "08000000040000003bd1668a0100000000000000"
+    assert encoder.encode_chunks([b"chunk"]).hex() == "050000000300000065442f2e6368756e6b"
+    assert encoder.encode_end().hex() == "08000000040000003bd1668a0100000000000000"
 
 
 def test_several_chunks_at_once_are_the_same_as_one_by_one() -> None:
-    encoder = StreamEncoder()
-    together = encoder.head(HELLO, OFFER) + encoder.chunks(CHUNKS) + encoder.end()
+    encoder = SnapshotStreamEncoder()
+    together = encoder.encode_preamble(HELLO, OFFER) + encoder.encode_chunks(CHUNKS) + encoder.encode_end()
     assert together == b"".join(stream())
 
 
@@ -105,24 +109,24 @@ def test_records_that_are_missing_repeated_or_elsewhere_are_refused(records: lis
 )
 def test_impossible_offers(offer: SnapshotOffer) -> None:
     with pytest.raises(WireError):
-        StreamDecoder().feed(StreamEncoder().head(HELLO, offer))
+        SnapshotStreamDecoder().feed(SnapshotStreamEncoder().encode_preamble(HELLO, offer))
 
 
 def test_a_stranger_can_announce_no_more_than_a_hello() -> None:
     """Nothing is kept of what it says before it has said who it is."""
     with pytest.raises(WireError, match="65537 bytes"):
-        StreamDecoder().feed(((64 << 10) + 1).to_bytes(4, "little") + b"\1" + bytes(7))
+        SnapshotStreamDecoder().feed(((64 << 10) + 1).to_bytes(4, "little") + b"\1" + bytes(7))
 
 
 def test_an_end_that_counts_otherwise_is_refused() -> None:
-    encoder = StreamEncoder()
-    data = encoder.head(HELLO, OFFER) + encoder.chunks(CHUNKS)
-    encoder._chunks -= 1
+    encoder = SnapshotStreamEncoder()
+    data = encoder.encode_preamble(HELLO, OFFER) + encoder.encode_chunks(CHUNKS)
+    encoder._chunk_count -= 1
     with pytest.raises(WireError, match="4 chunks arrived"):
-        StreamDecoder().feed(data + encoder.end())
+        SnapshotStreamDecoder().feed(data + encoder.encode_end())
 
 
 def test_a_chunk_over_the_limit_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(snapshot_stream._MAX_BYTES, snapshot_stream._Type.CHUNK, 10)
+    monkeypatch.setitem(snapshot_stream._MAX_BYTES, snapshot_stream._RecordType.CHUNK, 10)
     with pytest.raises(WireError, match="11 bytes"):
-        StreamEncoder().chunks([bytes(11)])
+        SnapshotStreamEncoder().encode_chunks([bytes(11)])

@@ -7,17 +7,17 @@ from django.core.management.base import BaseCommand, CommandError
 
 import raftkv
 from raftkv.contrib.django.conf import client
-from raftkv.contrib.django.logs import failures_printed
-from raftkv.contrib.django.schedules import schedules
+from raftkv.contrib.django.logs import log_failures_to_stderr
+from raftkv.contrib.django.schedules import load_schedules
 from raftkv.contrib.django.stopping import stop_on_signals
 
 
 class Command(BaseCommand):
     help = "Run the schedules of RAFTKV_SCHEDULES until SIGTERM. With several schedulers, one makes each run."
 
-    @failures_printed()
+    @log_failures_to_stderr()
     def handle(self, *_: Any, **options: Any) -> None:
-        if not (found := schedules()):
+        if not (found := load_schedules()):
             raise CommandError("There is nothing to run. Add a schedule to the setting RAFTKV_SCHEDULES")
         stop_on_signals(client.stop)
         if options["verbosity"]:

@@ -9,7 +9,7 @@ from raftkv.client.encoding import Key, decode_key
 from raftkv.client.results import Item
 
 
-class ChangingMapping(Mapping[str, Item]):
+class LiveMapping(Mapping[str, Item]):
     """The base of both kinds of views."""
 
     @property

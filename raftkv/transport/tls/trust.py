@@ -21,81 +21,85 @@ from raftkv.base.logs import get_logger
 logger = get_logger(__name__)
 
 
-class Authorities(NamedTuple):
+class CaBundle(NamedTuple):
     """The CAs that a context trusts."""
 
     certificates: frozenset[bytes]
     expiries_s: tuple[float, ...]  # in Unix time
 
 
-class NodeContext(ssl.SSLContext):
+class NodeSslContext(ssl.SSLContext):
     """A context whose connections last only as long as ``connections`` trusts them."""
 
-    authorities: Authorities
-    connections: VerifiedConnections
+    authorities: CaBundle
+    connections: ConnectionTrustTracker
 
 
-class _Verified(NamedTuple):
-    by: Authorities
-    until_s: float
+class _VerificationResult(NamedTuple):
+    authorities: CaBundle
+    expires_s: float
 
 
-class VerifiedConnections:
+class ConnectionTrustTracker:
     """The connections of one node whose other end has shown a certificate."""
 
     def __init__(self) -> None:
-        self._open: dict[asyncio.BaseTransport, _Verified] = {}
+        self._connections: dict[asyncio.BaseTransport, _VerificationResult] = {}
         # No open connection expires before this time.
-        self._due_s = inf
+        self._next_expiry_s = inf
         # This is the time of the last ``close_expired``.
         self._now_s = -inf
         # This is None until the certificates are first reloaded.
-        self._trusted: Authorities | None = None
+        self._trusted_cas: CaBundle | None = None
 
-    def add(self, connection: asyncio.BaseTransport, by: Authorities) -> None:
-        """Watch an accepted connection after its handshake. Raises ``ssl.SSLError`` like ``verify``."""
+    def add(self, connection: asyncio.BaseTransport, by: CaBundle) -> None:
+        """Watch an accepted connection after its handshake. Raises ``ssl.SSLError`` like ``verify_certificate``."""
         if certificate := connection.get_extra_info("peercert"):
-            self._open[connection] = verified = self.verify(certificate, by)
-            self._due_s = min(self._due_s, verified.until_s)
+            self._connections[connection] = verified = self.verify_certificate(certificate, by)
+            self._next_expiry_s = min(self._next_expiry_s, verified.expires_s)
 
-    def verify(self, certificate: Certificate, by: Authorities) -> _Verified:
+    def verify_certificate(self, certificate: Certificate, by: CaBundle) -> _VerificationResult:
         """Raises ``ssl.SSLError`` if a certificate that passed the handshake isn't valid after all."""
         now_s = time.time()
         expires_s = ssl.cert_time_to_seconds(certificate["notAfter"])
         # An expired certificate gets here if TLS 1.2 has resumed a session.
         if expires_s <= now_s:
             raise ssl.SSLCertVerificationError(1, "certificate has expired")
-        if not self._trusts(by):
+        if not self._is_trusted(by):
             raise ssl.SSLCertVerificationError(1, "a CA was removed during the handshake")
-        return _Verified(by, min([expires_s, *(each for each in by.expiries_s if each > now_s)]))
+        return _VerificationResult(by, min([expires_s, *(each for each in by.expiries_s if each > now_s)]))
 
-    def check(self, verified: _Verified) -> None:
+    def check_still_trusted(self, verified: _VerificationResult) -> None:
         """Raises ``ssl.SSLError`` if a connection must be verified again."""
-        if not self._trusts(verified.by):
+        if not self._is_trusted(verified.authorities):
             raise ssl.SSLCertVerificationError(1, "a CA was removed")
-        if verified.until_s <= self._now_s:
+        if verified.expires_s <= self._now_s:
             raise ssl.SSLCertVerificationError(1, "its certificate or a CA has expired")
 
     def discard(self, connection: asyncio.BaseTransport) -> None:
-        self._open.pop(connection, None)
+        self._connections.pop(connection, None)
 
-    def trust_only(self, authorities: Authorities) -> None:
-        self._trusted = authorities
-        doubtful = [each for each, verified in self._open.items() if not self._trusts(verified.by)]
-        self._close(doubtful, "a CA was removed")
+    def set_trusted_cas(self, authorities: CaBundle) -> None:
+        self._trusted_cas = authorities
+        doubtful = [
+            each for each, verified in self._connections.items() if not self._is_trusted(verified.authorities)
+        ]
+        self._close_connections(doubtful, "a CA was removed")
 
     def close_expired(self, now_s: float) -> None:
         self._now_s = now_s
-        if now_s < self._due_s:
+        if now_s < self._next_expiry_s:
             return
-        expired = [each for each, verified in self._open.items() if verified.until_s <= now_s]
-        self._close(expired, "their certificate or a CA has expired")
-        self._due_s = min((verified.until_s for verified in self._open.values()), default=inf)
+        expired = [each for each, verified in self._connections.items() if verified.expires_s <= now_s]
+        self._close_connections(expired, "their certificate or a CA has expired")
+        self._next_expiry_s = min(
+            (verified.expires_s for verified in self._connections.values()), default=inf
+        )
 
-    def _trusts(self, authorities: Authorities) -> bool:
-        return self._trusted is None or authorities.certificates <= self._trusted.certificates
+    def _is_trusted(self, authorities: CaBundle) -> bool:
+        return self._trusted_cas is None or authorities.certificates <= self._trusted_cas.certificates
 
-    def _close(self, connections: list[asyncio.BaseTransport], reason: str) -> None:
+    def _close_connections(self, connections: list[asyncio.BaseTransport], reason: str) -> None:
         for connection in connections:
             self.discard(connection)
             connection.close()
@@ -103,12 +107,12 @@ class VerifiedConnections:
             logger.info("Closed connections to verify them again", closed=len(connections), reason=reason)
 
 
-class ToNode(ssl.SSLObject):
-    """An outgoing connection of a ``NodeContext``. It fails unless the other end has a node's certificate,
+class OutgoingSslObject(ssl.SSLObject):
+    """An outgoing connection of a ``NodeSslContext``. It fails unless the other end has a node's certificate,
     and when that certificate is no longer trusted.
     """
 
-    _verified: _Verified | None = None
+    _verification: _VerificationResult | None = None
 
     def do_handshake(self) -> None:
         super().do_handshake()
@@ -118,17 +122,17 @@ class ToNode(ssl.SSLObject):
             raise ssl.SSLCertVerificationError(
                 1, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
             )
-        context = cast(NodeContext, self.context)
-        self._verified = context.connections.verify(found, context.authorities)
+        context = cast(NodeSslContext, self.context)
+        self._verification = context.connections.verify_certificate(found, context.authorities)
 
     def read(self, len: int = 1024, buffer: Any = None) -> bytes:
-        self._check()
+        self._check_still_trusted()
         return super().read(len, buffer)
 
     def write(self, data: Any) -> int:
-        self._check()
+        self._check_still_trusted()
         return super().write(data)
 
-    def _check(self) -> None:
-        if self._verified is not None:
-            cast(NodeContext, self.context).connections.check(self._verified)
+    def _check_still_trusted(self) -> None:
+        if self._verification is not None:
+            cast(NodeSslContext, self.context).connections.check_still_trusted(self._verification)

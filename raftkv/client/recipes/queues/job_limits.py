@@ -4,20 +4,25 @@ from __future__ import annotations
 
 from itertools import count
 
-from raftkv.client.recipes.life_cycle import Activity
+from raftkv.client.recipes.lifecycle import StoppableActivity
 from raftkv.client.recipes.queues.isolation import WorkerLock
 from raftkv.client.runtime.interface import Runtime
 
 # With several queues, a turn ends after this many jobs, or with the first job that ends after this time.
-TURN_JOBS = 32
-TURN_S = 0.25
+MAX_BURST_JOBS = 32
+MAX_BURST_S = 0.25
 
 
-class Turn:
+class JobBurst:
     """Consecutive jobs of one queue in one slot. The turn holds the workers' lock for them."""
 
     def __init__(
-        self, runtime: Runtime, activity: Activity, lock: WorkerLock, queue_count: int, max_jobs: float
+        self,
+        runtime: Runtime,
+        activity: StoppableActivity,
+        lock: WorkerLock,
+        queue_count: int,
+        max_jobs: float,
     ) -> None:
         self.activity = activity
         self.jobs_started = 0
@@ -27,10 +32,10 @@ class Turn:
         self._deadline = 0.0
 
         # A worker that ends after ``max_jobs`` must get to each queue before that.
-        self._max_jobs = min(TURN_JOBS, max_jobs / queue_count)
+        self._max_jobs = min(MAX_BURST_JOBS, max_jobs / queue_count)
 
-    def start_clock(self) -> None:
-        self._deadline = self._runtime.time() + TURN_S
+    def start_timer(self) -> None:
+        self._deadline = self._runtime.time() + MAX_BURST_S
 
     def release_lock(self) -> None:
         """Release the workers' lock. This is idempotent, and never affects the slot's later turns."""
@@ -42,7 +47,7 @@ class Turn:
         return not self._lock.is_shared or self.activity.is_stopping
 
     @property
-    def may_continue(self) -> bool:
+    def can_continue(self) -> bool:
         """Whether the current job's acknowledgement may take another job."""
         return not self.is_preempted and self._is_within_limits
 

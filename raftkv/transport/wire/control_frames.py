@@ -53,12 +53,12 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
     last_index: NonNegativeInt = 0
 
     @property
-    def run(self) -> Run:
+    def current_incarnation(self) -> Run:
         """The current run of the sender."""
         return Run(self.directory, self.incarnation, dict(self.runs).get(self.incarnation, ""))
 
     @property
-    def versions(self) -> tuple[int, int]:
+    def version_range(self) -> tuple[int, int]:
         """The oldest and the newest supported version."""
         return self.version, max(self.version, self.max_version)
 
@@ -72,15 +72,15 @@ class StatusFrame(WireStruct, frozen=True, tag=2):
 
     report: Raw
 
-    def read(self) -> dict[str, Any]:
+    def decode_status(self) -> dict[str, Any]:
         """Returns the status, which has only JSON types and can be shown as is. Raises ``WireError``."""
-        status = decode(_STATUS, bytes(self.report), "status", MAX_STATUS_BYTES)
+        status = decode(_STATUS_DECODER, bytes(self.report), "status", MAX_STATUS_BYTES)
         _check_json(status, MAX_STATUS_DEPTH)
         return status
 
 
-_HELLO_FRAME = Decoder(_HelloFrame)
-_STATUS = Decoder(dict[str, Any])
+_HELLO_FRAME_DECODER = Decoder(_HelloFrame)
+_STATUS_DECODER = Decoder(dict[str, Any])
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -90,7 +90,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 def decode_hello(data: bytes) -> Hello:
     """Decodes and checks the frame of a hello. Raises ``WireError``."""
-    hello = decode(_HELLO_FRAME, data, "hello", MAX_HELLO_BYTES).hello
+    hello = decode(_HELLO_FRAME_DECODER, data, "hello", MAX_HELLO_BYTES).hello
     if not hello.client_url.isprintable():
         raise WireError(f"invalid hello: {hello.client_url[:40]!r} is not a client URL")
     if hello.peer_address and not _is_address(hello.peer_address):
