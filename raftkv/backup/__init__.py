@@ -14,7 +14,7 @@ The functions block, and return what the commands print with ``--output json``. 
 cluster rejects a request. The public names are listed in ``__init__.pyi``, and are imported on first use.
 
 A reading order: ``parts`` (the format, and when a backup is complete), ``download`` (``save``), ``source`` (a
-file, or a moment of a continuous backup), ``verification``, ``files`` (``restore``) and ``recovery``. Then
+file, or a moment of a continuous backup), ``verification``, ``data_directory`` (``restore``) and ``recovery``. Then
 ``schedule`` and ``continuous/``, which run until their process ends. ``s3``, ``s3_path`` and
 ``store_errors`` are the access to S3.
 """

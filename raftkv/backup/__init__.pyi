@@ -1,6 +1,6 @@
+from .data_directory import restore as restore
 from .download import save as save
 from .errors import BackupError as BackupError
-from .files import restore as restore
 from .listing import moments as moments
 from .progress import Progress as Progress
 from .source import extract as extract

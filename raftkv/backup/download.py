@@ -17,21 +17,21 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from raftkv import Client, SnapshotDownload, Unreachable
-from raftkv.backup.copied_download import CopiedDownload
-from raftkv.backup.errors import BackupError, os_errors_translated
+from raftkv.backup.errors import BackupError, translate_os_errors
 from raftkv.backup.file_systems import sync_directory
 from raftkv.backup.group_reader import GroupReader
-from raftkv.backup.locations import location_of
+from raftkv.backup.locations import parse_location
 from raftkv.backup.parts import (
     BackupPart,
-    Incomplete,
-    check_part,
-    check_snapshot,
+    IncompleteBackupError,
     describe_store,
     file_digest,
+    verify_part,
+    verify_snapshot,
     write_tar,
 )
 from raftkv.backup.progress import Progress
+from raftkv.backup.tee_reader import TeeReader
 from raftkv.base.cluster_id import SNAPSHOT_GROUP_HEADER
 from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.requests import Consistency
@@ -40,7 +40,7 @@ from raftkv.errors import FatalNodeError, RaftkvError, Unauthenticated
 # At most this many attempts are made to get parts that together have all shards of a store.
 ATTEMPTS = 10
 
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 def save(
@@ -69,11 +69,14 @@ def save(
     """
     name = str(file) if isinstance(file, str | Path) else None
     label = Path((name or "the backup").rpartition("://")[2])
-    with destination(file) as sink, closing(client.snapshots.download(consistency=consistency)) as download:
+    with (
+        open_destination(file) as sink,
+        closing(client.snapshots.download(consistency=consistency)) as download,
+    ):
         if download.group is not None:
             # This group's snapshot is taken again, at the same time as the others.
             download.close()
-            with closing(_Store(client, download.endpoint, download.cluster_id)) as store:
+            with closing(_ShardedStoreDownloader(client, download.endpoint, download.cluster_id)) as store:
                 done = store.save(consistency, label, sink, progress)
         else:
             done = _save_snapshot(download, label, sink, progress)
@@ -84,7 +87,7 @@ def save(
 # -- the destination -----------------------------------------------------------------------------------------
 
 
-class _Sink:
+class _BackupSink:
     """Writes a backup to ``file``, and tracks its size and hash.
 
     Temporary files are created in ``directory``, or in the system's directory if that is None.
@@ -97,42 +100,42 @@ class _Sink:
         self.size_bytes = 0
 
     def write(self, data: bytes) -> None:
-        with os_errors_translated("writing the backup failed"):
+        with translate_os_errors("writing the backup failed"):
             self._file.write(data)
         self.hash.update(data)
         self.size_bytes += len(data)
 
-    def temporary_file(self) -> IO[bytes]:
+    def create_temporary_file(self) -> IO[bytes]:
         """Return a temporary file. It has no name, so nothing is left if this process is killed."""
-        with os_errors_translated(f"no temporary file can be created in {self._directory or 'TMPDIR'}"):
+        with translate_os_errors(f"no temporary file can be created in {self._directory or 'TMPDIR'}"):
             return tempfile.TemporaryFile(dir=self._directory)
 
 
 @contextmanager
-def destination(target: str | Path | IO[bytes]) -> Iterator[_Sink]:
+def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
     """Yield a sink for a path, a URL or an open file. A new file appears only if the block succeeds."""
     if not isinstance(target, str | Path):
-        yield _Sink(target, None)
-        with os_errors_translated("writing the backup failed"):
+        yield _BackupSink(target, None)
+        with translate_os_errors("writing the backup failed"):
             target.flush()
-    elif isinstance(location := location_of(target), Path):
-        with _new_file(location) as sink:
+    elif isinstance(location := parse_location(target), Path):
+        with _write_file_atomically(location) as sink:
             yield sink
     else:
         # The backup is uploaded afterwards, because a node disconnects a client that reads too slowly.
-        with os_errors_translated("the backup can't be written to TMPDIR"), tempfile.TemporaryFile() as file:
-            yield _Sink(file, None)
+        with translate_os_errors("the backup can't be written to TMPDIR"), tempfile.TemporaryFile() as file:
+            yield _BackupSink(file, None)
             location.upload(file)
 
 
 @contextmanager
-def _new_file(path: Path) -> Iterator[_Sink]:
+def _write_file_atomically(path: Path) -> Iterator[_BackupSink]:
     """Yield a sink for a new file, which gets its name only after it was read back correctly."""
     temporary = path.with_name(f"{path.name}.tmp")
     try:
-        with os_errors_translated(temporary):
-            with open(temporary, "wb", opener=_private) as file:
-                sink = _Sink(file, path.parent)
+        with translate_os_errors(temporary):
+            with open(temporary, "wb", opener=_open_owner_only) as file:
+                sink = _BackupSink(file, path.parent)
                 yield sink
                 file.flush()
                 os.fsync(file.fileno())
@@ -141,7 +144,7 @@ def _new_file(path: Path) -> Iterator[_Sink]:
                     raise BackupError(
                         f"{temporary} can't be read back: the disk has other data than was written"
                     )
-        with os_errors_translated(path):
+        with translate_os_errors(path):
             temporary.replace(path)
             sync_directory(path.parent)
     finally:
@@ -149,7 +152,7 @@ def _new_file(path: Path) -> Iterator[_Sink]:
             temporary.unlink(missing_ok=True)
 
 
-def _private(path: str, flags: int) -> int:
+def _open_owner_only(path: str, flags: int) -> int:
     """Open a file that only its owner may read, because a backup contains all values."""
     return os.open(path, flags, 0o600)
 
@@ -158,11 +161,11 @@ def _private(path: str, flags: int) -> int:
 
 
 def _save_snapshot(
-    download: SnapshotDownload, path: Path, sink: _Sink, progress: Progress | None
+    download: SnapshotDownload, path: Path, sink: _BackupSink, progress: Progress | None
 ) -> dict[str, Any]:
     """Copy the snapshot to ``sink``, and check it on the way. Returns its description."""
     try:
-        checked = check_snapshot(path, CopiedDownload(download, sink.write), download.keys, progress)
+        checked = verify_snapshot(path, TeeReader(download, sink.write), download.keys, progress)
     except Unreachable as error:
         raise BackupError(f"{error}. No backup was made. Try again") from error
     except FatalNodeError as error:
@@ -178,7 +181,7 @@ def _save_snapshot(
 # -- a sharded store -----------------------------------------------------------------------------------------
 
 
-class _Store:
+class _ShardedStoreDownloader:
     """Downloads all groups of a sharded store. Call ``close`` when done.
 
     The store is found through the node at ``endpoint``, which belongs to the cluster ``asked_id``.
@@ -187,23 +190,23 @@ class _Store:
     def __init__(self, client: Client, endpoint: str, asked_id: str) -> None:
         self._client = client
         self._endpoint = endpoint
-        self._asked_id = asked_id
+        self._initial_cluster_id = asked_id
 
         # The readers are kept, because they remember which node answers.
-        self._groups_by_id: dict[str, GroupReader] = {}
+        self._readers_by_id: dict[str, GroupReader] = {}
 
     def save(
-        self, consistency: Consistency, path: Path, sink: _Sink, progress: Progress | None
+        self, consistency: Consistency, path: Path, sink: _BackupSink, progress: Progress | None
     ) -> dict[str, Any]:
         """Write the tar file, if its parts cover the store. Returns their description."""
         for _ in range(ATTEMPTS):
-            groups = self._groups()
+            groups = self._discover_groups()
             with ExitStack() as stack:
-                files = {name: stack.enter_context(sink.temporary_file()) for name in groups}
+                files = {name: stack.enter_context(sink.create_temporary_file()) for name in groups}
                 try:
-                    _download_all(groups, consistency, files)
+                    _download_all_groups(groups, consistency, files)
                 except (RaftkvError, BackupError) as error:
-                    if self._groups() == groups:
+                    if self._discover_groups() == groups:
                         raise
 
                     # The groups have changed, so the error may be from a group that was just removed.
@@ -211,10 +214,10 @@ class _Store:
                     continue
                 parts = [BackupPart(path / name, name, file, 0, file.tell()) for name, file in files.items()]
                 try:
-                    done = describe_store([check_part(part, progress) for part in parts])
+                    done = describe_store([verify_part(part, progress) for part in parts])
                 except FatalNodeError as error:
                     raise BackupError(f"a group sent an incomplete backup: {error}") from error
-                except Incomplete as error:
+                except IncompleteBackupError as error:
                     problem = str(error)
                     continue
                 write_tar(parts, cast(IO[bytes], sink))
@@ -224,32 +227,32 @@ class _Store:
             "made. Check the groups with raftkv shards, and try again"
         )
 
-    def _groups(self) -> dict[str, GroupReader]:
+    def _discover_groups(self) -> dict[str, GroupReader]:
         """Return a reader for each group that the home cluster lists, by name. The asked group is first."""
-        copy = self._group(self._asked_id, ()).table()
+        copy = self._get_group_reader(self._initial_cluster_id, ()).fetch_shard_table()
         home = copy.group(copy.home)
-        with _failing_as(home.name):
-            table = self._group(home.cluster_id, home.urls).table()
-        groups = sorted(table.groups, key=lambda group: group.cluster_id != self._asked_id)
-        if groups[0].cluster_id != self._asked_id:
+        with _add_group_to_errors(home.name):
+            table = self._get_group_reader(home.cluster_id, home.urls).fetch_shard_table()
+        groups = sorted(table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
+        if groups[0].cluster_id != self._initial_cluster_id:
             raise BackupError(
                 f"no backup was made, because the cluster at {self._endpoint} isn't a group of its store "
                 "now: it was removed or replaced, or was restored and waits for raftkv shards confirm"
             )
-        return {group.name: self._group(group.cluster_id, group.urls) for group in groups}
+        return {group.name: self._get_group_reader(group.cluster_id, group.urls) for group in groups}
 
-    def _group(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
-        if cluster_id not in self._groups_by_id:
-            first = [self._endpoint] if cluster_id == self._asked_id else []
-            self._groups_by_id[cluster_id] = GroupReader(self._client, cluster_id, [*first, *urls])
-        return self._groups_by_id[cluster_id]
+    def _get_group_reader(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
+        if cluster_id not in self._readers_by_id:
+            first = [self._endpoint] if cluster_id == self._initial_cluster_id else []
+            self._readers_by_id[cluster_id] = GroupReader(self._client, cluster_id, [*first, *urls])
+        return self._readers_by_id[cluster_id]
 
     def close(self) -> None:
-        for group in self._groups_by_id.values():
+        for group in self._readers_by_id.values():
             group.close()
 
 
-def _download_all(
+def _download_all_groups(
     groups: Mapping[str, GroupReader], consistency: Consistency, files: Mapping[str, IO[bytes]]
 ) -> None:
     """Download all groups at once.
@@ -258,9 +261,9 @@ def _download_all(
     """
 
     def copy(name: str) -> None:
-        with _failing_as(name), os_errors_translated("writing the backup failed"):
-            with closing(groups[name].download(consistency)) as download:
-                while piece := download.read(_PIECE_BYTES):
+        with _add_group_to_errors(name), translate_os_errors("writing the backup failed"):
+            with closing(groups[name].download_snapshot(consistency)) as download:
+                while piece := download.read(_CHUNK_BYTES):
                     files[name].write(piece)
             files[name].flush()
 
@@ -269,7 +272,7 @@ def _download_all(
 
 
 @contextmanager
-def _failing_as(group: str) -> Iterator[None]:
+def _add_group_to_errors(group: str) -> Iterator[None]:
     """Make errors within the block name the group, and say that no backup was made."""
     try:
         yield

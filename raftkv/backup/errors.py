@@ -8,15 +8,15 @@ from contextlib import contextmanager
 
 from raftkv.errors import FatalNodeError
 
-_ARGUMENTS = {"--cluster": "cluster", "--id": "node_id", "--data-dir": "data_dir"}
-_OPTION = re.compile(rf"(?<!\S)({'|'.join(_ARGUMENTS)})\b")
+_ARGUMENT_BY_OPTION = {"--cluster": "cluster", "--id": "node_id", "--data-dir": "data_dir"}
+_OPTION_PATTERN = re.compile(rf"(?<!\S)({'|'.join(_ARGUMENT_BY_OPTION)})\b")
 
 
 class BackupError(Exception):
     """A backup can't be made, read or restored. The message is one line with the reason and what to do."""
 
 
-class Full(BackupError):
+class DestinationFull(BackupError):
     """There is no space for an object."""
 
 
@@ -25,15 +25,15 @@ class DestinationUnavailable(BackupError):
 
 
 class BadArgument(BackupError):
-    """An error whose message names the library's arguments. ``for_command`` names the options instead."""
+    """An error whose message names the library's arguments. ``cli_message`` names the options instead."""
 
     def __init__(self, for_command: str) -> None:
-        super().__init__(_OPTION.sub(lambda option: _ARGUMENTS[option[0]], for_command))
-        self.for_command = for_command
+        super().__init__(_OPTION_PATTERN.sub(lambda option: _ARGUMENT_BY_OPTION[option[0]], for_command))
+        self.cli_message = for_command
 
 
 @contextmanager
-def os_errors_translated(subject: object) -> Iterator[None]:
+def translate_os_errors(subject: object) -> Iterator[None]:
     """Turn an ``OSError`` into a ``BackupError``, whose message is ``subject``, a colon and the reason."""
     try:
         yield
@@ -42,9 +42,9 @@ def os_errors_translated(subject: object) -> Iterator[None]:
 
 
 @contextmanager
-def start_errors_translated() -> Iterator[None]:
+def translate_node_errors() -> Iterator[None]:
     """Turn a ``FatalNodeError`` of the storage or the configuration into a ``BackupError``."""
     try:
         yield
     except FatalNodeError as error:
-        raise (BadArgument if _OPTION.search(str(error)) else BackupError)(str(error)) from error
+        raise (BadArgument if _OPTION_PATTERN.search(str(error)) else BackupError)(str(error)) from error

@@ -10,21 +10,21 @@ from pathlib import Path
 
 from raftkv.backup.errors import BackupError
 
-_UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP})
+_UNSUPPORTED_ERRNOS = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
 def lacks_hard_links(error: OSError) -> bool:
     """Return whether ``os.link`` has failed for that reason. Linux reports EPERM on FAT and exFAT."""
-    return error.errno in {*_UNSUPPORTED, errno.EPERM}
+    return error.errno in {*_UNSUPPORTED_ERRNOS, errno.EPERM}
 
 
 @contextmanager
-def file_locks_required(directory: Path) -> Iterator[None]:
+def require_file_locks(directory: Path) -> Iterator[None]:
     """Raise ``BackupError`` if ``flock`` fails within the block, because the file system has no locks."""
     try:
         yield
     except OSError as error:
-        if error.errno not in {*_UNSUPPORTED, errno.ENOLCK}:
+        if error.errno not in {*_UNSUPPORTED_ERRNOS, errno.ENOLCK}:
             raise
         raise BackupError(
             f"{directory} can't be used, because its file system has no file locks (flock). Mount it with "
@@ -48,5 +48,5 @@ def sync_open_directory(directory: int) -> None:
     try:
         os.fsync(directory)
     except OSError as error:
-        if error.errno not in {*_UNSUPPORTED, errno.EINVAL}:
+        if error.errno not in {*_UNSUPPORTED_ERRNOS, errno.EINVAL}:
             raise

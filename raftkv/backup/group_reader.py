@@ -12,7 +12,7 @@ from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, RevisionCompacted
 
-Answer = TypeVar("Answer", ShardTable, SnapshotDownload, LogExcerpt)
+ResponseT = TypeVar("ResponseT", ShardTable, SnapshotDownload, LogExcerpt)
 
 
 class GroupReader:
@@ -28,11 +28,11 @@ class GroupReader:
         self._cluster_id = cluster_id
         self._foreign_nodes: list[str] = []
 
-    def table(self) -> ShardTable:
-        return self._ask(lambda client: client.shards.table())
+    def fetch_shard_table(self) -> ShardTable:
+        return self._request_from_cluster(lambda client: client.shards.table())
 
-    def download(self, consistency: Consistency) -> SnapshotDownload:
-        return self._ask(lambda client: client.snapshots.download(consistency=consistency))
+    def download_snapshot(self, consistency: Consistency) -> SnapshotDownload:
+        return self._request_from_cluster(lambda client: client.snapshots.download(consistency=consistency))
 
     def read_log(self, after: int) -> bytes:
         """Return the encoded log entries after the index ``after``.
@@ -40,7 +40,7 @@ class GroupReader:
         Raises ``RevisionCompacted`` only if no node of the cluster that answers has the entries.
         """
         try:
-            return self._ask(lambda client: client.snapshots.read_log(after)).data
+            return self._request_from_cluster(lambda client: client.snapshots.read_log(after)).data
         except RevisionCompacted:
             # Errors don't say which cluster they are from, so each node is now checked and asked.
             error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} answers")
@@ -56,12 +56,12 @@ class GroupReader:
     def close(self) -> None:
         self._client.close()
 
-    def _ask(self, call: Callable[[Client], Answer]) -> Answer:
+    def _request_from_cluster(self, call: Callable[[Client], ResponseT]) -> ResponseT:
         while True:
             try:
                 answer = call(self._client)
             except Unreachable as error:
-                error.detail += f". {self._foreign_nodes_note()}" if self._foreign_nodes else ""
+                error.detail += f". {self._describe_foreign_nodes()}" if self._foreign_nodes else ""
                 raise
             if answer.cluster_id == self._cluster_id:
                 return answer
@@ -69,9 +69,9 @@ class GroupReader:
                 answer.close()
             self._foreign_nodes.append(answer.endpoint)
             if not (rest := [each for each in self._client.endpoints if each != answer.endpoint]):
-                raise Unreachable(self._foreign_nodes_note())
+                raise Unreachable(self._describe_foreign_nodes())
             with self._client as former:
                 self._client = former.with_endpoints(rest)
 
-    def _foreign_nodes_note(self) -> str:
+    def _describe_foreign_nodes(self) -> str:
         return f"{', '.join(self._foreign_nodes)}: not a node of cluster {self._cluster_id}"

@@ -6,12 +6,12 @@ import re
 from pathlib import Path
 from typing import Any
 
-from raftkv.backup.errors import BackupError, start_errors_translated
-from raftkv.backup.locations import location_of
+from raftkv.backup.errors import BackupError, translate_node_errors
+from raftkv.backup.locations import parse_location
 from raftkv.backup.progress import Progress
-from raftkv.backup.schedule import backups_in, begun
+from raftkv.backup.schedule import list_backups, parse_start_time
 
-_SEGMENT_END = re.compile(r"-\d{15}\.log$")
+_SEGMENT_SUFFIX_PATTERN = re.compile(r"-\d{15}\.log$")
 
 
 def moments(source: str | Path, *, progress: Progress | None = None) -> dict[str, Any]:
@@ -31,20 +31,23 @@ def moments(source: str | Path, *, progress: Progress | None = None) -> dict[str
     Raises:
         BackupError: There is no backup, or the backups can't be listed.
     """
-    location = location_of(source)
+    location = parse_location(source)
     if location.is_file():
         raise BackupError(f"{source} is a single backup, with one moment. Give a directory of backups")
     backups = [
-        {"file": str(each), "moment": f"{begun(each):%Y-%m-%dT%H:%M:%SZ}"} for each in backups_in(location)
+        {"file": str(each), "moment": f"{parse_start_time(each):%Y-%m-%dT%H:%M:%SZ}"}
+        for each in list_backups(location)
     ]
     periods = []
-    if not backups or any(_SEGMENT_END.search(each.name) for each in location.iterdir()):
-        from raftkv.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
-        from raftkv.backup.continuous.replay import moment_text, restorable_periods  # noqa: PLC0415
+    if not backups or any(_SEGMENT_SUFFIX_PATTERN.search(each.name) for each in location.iterdir()):
+        from raftkv.backup.continuous.bucket import BackupBucket  # noqa: PLC0415 - needs an extra
+        from raftkv.backup.continuous.replay import format_timestamp, list_restore_windows  # noqa: PLC0415
 
-        with start_errors_translated():
-            found = restorable_periods(Bucket.at(str(source)), progress)
-        periods = [{"first": moment_text(first), "last": moment_text(last)} for first, last in found]
+        with translate_node_errors():
+            found = list_restore_windows(BackupBucket.from_url(str(source)), progress)
+        periods = [
+            {"first": format_timestamp(first), "last": format_timestamp(last)} for first, last in found
+        ]
     if not backups and not periods:
         raise BackupError(f"{source} has no moment that can be restored. Check that raftkv backup runs")
     return {"periods": periods, "backups": backups}

@@ -10,10 +10,10 @@ from raftkv.backup.errors import BackupError
 if TYPE_CHECKING:
     from raftkv.backup.s3_path import S3Path
 
-Location: TypeAlias = "Path | S3Path"
+BackupLocation: TypeAlias = "Path | S3Path"
 
 
-def location_of(name: str | Path) -> Location:
+def parse_location(name: str | Path) -> BackupLocation:
     """Return the file or directory that a path or an S3 URL names. Raises ``BackupError``."""
     if "://" not in str(name):
         return Path(name)
@@ -21,4 +21,4 @@ def location_of(name: str | Path) -> Location:
         raise BackupError(f"{name} is neither a path nor a URL such as s3://BUCKET/PATH")
     from raftkv.backup import s3_path  # noqa: PLC0415 - needs an extra
 
-    return s3_path.S3Path.at(str(name))
+    return s3_path.S3Path.from_url(str(name))

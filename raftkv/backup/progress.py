@@ -12,12 +12,14 @@ A call of the library has one or more steps. The callback runs often during each
 ``total`` is None while it is unknown. When a step is complete, ``done`` equals ``total``.
 """
 
-PIECES = "pieces downloaded"
+CHUNKS_UNIT = "pieces downloaded"
 """The unit of a download from a continuous backup. Unlike other units, even a few pieces take long."""
 
 
 @contextmanager
-def step(progress: Progress | None, unit: str, total: int | None) -> Iterator[Callable[[int], None]]:
+def track_progress(
+    progress: Progress | None, unit: str, total: int | None
+) -> Iterator[Callable[[int], None]]:
     """Report a step to ``progress``. Yields a function that takes the amount of work since its last call."""
     if progress is None:
         yield lambda more: None

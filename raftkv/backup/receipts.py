@@ -10,32 +10,32 @@ import sys
 from io import BytesIO
 from pathlib import Path
 
-from raftkv.backup.errors import BackupError, os_errors_translated
+from raftkv.backup.errors import BackupError, translate_os_errors
 from raftkv.backup.file_systems import sync_directory
-from raftkv.backup.locations import location_of
+from raftkv.backup.locations import parse_location
 
-_TEXT = (
+_RECEIPT_TEXT = (
     b"raftkv serve has restored this backup. While this file exists, the same options won't do so again.\n"
 )
 
 
-def leave_receipt(source: str, name: str) -> None:
+def write_restore_receipt(source: str, name: str) -> None:
     """Record that the restore ``name`` of the backup ``source`` is done. Raises ``BackupError``."""
-    place = location_of(_place(source, name))
+    place = parse_location(_build_receipt_path(source, name))
     if not isinstance(place, Path):
-        place.upload(BytesIO(_TEXT))
+        place.upload(BytesIO(_RECEIPT_TEXT))
         return
     # All members may write the receipt at once. Only its name counts, so it needs no temporary file.
-    with os_errors_translated(place):
-        place.write_bytes(_TEXT)
+    with translate_os_errors(place):
+        place.write_bytes(_RECEIPT_TEXT)
         sync_directory(place.parent)
 
 
-def check_no_receipt(source: str, name: str) -> None:
+def check_not_already_restored(source: str, name: str) -> None:
     """Raise ``BackupError`` if the restore ``name`` of the backup ``source`` was done before."""
-    place = _place(source, name)
-    with os_errors_translated(place):
-        if not location_of(place).is_file():
+    place = _build_receipt_path(source, name)
+    with translate_os_errors(place):
+        if not parse_location(place).is_file():
             return
     raise BackupError(
         f"These options have restored it before, as {place} shows. That receipt also applies to a newer "
@@ -45,15 +45,15 @@ def check_no_receipt(source: str, name: str) -> None:
     )
 
 
-def _place(source: str, name: str) -> str:
+def _build_receipt_path(source: str, name: str) -> str:
     """Return the path of a receipt: inside a continuous backup, or next to a single backup."""
-    with os_errors_translated(source):
-        separator = "." if location_of(source).is_file() else "/"
+    with translate_os_errors(source):
+        separator = "." if parse_location(source).is_file() else "/"
     return f"{source.rstrip('/')}{separator}restored-{name}"
 
 
 if __name__ == "__main__":
     try:
-        leave_receipt(*sys.argv[1:])
+        write_restore_receipt(*sys.argv[1:])
     except BackupError as error:
         sys.exit(f"Error: {error}")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.backup.errors import BackupError, start_errors_translated
-from raftkv.backup.files import bootstrap_config, first_revision, locked
+from raftkv.backup.data_directory import build_bootstrap_config, choose_first_revision, hold_data_dir_lock
+from raftkv.backup.errors import BackupError, translate_node_errors
 from raftkv.config import Config
 from raftkv.server.bootstrap.force_new_cluster import SurvivingNodeState, read_surviving_node
 from raftkv.server.bootstrap.rules import build_local_member, build_new_cluster
@@ -16,7 +16,7 @@ from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import random_id
 
 
-class Recovery(NamedTuple):
+class RecoveryResult(NamedTuple):
     """The result of ``recover``.
 
     Attributes:
@@ -39,29 +39,31 @@ def recover(
     bump_revision: int | None,
     dry_run: bool,
     allow_shortened_log: bool = False,
-) -> Recovery:
+) -> RecoveryResult:
     """Create a cluster in ``new_data_dir`` from the stopped node in ``data_dir``, which isn't changed.
 
     ``cluster`` must name only ``node_id``. ``allow_shortened_log`` accepts a log that has lost its end, and
     with it acknowledged writes. Other arguments are as for ``restore``. Raises ``BackupError``.
     """
-    with start_errors_translated(), locked(data_dir):
+    with translate_node_errors(), hold_data_dir_lock(data_dir):
         survivor = read_surviving_node(OsFileSystem(), data_dir, allow_shortened_log=allow_shortened_log)
-        revision = first_revision(survivor.machine.store.revision, bump_revision)
+        revision = choose_first_revision(survivor.machine.store.revision, bump_revision)
         if not survivor.last_applied.index:
             raise BackupError(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
-        config = bootstrap_config(node_id, new_data_dir, cluster)
-        return Recovery(survivor, revision, None if dry_run else _create_from(config, survivor, revision))
+        config = build_bootstrap_config(node_id, new_data_dir, cluster)
+        return RecoveryResult(
+            survivor, revision, None if dry_run else _bootstrap_from_survivor(config, survivor, revision)
+        )
 
 
-def _create_from(config: Config, survivor: SurvivingNodeState, revision: int) -> str:
+def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revision: int) -> str:
     """Fill the data directory with the survivor's data, and create a cluster there. Returns its id."""
     files = OsFileSystem()
     directory = config.data_dir
     previous = survivor.cluster_ids
     cluster_id = random_id(files)
     chunks = convert_for_new_cluster(survivor.machine.export(), revision)
-    with locked(directory):
+    with hold_data_dir_lock(directory):
         check_directory_empty(files, directory)
         identity = write_seed_data(
             files, directory, config.node_id, last=survivor.last_applied, cluster_ids=previous, chunks=chunks

@@ -1,6 +1,6 @@
 """Requests to S3 that succeed on a slow link, and fail on a dead one. It needs the extra "backup".
 
-- A request may take any time while data arrives. It fails after ``STALL_S`` without any.
+- A request may take any time while data arrives. It fails after ``STALL_TIMEOUT_S`` without any.
 - A download that breaks off is repeated, if the server still responds.
 - Servers differ, so neither ranges nor bulk deletions are required.
 - obstore doesn't tell how far an upload is. So a large upload gets much more time, and small requests check
@@ -22,27 +22,27 @@ from urllib.parse import urlsplit
 from obstore.exceptions import GenericError, PermissionDeniedError
 from obstore.store import ObjectStore, S3Store
 
-from raftkv.backup.errors import BackupError, os_errors_translated
+from raftkv.backup.errors import BackupError, translate_os_errors
 from raftkv.base.threads import run_in_daemon_thread
 
 if TYPE_CHECKING:
     from obstore import PutMode
     from obstore.store import RetryConfig
 
-STALL_S = 30.0
+STALL_TIMEOUT_S = 30.0
 PART_BYTES = 8 << 20
 DOWNLOAD_ATTEMPTS = 4
 
-# At 0.1 Mbit/s, a small upload ends within ``STALL_S``, and the upload of a part within ``_UPLOAD_S``.
-_SMALL_BYTES = 256 << 10
-_UPLOAD_S = 1800.0
-_PARTS_AT_ONCE = 2
+# At 0.1 Mbit/s, a small upload ends within ``STALL_TIMEOUT_S``, and the upload of a part within ``_UPLOAD_TIMEOUT_S``.
+_SMALL_UPLOAD_BYTES = 256 << 10
+_UPLOAD_TIMEOUT_S = 1800.0
+_UPLOAD_CONCURRENCY = 2
 
 # obstore retries only briefly, because the callers try again and report each failure.
-_RETRIES: RetryConfig = {"retry_timeout": timedelta(seconds=5)}
+_RETRY_CONFIG: RetryConfig = {"retry_timeout": timedelta(seconds=5)}
 
 # NB: obstore ignores these variables as soon as it is given any client option.
-_VARIABLES = (
+_CLIENT_ENV_VARS = (
     "ALLOW_HTTP",
     "ALLOW_INVALID_CERTIFICATES",
     "PROXY_URL",
@@ -58,8 +58,8 @@ def connect(url: str) -> S3Store:
     _check_endpoint(url)
     return S3Store.from_url(
         url,
-        client_options=_client_options(STALL_S),
-        retry_config=_RETRIES,
+        client_options=_build_client_options(STALL_TIMEOUT_S),
+        retry_config=_RETRY_CONFIG,
         conditional_put="etag",
         disable_bulk_delete=True,
     )
@@ -76,34 +76,34 @@ def download(store: ObjectStore, name: str) -> bytes:
 
 def upload(store: ObjectStore, name: str, content: bytes | IO[bytes], mode: PutMode) -> None:
     """Store an object, which appears only when it is complete."""
-    if not isinstance(store, S3Store) or (isinstance(content, bytes) and len(content) <= _SMALL_BYTES):
+    if not isinstance(store, S3Store) or (isinstance(content, bytes) and len(content) <= _SMALL_UPLOAD_BYTES):
         store.put(name, content, mode=mode)
         return
     patient = S3Store(
         prefix=store.prefix,
         config=store.config,
-        client_options=_client_options(_UPLOAD_S),
-        retry_config=_RETRIES,
+        client_options=_build_client_options(_UPLOAD_TIMEOUT_S),
+        retry_config=_RETRY_CONFIG,
     )
     sent = run_in_daemon_thread(
-        patient.put, name, content, mode=mode, chunk_size=PART_BYTES, max_concurrency=_PARTS_AT_ONCE
+        patient.put, name, content, mode=mode, chunk_size=PART_BYTES, max_concurrency=_UPLOAD_CONCURRENCY
     )
-    while not wait([sent], STALL_S).done:
+    while not wait([sent], STALL_TIMEOUT_S).done:
         # Any response shows that the link works.
         with suppress(FileNotFoundError, PermissionDeniedError):
             store.head(name)
     sent.result()
 
 
-def _client_options(stall_s: float) -> Any:
+def _build_client_options(stall_s: float) -> Any:
     """Return the options for obstore's HTTP client.
 
     NB: obstore's ``read_timeout`` also counts the time in which the request is sent.
     """
     options: dict[str, object] = {"timeout": timedelta(days=1), "read_timeout": timedelta(seconds=stall_s)}
-    options |= {name.lower(): value for name in _VARIABLES if (value := os.environ.get(f"AWS_{name}"))}
+    options |= {name.lower(): value for name in _CLIENT_ENV_VARS if (value := os.environ.get(f"AWS_{name}"))}
     if path := os.environ.get("AWS_CA_BUNDLE"):
-        with os_errors_translated(f"AWS_CA_BUNDLE names {path}, which can't be read"):
+        with translate_os_errors(f"AWS_CA_BUNDLE names {path}, which can't be read"):
             options["root_certificate"] = certificates = Path(path).read_bytes()
         if b"-----BEGIN CERTIFICATE-----" not in certificates:
             raise BackupError(f"AWS_CA_BUNDLE names {path}, which has no certificate in the PEM format")

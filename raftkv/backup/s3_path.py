@@ -13,8 +13,8 @@ from obstore.store import ObjectStore
 
 from raftkv.backup import s3
 from raftkv.backup.errors import BackupError
-from raftkv.backup.s3_reader import PIECE_BYTES, S3Reader
-from raftkv.backup.store_errors import explained, is_missing_object
+from raftkv.backup.s3_reader import CHUNK_BYTES, S3Reader
+from raftkv.backup.store_errors import is_missing_object, translate_store_errors
 
 
 @dataclass(frozen=True, order=True)
@@ -29,10 +29,10 @@ class S3Path:
     store: ObjectStore = field(compare=False)
 
     @staticmethod
-    def at(url: str) -> S3Path:
+    def from_url(url: str) -> S3Path:
         """Return the path of ``s3://BUCKET/PATH``."""
         bucket, _, key = url.removeprefix("s3://").partition("/")
-        with explained(url):
+        with translate_store_errors(url):
             return S3Path(bucket, key.strip("/"), s3.connect(f"s3://{bucket}"))
 
     def __str__(self) -> str:
@@ -46,7 +46,7 @@ class S3Path:
         return self.key.rpartition("/")[2]
 
     def iterdir(self) -> list[S3Path]:
-        with explained(str(self)):
+        with translate_store_errors(str(self)):
             objects = self.store.list_with_delimiter(self.key or None)["objects"]
         return [S3Path(self.bucket, each["path"], self.store) for each in objects]
 
@@ -58,7 +58,7 @@ class S3Path:
 
     def is_file(self) -> bool:
         """Return whether there is such an object that may be read."""
-        with explained(str(self)):
+        with translate_store_errors(str(self)):
             try:
                 # This uses GET, because the response to HEAD would have no body with the reason for an error.
                 return bool(self.key and self.store.get(self.key).meta)
@@ -74,7 +74,7 @@ class S3Path:
     exists = is_file
 
     def unlink(self, *, missing_ok: bool) -> None:
-        with explained(str(self)):
+        with translate_store_errors(str(self)):
             try:
                 self.store.delete(self.key)
             except FileNotFoundError:
@@ -85,13 +85,13 @@ class S3Path:
         """Store all of ``file``. The object appears only when it is complete, and replaces another."""
         file.seek(0)
         try:
-            with explained(str(self)):
+            with translate_store_errors(str(self)):
                 s3.upload(self.store, self.key, file, "overwrite")
         except BackupError as error:
             raise BackupError(f"the upload of the backup failed: {error}") from error
 
     @contextmanager
-    def opened(self) -> Iterator[IO[bytes]]:
+    def open_reader(self) -> Iterator[IO[bytes]]:
         """Yield the object as a file, which is downloaded as it is read."""
-        with io.BufferedReader(S3Reader(str(self), self.store, self.key), PIECE_BYTES) as file:
+        with io.BufferedReader(S3Reader(str(self), self.store, self.key), CHUNK_BYTES) as file:
             yield file

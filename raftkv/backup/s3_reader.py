@@ -11,12 +11,12 @@ from obstore.store import ObjectStore
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.s3 import DOWNLOAD_ATTEMPTS
-from raftkv.backup.store_errors import explained, is_about_ranges
+from raftkv.backup.store_errors import is_range_unsupported, translate_store_errors
 
 if TYPE_CHECKING:
     from obstore import BytesStream, GetResult
 
-PIECE_BYTES = 16 << 10
+CHUNK_BYTES = 16 << 10
 """The least that is received at once, which is enough for the header of a backup."""
 
 
@@ -31,21 +31,21 @@ class S3Reader(io.RawIOBase):
         self._url = url
         self._store = store
         self._name = name
-        self._has_ranges = True
+        self._supports_ranges = True
         self._offset = 0
 
         # These are the pieces that the response still has, or None if it has broken off.
-        self._pieces: BytesStream | None = None
+        self._stream: BytesStream | None = None
 
         # This is the last piece that has arrived, and where it begins in the object.
-        self._piece = memoryview(b"")
-        self._piece_at = 0
+        self._chunk = memoryview(b"")
+        self._chunk_offset = 0
 
-        with explained(url):
+        with translate_store_errors(url):
             response = store.get(name)
             self._size_bytes = response.meta["size"]
             self._e_tag = response.meta["e_tag"]
-            self._begin(response)
+            self._open_stream(response)
 
     def readable(self) -> bool:
         return True
@@ -61,59 +61,59 @@ class S3Reader(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         if self._offset >= self._size_bytes:
             return 0
-        with explained(self._url):
-            self._receive()
-        data = self._piece[self._offset - self._piece_at :][: len(buffer)]
+        with translate_store_errors(self._url):
+            self._fill_buffer()
+        data = self._chunk[self._offset - self._chunk_offset :][: len(buffer)]
         buffer[: len(data)] = data
         self._offset += len(data)
         return len(data)
 
     def close(self) -> None:
         # Dropping the response closes its connection.
-        self._pieces = None
+        self._stream = None
         super().close()
 
     @property
-    def _piece_end(self) -> int:
-        return self._piece_at + len(self._piece)
+    def _chunk_end(self) -> int:
+        return self._chunk_offset + len(self._chunk)
 
-    def _receive(self) -> None:
+    def _fill_buffer(self) -> None:
         """Receive pieces until the last one has the byte at the current offset."""
         failures = 0
-        while not self._piece_at <= self._offset < self._piece_end:
-            is_behind = self._offset < self._piece_at
-            is_far = self._has_ranges and self._offset > self._piece_end + PIECE_BYTES
-            if self._pieces is None or is_behind or is_far:
-                self._begin(self._request())
+        while not self._chunk_offset <= self._offset < self._chunk_end:
+            is_behind = self._offset < self._chunk_offset
+            is_far = self._supports_ranges and self._offset > self._chunk_end + CHUNK_BYTES
+            if self._stream is None or is_behind or is_far:
+                self._open_stream(self._request_object())
                 continue
             try:
-                piece = next(self._pieces)
+                piece = next(self._stream)
             except GenericError:
-                self._pieces = None
+                self._stream = None
                 failures += 1
                 if failures == DOWNLOAD_ATTEMPTS:
                     raise
             except StopIteration:
                 raise BackupError(f"{self._url}: the server sent only a part of it. Try again") from None
             else:
-                self._piece_at = self._piece_end
-                self._piece = memoryview(piece)
+                self._chunk_offset = self._chunk_end
+                self._chunk = memoryview(piece)
 
-    def _request(self) -> GetResult:
+    def _request_object(self) -> GetResult:
         """Request the object from the current offset on, or else from its beginning."""
-        if self._has_ranges:
+        if self._supports_ranges:
             try:
                 return self._store.get(self._name, options={"range": (self._offset, self._size_bytes)})
             except GenericError as error:
-                if not is_about_ranges(error):
+                if not is_range_unsupported(error):
                     raise
-                self._has_ranges = False
+                self._supports_ranges = False
         return self._store.get(self._name)
 
-    def _begin(self, response: GetResult) -> None:
+    def _open_stream(self, response: GetResult) -> None:
         # The version is compared here, because not every server checks If-Match.
         if (response.meta["size"], response.meta["e_tag"]) != (self._size_bytes, self._e_tag):
             raise BackupError(f"{self._url}: it was replaced during the download. Try again")
-        self._piece = memoryview(b"")
-        self._piece_at = response.range[0]
-        self._pieces = response.stream(PIECE_BYTES)
+        self._chunk = memoryview(b"")
+        self._chunk_offset = response.range[0]
+        self._stream = response.stream(CHUNK_BYTES)

@@ -11,16 +11,16 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-from raftkv.backup.download import destination
-from raftkv.backup.errors import BackupError, os_errors_translated, start_errors_translated
-from raftkv.backup.locations import location_of
-from raftkv.backup.parts import opened
-from raftkv.backup.progress import Progress, step
+from raftkv.backup.download import open_destination
+from raftkv.backup.errors import BackupError, translate_node_errors, translate_os_errors
+from raftkv.backup.locations import parse_location
+from raftkv.backup.parts import open_seekable
+from raftkv.backup.progress import Progress, track_progress
 
 if TYPE_CHECKING:
     from raftkv.backup.s3_path import S3Path
 
-_PIECE_BYTES = 8 << 20
+_CHUNK_BYTES = 8 << 20
 
 
 def extract(
@@ -40,13 +40,13 @@ def extract(
     Raises:
         BackupError: The moment can't be restored, or the file can't be written.
     """
-    with opened_backup(source, moment, progress) as backup, destination(file) as sink:
+    with open_backup(source, moment, progress) as backup, open_destination(file) as sink:
         backup.file.seek(0)
         shutil.copyfileobj(backup.file, sink)
-    return {"file": str(file), "moment": backup.moment, "bytes": sink.size_bytes}
+    return {"file": str(file), "moment": backup.point_in_time, "bytes": sink.size_bytes}
 
 
-class OpenBackup(NamedTuple):
+class BackupFile(NamedTuple):
     """A backup file that is open for reading.
 
     Attributes:
@@ -57,7 +57,7 @@ class OpenBackup(NamedTuple):
 
     source: str
     file: IO[bytes]
-    moment: str | None
+    point_in_time: str | None
 
     @property
     def path(self) -> Path:
@@ -66,7 +66,7 @@ class OpenBackup(NamedTuple):
 
     def describe(self) -> dict[str, Any]:
         """Return the source and the moment as JSON."""
-        return {"file": self.source} | ({} if self.moment is None else {"moment": self.moment})
+        return {"file": self.source} | ({} if self.point_in_time is None else {"moment": self.point_in_time})
 
 
 def is_continuous(source: str | Path) -> bool:
@@ -75,39 +75,43 @@ def is_continuous(source: str | Path) -> bool:
 
 
 @contextmanager
-def opened_backup(
+def open_backup(
     source: str | Path, moment: datetime | None, progress: Progress | None
-) -> Iterator[OpenBackup]:
+) -> Iterator[BackupFile]:
     """Open a file or a continuous backup. Raises ``BackupError``, also for a ``FatalNodeError`` in the block."""
     source = os.fspath(source)
     if moment is not None and moment.utcoffset() is None:
         raise BackupError(f"the moment {moment} has no time zone: give one, such as tzinfo=datetime.UTC")
-    with start_errors_translated():
-        location = location_of(source)
+    with translate_node_errors():
+        location = parse_location(source)
         if is_continuous(source) and not location.is_file():
-            from raftkv.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
-            from raftkv.backup.continuous.replay import backup_at  # noqa: PLC0415
+            from raftkv.backup.continuous.bucket import BackupBucket  # noqa: PLC0415 - needs an extra
+            from raftkv.backup.continuous.replay import open_backup_at  # noqa: PLC0415
 
-            with backup_at(Bucket.at(source), moment, progress) as (file, restored):
-                yield OpenBackup(source, file, restored)
+            with open_backup_at(BackupBucket.from_url(source), moment, progress) as (file, restored):
+                yield BackupFile(source, file, restored)
         elif moment is not None:
             raise BackupError(
                 f"{source} is a file, with a single moment: only a continuous backup has others"
             )
         else:
-            with opened(location) if isinstance(location, Path) else _downloaded(location, progress) as file:
-                yield OpenBackup(source, file, None)
+            with (
+                open_seekable(location)
+                if isinstance(location, Path)
+                else _download_to_temp_file(location, progress) as file
+            ):
+                yield BackupFile(source, file, None)
 
 
 @contextmanager
-def _downloaded(path: S3Path, progress: Progress | None) -> Iterator[IO[bytes]]:
+def _download_to_temp_file(path: S3Path, progress: Progress | None) -> Iterator[IO[bytes]]:
     """Yield a temporary copy of the object, because a backup is read several times."""
     with ExitStack() as stack:
-        with os_errors_translated("the backup can't be written to TMPDIR"), path.opened() as remote:
+        with translate_os_errors("the backup can't be written to TMPDIR"), path.open_reader() as remote:
             file = stack.enter_context(tempfile.TemporaryFile())
-            with step(progress, "bytes downloaded", remote.seek(0, os.SEEK_END)) as advance:
+            with track_progress(progress, "bytes downloaded", remote.seek(0, os.SEEK_END)) as advance:
                 remote.seek(0)
-                while piece := remote.read(_PIECE_BYTES):
+                while piece := remote.read(_CHUNK_BYTES):
                     advance(file.write(piece))
             file.flush()
         yield file

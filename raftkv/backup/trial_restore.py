@@ -17,9 +17,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftkv.backup.data_directory import choose_first_revision, populate_data_dir
 from raftkv.backup.errors import BackupError
-from raftkv.backup.files import first_revision, prepare_from_backup
-from raftkv.backup.parts import GROUP_ROWS, BackupPart
+from raftkv.backup.parts import GROUP_ROWS_PREFIX, BackupPart
 from raftkv.backup.progress import Progress
 from raftkv.base.threads import run_in_daemon_thread
 from raftkv.config import Config
@@ -31,13 +31,13 @@ from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import ReadableFile
 
-NODES = 3
+NODE_COUNT = 3
 
 # How long the nodes may take to create their cluster.
 _TIMEOUT_S = 300.0
 
 
-class Content(NamedTuple):
+class ContentDigest(NamedTuple):
     """The keys without a lease: their number, and a SHA-256 of them with their values and revisions."""
 
     keys: int
@@ -70,18 +70,20 @@ def restore_to_temporary_cluster(
     ``summary`` is the result of checking ``part``. Raises ``BackupError``, ``FatalNodeError`` and
     ``RaftkvError``.
     """
-    expected = _content(part.path, part.open())
-    revision = first_revision(0, None)
+    expected = _hash_snapshot(part.path, part.open())
+    revision = choose_first_revision(0, None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
-            configs = _configs(Path(directory))
+            configs = _build_node_configs(Path(directory))
             checksums = {
-                prepare_from_backup(config, part, summary, progress, revision=revision, by_clock=True)
+                populate_data_dir(config, part, summary, progress, revision=revision, by_clock=True)
                 for config in configs
             }
             if len(checksums) > 1:
                 raise BackupError(f"{part.path}: the members would start with different data")
-            restored = _run(_contents(configs, has_custom_state=expected.custom_digest is not None))
+            restored = _run_on_new_loop(
+                _start_nodes_and_hash(configs, has_custom_state=expected.custom_digest is not None)
+            )
     except OSError as error:
         raise BackupError(f"the backup can't be restored here: {error}") from error
     for node, content in restored.items():
@@ -92,7 +94,7 @@ def restore_to_temporary_cluster(
     return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
 
 
-def _run(work: Coroutine[Any, Any, dict[str, Content]]) -> dict[str, Content]:
+def _run_on_new_loop(work: Coroutine[Any, Any, dict[str, ContentDigest]]) -> dict[str, ContentDigest]:
     """Run ``work`` on a new event loop. That needs another thread if this thread has a running loop."""
     try:
         asyncio.get_running_loop()
@@ -103,7 +105,7 @@ def _run(work: Coroutine[Any, Any, dict[str, Content]]) -> dict[str, Content]:
     return asyncio.run(work)
 
 
-def _configs(directory: Path) -> list[Config]:
+def _build_node_configs(directory: Path) -> list[Config]:
     return [
         node_config(
             node.name,
@@ -112,11 +114,11 @@ def _configs(directory: Path) -> list[Config]:
             peer_listen=node.peer_address,
             cluster=node.cluster,
         )
-        for node in NodeProcess.plan_cluster(directory, NODES)
+        for node in NodeProcess.plan_cluster(directory, NODE_COUNT)
     ]
 
 
-async def _contents(configs: list[Config], *, has_custom_state: bool) -> dict[str, Content]:
+async def _start_nodes_and_hash(configs: list[Config], *, has_custom_state: bool) -> dict[str, ContentDigest]:
     """Start the nodes, and return the content of each node once the cluster serves."""
     async with AsyncExitStack() as stack:
         nodes = [Node(config, _OpaqueStateMachine() if has_custom_state else None) for config in configs]
@@ -124,10 +126,13 @@ async def _contents(configs: list[Config], *, has_custom_state: bool) -> dict[st
             await stack.enter_async_context(node)
         for node in nodes:
             await node.barrier(timeout=_TIMEOUT_S)
-        return {node.id: await _content_of(node, config) for node, config in zip(nodes, configs, strict=True)}
+        return {
+            node.id: await _hash_node_content(node, config)
+            for node, config in zip(nodes, configs, strict=True)
+        }
 
 
-async def _content_of(node: Node, config: Config) -> Content:
+async def _hash_node_content(node: Node, config: Config) -> ContentDigest:
     path = config.data_dir.with_suffix(".snap")
     backup = await node.database.backup()
     try:
@@ -140,23 +145,23 @@ async def _content_of(node: Node, config: Config) -> Content:
     finally:
         backup.close()
     try:
-        return await asyncio.to_thread(_content, path, OsFileSystem().open(path))
+        return await asyncio.to_thread(_hash_snapshot, path, OsFileSystem().open(path))
     finally:
         path.unlink()
 
 
-def _content(path: Path, file: ReadableFile) -> Content:
-    survey = _ContentChecker()
+def _hash_snapshot(path: Path, file: ReadableFile) -> ContentDigest:
+    survey = _SnapshotHasher()
     check_backup(path, file, survey.feed)
     survey.finish()
     custom_digest = None if survey.custom_state_bytes is None else survey.custom_hash.hexdigest()
-    return Content(survey.compared, survey.hash.hexdigest(), custom_digest)
+    return ContentDigest(survey.hashed_keys, survey.hash.hexdigest(), custom_digest)
 
 
-class _ContentChecker(SnapshotChecker):
+class _SnapshotHasher(SnapshotChecker):
     def __init__(self) -> None:
         super().__init__()
-        self.compared = 0
+        self.hashed_keys = 0
         self.hash = hashlib.sha256()
         self.custom_hash = hashlib.sha256()
 
@@ -165,6 +170,6 @@ class _ContentChecker(SnapshotChecker):
 
     def _append_row(self, key: bytes, row: bytes) -> None:
         super()._append_row(key, row)
-        if not unpack_lease_id(row) and not key.startswith(GROUP_ROWS):
-            self.compared += 1
+        if not unpack_lease_id(row) and not key.startswith(GROUP_ROWS_PREFIX):
+            self.hashed_keys += 1
             self.hash.update(b"%d %d " % (len(key), len(row)) + key + row)

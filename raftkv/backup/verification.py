@@ -8,9 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.backup.errors import BackupError
-from raftkv.backup.parts import Incomplete, check_part, describe_store, file_digest, parts_of
+from raftkv.backup.parts import (
+    IncompleteBackupError,
+    describe_store,
+    file_digest,
+    iter_backup_parts,
+    verify_part,
+)
 from raftkv.backup.progress import Progress
-from raftkv.backup.source import opened_backup
+from raftkv.backup.source import open_backup
 
 
 def verify(
@@ -36,14 +42,14 @@ def verify(
     Raises:
         BackupError: The backup is damaged, lacks a group or a shard, or can't be read.
     """
-    with opened_backup(source, moment, progress) as backup:
-        parts = list(parts_of(backup.path, backup.file))
-        checked = [check_part(part, progress) for part in parts]
+    with open_backup(source, moment, progress) as backup:
+        parts = list(iter_backup_parts(backup.path, backup.file))
+        checked = [verify_part(part, progress) for part in parts]
         found = backup.describe()
         if parts[0].group:
             try:
                 found |= describe_store(checked)
-            except Incomplete as error:
+            except IncompleteBackupError as error:
                 raise BackupError(f"{source} is incomplete: {error}. Take another backup") from error
             found["bytes"] = backup.file.seek(0, os.SEEK_END)
             found["sha256"] = file_digest(backup.path, backup.file)

@@ -15,16 +15,16 @@ def warn(message: str) -> None:
         click.echo(message, err=True)
 
 
-class _Warnings(logging.Handler):
+class _StderrLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         warn(record.getMessage())
 
 
 @contextmanager
-def warnings_shown() -> Iterator[None]:
+def show_client_warnings() -> Iterator[None]:
     """Print the client's warnings, such as outages and failed runs, which don't end this process."""
     logger = logging.getLogger("raftkv.client")
-    handler = _Warnings(logging.WARNING)
+    handler = _StderrLogHandler(logging.WARNING)
     logger.addHandler(handler)
     try:
         yield

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from click.shell_completion import get_completion_class
 
-VARIABLE = "_RAFTKV_COMPLETE"
+COMPLETION_ENV_VAR = "_RAFTKV_COMPLETE"
 SHELLS = ("bash", "zsh", "fish")
 
 
@@ -25,4 +25,4 @@ def completion(ctx: click.Context, shell: str) -> None:
     """
     kind = get_completion_class(shell)
     assert kind is not None
-    click.echo(kind(ctx.find_root().command, {}, "raftkv", VARIABLE).source())
+    click.echo(kind(ctx.find_root().command, {}, "raftkv", COMPLETION_ENV_VAR).source())

@@ -16,8 +16,8 @@ from click.core import ParameterSource
 import raftkv
 from raftkv.base.consistency_hints import CONSISTENCY_HINTS
 from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day
-from raftkv.cli.output import reported
-from raftkv.cli.settings import option_word
+from raftkv.cli.config_file import get_config_key
+from raftkv.cli.output import translate_client_errors
 from raftkv.cli.units import parse_duration
 from raftkv.client import encoding
 from raftkv.client.encoding import decode_key, encode_point_in_time
@@ -31,9 +31,9 @@ MAX_DURATION_S = 365 * 86_400.0
 MAX_TIMEOUT_S = 3600.0
 
 # How long a command that waits for a change keeps looking for another node.
-PATIENCE_S = 60.0
+FAILOVER_TIMEOUT_S = 60.0
 
-Command = TypeVar("Command", bound=Callable[..., Any])
+CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
 
 class ConsistencyChoice(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.1
@@ -45,7 +45,7 @@ class ConsistencyChoice(click.Choice):  # type: ignore[type-arg]  # not generic 
         return super().convert(value, param, ctx)
 
 
-def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
+def parse_bounded_duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
     """Parse a duration of more than 0 and at most a year, in seconds. See ``raftkv.base.durations``."""
     found = parse_duration(value)
     if not 0 < found <= MAX_DURATION_S:
@@ -53,25 +53,25 @@ def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> floa
     return found
 
 
-def _timeout(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
+def _parse_timeout(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
     if not 0 < (found := parse_duration(value)) <= MAX_TIMEOUT_S:
         raise click.BadParameter(f"{value!r} must be more than 0 and at most 1h")
     return found
 
 
-def wait_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
+def parse_wait_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
     """Parse a duration of 0 or more, in seconds. It is infinite if the option isn't given."""
     return inf if value is None else parse_duration(value)
 
 
-def optional_limit(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
-    """Parse a duration as ``wait_time`` does, but reject 0."""
-    if not (found := wait_time(ctx, parameter, value)):
+def parse_time_limit(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
+    """Parse a duration as ``parse_wait_time`` does, but reject 0."""
+    if not (found := parse_wait_time(ctx, parameter, value)):
         raise click.BadParameter(f"{value!r} must be more than 0")
     return found
 
 
-def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+def normalize_duration(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     """Parse a duration, and return it as text for a node. The node checks the upper limit."""
     if value is None:
         return None
@@ -80,7 +80,7 @@ def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | N
     return encoding.encode_duration(found_s)
 
 
-def endpoint_list(ctx: click.Context, parameter: click.Parameter, value: Any) -> tuple[str, ...]:
+def parse_endpoints(ctx: click.Context, parameter: click.Parameter, value: Any) -> tuple[str, ...]:
     """Parse URLs that are separated by commas, or a list from a TOML file. Duplicates are removed."""
     parts = value if isinstance(value, list | tuple) else str(value).split(",")
     try:
@@ -89,23 +89,23 @@ def endpoint_list(ctx: click.Context, parameter: click.Parameter, value: Any) ->
         raise click.BadParameter(str(error)) from None
 
 
-def raw_bytes(ctx: click.Context, parameter: click.Parameter, value: str | None) -> bytes | None:
+def parse_bytes(ctx: click.Context, parameter: click.Parameter, value: str | None) -> bytes | None:
     """Return the argument's bytes, which may not be UTF-8."""
     return None if value is None else os.fsencode(value)
 
 
-def raw_key(ctx: click.Context, parameter: click.Parameter, value: str) -> bytes:
+def parse_key(ctx: click.Context, parameter: click.Parameter, value: str) -> bytes:
     if not value:
         raise click.BadParameter("a key must not be empty")
     return os.fsencode(value)
 
 
-def nonempty_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+def parse_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     """Parse the name of a lock, an election or a service. Bytes that aren't UTF-8 are preserved."""
-    return decode_key(raw_key(ctx, parameter, value))
+    return decode_key(parse_key(ctx, parameter, value))
 
 
-def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> None:
+def _export_to_environment(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> None:
     """Put a file option into the environment while the command runs.
 
     All clients of this process find it there, and so does the command that ``raftkv lock`` runs.
@@ -113,7 +113,7 @@ def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | N
     if value is None:
         return
     assert isinstance(parameter, click.Option)
-    name = f"RAFTKV_{option_word(parameter).upper()}"
+    name = f"RAFTKV_{get_config_key(parameter).upper()}"
     before = os.environ.copy()
     os.environ[name] = str(value.absolute())
     is_argument = ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
@@ -131,15 +131,15 @@ def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | N
     ctx.call_on_close(restore)
 
 
-def _file_option(name: str, what: str) -> Callable[[Command], Command]:
+def _make_file_option(name: str, what: str) -> Callable[[CommandT], CommandT]:
     kind = click.Path(exists=True, dir_okay=False, path_type=Path)
-    return click.option(name, type=kind, callback=_for_clients, expose_value=False, help=what)
+    return click.option(name, type=kind, callback=_export_to_environment, expose_value=False, help=what)
 
 
-def combined(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[CommandT], CommandT]:
     """Combine several options into one decorator. The help shows them in the given order."""
 
-    def decorate(command: Command) -> Command:
+    def decorate(command: CommandT) -> CommandT:
         for option in reversed(options):
             command = option(command)
         return command
@@ -147,20 +147,20 @@ def combined(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
     return decorate
 
 
-endpoints_option = combined(
+endpoints_option = combine_options(
     click.option(
         "--endpoints",
         type=click.UNPROCESSED,
-        callback=endpoint_list,
+        callback=parse_endpoints,
         default=DEFAULT_ENDPOINTS,
         show_default="http://127.0.0.1:8001, and ports 8002 and 8003",
         metavar="URL,URL,...",
         help="URLs of the nodes, tried in this order.",
     ),
-    _file_option("--ca", "For https: the CA that signs the nodes' certificates, in PEM format."),
-    _file_option("--cert", "For https: your certificate, in PEM format."),
-    _file_option("--cert-key", "The private key of --cert."),
-    _file_option("--token-file", "Your access token, for a cluster that requires credentials."),
+    _make_file_option("--ca", "For https: the CA that signs the nodes' certificates, in PEM format."),
+    _make_file_option("--cert", "For https: your certificate, in PEM format."),
+    _make_file_option("--cert-key", "The private key of --cert."),
+    _make_file_option("--token-file", "Your access token, for a cluster that requires credentials."),
 )
 
 replicated_option = click.option(
@@ -169,30 +169,32 @@ replicated_option = click.option(
     default="majority",
     help="How many members must have the write before it returns. With all, even stale reads show it.",
 )
-once_option = click.option(
+idempotency_key_option = click.option(
     "--idempotency-key",
     metavar="ID",
     help="A unique id of this write. Retries with the same id within an hour are applied only once.",
 )
 
 
-def timeout_option(default: str, what: str) -> Callable[[Command], Command]:
+def timeout_option(default: str, what: str) -> Callable[[CommandT], CommandT]:
     """Return the option ``--timeout``, which a command gets as ``timeout_s``."""
     return click.option(
-        "--timeout", "timeout_s", callback=_timeout, default=default, metavar="DURATION", help=what
+        "--timeout", "timeout_s", callback=_parse_timeout, default=default, metavar="DURATION", help=what
     )
 
 
-def ttl_option(what: str) -> Callable[[Command], Command]:
+def ttl_option(what: str) -> Callable[[CommandT], CommandT]:
     """Return the option ``--ttl`` for a lease that this process renews. A command gets it as ``ttl_s``."""
-    return click.option("--ttl", "ttl_s", callback=duration, default="10s", metavar="DURATION", help=what)
+    return click.option(
+        "--ttl", "ttl_s", callback=parse_bounded_duration, default="10s", metavar="DURATION", help=what
+    )
 
 
-def lease_option(what: str, *, required: bool = False) -> Callable[[Command], Command]:
+def lease_option(what: str, *, required: bool = False) -> Callable[[CommandT], CommandT]:
     return click.option("--lease", type=click.IntRange(min=1), metavar="ID", required=required, help=what)
 
 
-def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+def _parse_point_in_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     if value is None:
         return None
     try:
@@ -204,10 +206,12 @@ def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -
         ) from None
 
 
-def moment_option(*names: str, what: str, required: bool = False) -> Callable[[Command], Command]:
+def point_in_time_option(
+    *names: str, help_text: str, required: bool = False
+) -> Callable[[CommandT], CommandT]:
     """Return an option for a moment. A command gets its value as the text to send to a node."""
-    text = f"{what}. MOMENT is a revision, {TIME_FORMATS_HELP}."
-    return click.option(*names, callback=_moment, metavar="MOMENT", required=required, help=text)
+    text = f"{help_text}. MOMENT is a revision, {TIME_FORMATS_HELP}."
+    return click.option(*names, callback=_parse_point_in_time, metavar="MOMENT", required=required, help=text)
 
 
 limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Exit after N changes.")
@@ -235,19 +239,19 @@ def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = Fa
     )
 
 
-def with_client(
+def pass_client(
     timeout: str, what: str, *, writes: bool
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds ``--endpoints``, ``--output`` and ``--timeout`` to a command.
 
     ``timeout`` and ``what`` are the default and the help of ``--timeout``. The command gets a ``client`` and
-    the ``output`` format. Its errors become messages and exit codes: see ``reported``.
+    the ``output`` format. Its errors become messages and exit codes: see ``translate_client_errors``.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(*, endpoints: tuple[str, ...], timeout_s: float, **rest: Any) -> None:
-            with reported(endpoints, writes=writes), connect(endpoints, timeout_s) as client:
+            with translate_client_errors(endpoints, writes=writes), connect(endpoints, timeout_s) as client:
                 command(client=client, **rest)
 
         return endpoints_option(timeout_option(timeout, what)(output_option(run)))
@@ -255,11 +259,11 @@ def with_client(
     return decorate
 
 
-read_options = with_client("5s", "Give up after this time.", writes=False)
-write_options = with_client("5s", "Give up after this time.", writes=True)
+read_options = pass_client("5s", "Give up after this time.", writes=False)
+write_options = pass_client("5s", "Give up after this time.", writes=True)
 
 
-class ParentCommand(click.Command):
+class SubprocessCommand(click.Command):
     """A command that runs the program in its last argument, ``command``.
 
     If there is a ``--``, ``command`` must be exactly what follows it, so that a missing or surplus argument

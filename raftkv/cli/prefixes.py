@@ -13,29 +13,29 @@ from typing import Any
 
 import click
 
-from raftkv.cli.output import printable
-from raftkv.cli.settings import CommandLineOption
+from raftkv.cli.config_file import CommandLineOnlyOption
+from raftkv.cli.output import escape_bytes
 
 # This stands for the value of a ``--prefix`` that has none. No real argument can contain a NUL.
 _NO_VALUE = "\0"
 
 
 def prefix_option(what: str) -> Callable[[Any], Any]:
-    """Return the option ``--prefix`` of a ``PrefixCommand``. ``what`` is its help."""
+    """Return the option ``--prefix`` of a ``KeyPrefixCommand``. ``what`` is its help."""
     return click.option(
-        "--prefix", "prefixes", cls=CommandLineOption, multiple=True, metavar="PREFIX", help=what
+        "--prefix", "prefixes", cls=CommandLineOnlyOption, multiple=True, metavar="PREFIX", help=what
     )
 
 
-def warn_of_star(keys: bytes) -> None:
+def warn_about_wildcard(keys: bytes) -> None:
     """Warn if a key or a prefix ends like a pattern. It is still used as it is: keys may contain stars."""
     if keys.endswith(b"*"):
-        prefix = shlex.quote(printable(keys.rstrip(b"*")))
+        prefix = shlex.quote(escape_bytes(keys.rstrip(b"*")))
         advice = f"For all keys that begin with {prefix}, use --prefix {prefix}"
         click.echo(f"Warning: * is no wildcard here, and only matches a star. {advice}", err=True)
 
 
-class PrefixCommand(click.Command):
+class KeyPrefixCommand(click.Command):
     """A command with ``prefix_option``, and an optional argument in bytes that is named key or prefix.
 
     With the argument ``key``, the command gets ``key`` and ``prefix``, of which exactly one is None. With the
@@ -45,20 +45,20 @@ class PrefixCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if ctx.resilient_parsing:
             return super().parse_args(ctx, args)
-        rest = super().parse_args(ctx, self._with_values(args))
+        rest = super().parse_args(ctx, self._insert_prefix_placeholders(args))
         takes_key = "key" in (each.name for each in self.params if isinstance(each, click.Argument))
         argument = ctx.params["key" if takes_key else "prefix"]
-        prefix = _prefix(ctx, ctx.params.pop("prefixes"), argument)
+        prefix = _resolve_prefix(ctx, ctx.params.pop("prefixes"), argument)
         if not takes_key:
             ctx.params["prefix"] = prefix or argument or b""
         elif prefix is None and argument is None:
             ctx.fail("Give either KEY or --prefix PREFIX.")
         else:
             ctx.params.update(key=argument if prefix is None else None, prefix=prefix)
-        warn_of_star(prefix or argument or b"")
+        warn_about_wildcard(prefix or argument or b"")
         return rest
 
-    def _with_values(self, args: list[str]) -> list[str]:
+    def _insert_prefix_placeholders(self, args: list[str]) -> list[str]:
         """Return ``args``, with ``_NO_VALUE`` after each ``--prefix`` that has no value."""
         options = [each for each in self.params if isinstance(each, click.Option)]
         with_value = {name for each in options if not each.is_flag for name in each.opts}
@@ -72,7 +72,7 @@ class PrefixCommand(click.Command):
         return found
 
 
-def _prefix(ctx: click.Context, values: tuple[str, ...], argument: bytes | None) -> bytes | None:
+def _resolve_prefix(ctx: click.Context, values: tuple[str, ...], argument: bytes | None) -> bytes | None:
     """Return the prefix that ``--prefix`` names, or None without that option. It fails rather than guess."""
     if not values:
         return None

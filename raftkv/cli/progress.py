@@ -7,20 +7,22 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 # For up to this many keys or bytes, a bar would only flash.
-SHORT = 2_000
+PROGRESS_THRESHOLD = 2_000
 
-Advance = Callable[[int], None]
+AdvanceCallback = Callable[[int], None]
 """A function that takes the amount of work since its last call."""
 
 
 @contextmanager
-def bar(unit: str, total: int | None, output: str, *, short: int = SHORT) -> Iterator[Advance]:
+def show_progress_bar(
+    unit: str, total: int | None, output: str, *, threshold: int = PROGRESS_THRESHOLD
+) -> Iterator[AdvanceCallback]:
     """Show a progress bar, and yield the function that advances it.
 
     The bar is shown only if standard error is a terminal, and not if ``output`` is "json" or ``total`` is at
-    most ``short``. ``total`` is None if it is unknown.
+    most ``threshold``. ``total`` is None if it is unknown.
     """
-    is_short = total is not None and total <= short
+    is_short = total is not None and total <= threshold
     if output == "json" or is_short or not sys.stderr.isatty():
         yield lambda _: None
         return

@@ -15,14 +15,14 @@ from raftkv.base.gc_threshold import restore_gc_threshold
 
 @dataclass(slots=True)
 class SigtermHandler:
-    """A signal handler that calls ``act``, and remembers the signal for work that starts afterwards."""
+    """A signal handler that calls ``callback``, and remembers the signal for work that starts afterwards."""
 
-    act: Callable[[], object]
+    callback: Callable[[], object]
     has_run: bool = False
 
     def __call__(self, number: int, frame: object) -> None:
         self.has_run = True
-        self.act()
+        self.callback()
 
 
 def has_seen_sigterm(handler: object) -> bool:
@@ -30,13 +30,13 @@ def has_seen_sigterm(handler: object) -> bool:
     return isinstance(handler, SigtermHandler) and handler.has_run
 
 
-def end_on_sigterm() -> None:
+def exit_on_sigterm() -> None:
     """Let SIGTERM act like Ctrl-C, so that everything that is held is released."""
     restore_gc_threshold()
     signal.signal(signal.SIGTERM, SigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
 
 
-def survive_sighup() -> None:
+def ignore_sighup() -> None:
     """From now on, SIGHUP does nothing. Tools that rotate logs send it to services, and systemd doesn't
     restart a service that it has killed.
     """
@@ -46,7 +46,7 @@ def survive_sighup() -> None:
 
 
 @contextmanager
-def until_stopped(limit: int | None = None) -> Iterator[None]:
+def run_until_interrupted(limit: int | None = None) -> Iterator[None]:
     """Let Ctrl-C and SIGTERM end the block without an error, in a command that follows changes.
 
     With a ``limit``, SIGTERM kills the process instead, or a script would conclude that the limit was
@@ -66,7 +66,7 @@ def until_stopped(limit: int | None = None) -> Iterator[None]:
 
 
 @contextmanager
-def signals_counted() -> Iterator[Callable[[], int]]:
+def count_stop_signals() -> Iterator[Callable[[], int]]:
     """Within the block, SIGTERM and SIGINT are only counted. Yields a function that returns the count."""
     seen: list[int] = []
     numbers = (signal.SIGTERM, signal.SIGINT)
@@ -79,7 +79,7 @@ def signals_counted() -> Iterator[Callable[[], int]]:
 
 
 @contextmanager
-def signals_end_it() -> Iterator[Callable[[], None]]:
+def exit_on_stop_signals() -> Iterator[Callable[[], None]]:
     """Within the block, SIGTERM and SIGINT exit with 0.
 
     NB: Python ignores exceptions in finalizers, SystemExit included, and every import runs some. So call the

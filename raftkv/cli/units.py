@@ -8,12 +8,12 @@ import click
 
 from raftkv.base.durations import Duration, to_seconds
 
-_SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
+_SIZE_PATTERN = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
 
 
-def size(value: str | int) -> int:
+def parse_size(value: str | int) -> int:
     """Parse a size, and return it in bytes. It is a number of bytes, or has a unit, as in 512MiB or 2GB."""
-    if found := _SIZE.fullmatch(str(value)):
+    if found := _SIZE_PATTERN.fullmatch(str(value)):
         base = 1024 if found[3] else 1000
         return round(float(found[1]) * int(base ** ("KMGT".index(found[2].upper()) + 1)))
     try:
@@ -49,7 +49,7 @@ def parse_retention(value: Duration) -> float:
         ) from None
 
 
-def exact_size(size_bytes: int) -> str:
+def format_exact_size(size_bytes: int) -> str:
     """Return a size as one would type it, such as 64MiB or 1.5MiB. Nothing is rounded."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         if size_bytes >= unit_bytes and size_bytes % (unit_bytes // 2) == 0:

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from raftkv.base.certificate_names import NODE_URI
-from raftkv.cli.admin.certificates import Issued, TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority, CertificatePaths
 from raftkv.transport.tls.certificates import TlsFiles
 from raftkv.transport.tls.reloading import CertificateReloader
 
@@ -26,11 +26,11 @@ DAY_S = 86_400
 
 
 @cache
-def ca(name: str = "ca") -> TrialCa:
+def ca(name: str = "ca") -> CertificateAuthority:
     """Each name has its own."""
     directory = Path(tempfile.mkdtemp(prefix="raftkv-certificates-"))
     atexit.register(_remove, directory, os.getpid())
-    return TrialCa(directory / name)
+    return CertificateAuthority(directory / name)
 
 
 def _remove(directory: Path, owner: int) -> None:
@@ -39,22 +39,22 @@ def _remove(directory: Path, owner: int) -> None:
 
 
 @cache
-def node_files() -> Issued:
+def node_files() -> CertificatePaths:
     """For nodes on this machine."""
-    return ca().issue_node([HOST])
+    return ca().issue_node_cert([HOST])
 
 
 @cache
-def user_files(name: str = "alice") -> Issued:
-    return ca().issue_user(name)
+def user_files(name: str = "alice") -> CertificatePaths:
+    return ca().issue_user_cert(name)
 
 
-def certificates(issued: Issued | None = None) -> CertificateReloader:
+def certificates(issued: CertificatePaths | None = None) -> CertificateReloader:
     """Those of ``issued``, or of any node on this machine."""
     return CertificateReloader(files_of(issued or node_files()), HOST)
 
 
-def files_of(issued: Issued) -> TlsFiles:
+def files_of(issued: CertificatePaths) -> TlsFiles:
     return TlsFiles(issued.certificate, issued.key, issued.ca)
 
 

@@ -9,7 +9,7 @@ from secrets import token_hex
 from types import TracebackType
 from typing import Self
 
-from raftkv.cli.admin.certificates import TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority
 from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE
 from tools.nemesis.hosts import Host
 
@@ -18,7 +18,7 @@ class Certificates:
     """Within its block, clients use TLS and the token, also in processes that are started meanwhile."""
 
     def __init__(self, directory: Path, hosts: Sequence[Host]) -> None:
-        self._ca = TrialCa(directory / "tls")
+        self._ca = CertificateAuthority(directory / "tls")
         self._addresses = [host.ip for host in hosts]
         self.files: tuple[Path, Path, Path]  # certificate, key and CA
         self.token_file = directory / "root.token"
@@ -26,7 +26,7 @@ class Certificates:
         self.renew()
 
     def renew(self) -> None:
-        issued = self._ca.issue_node(["node", *self._addresses])
+        issued = self._ca.issue_node_cert(["node", *self._addresses])
         self.files = issued.certificate, issued.key, issued.ca
 
     def __enter__(self) -> Self:

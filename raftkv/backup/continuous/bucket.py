@@ -18,17 +18,17 @@ from obstore.exceptions import AlreadyExistsError
 from obstore.store import LocalStore, ObjectStore
 
 from raftkv.backup import s3
-from raftkv.backup.continuous.directory import Directory, check_mounted
-from raftkv.backup.errors import BackupError, Full
-from raftkv.backup.store_errors import explained, is_missing_object
+from raftkv.backup.continuous.directory import BackupDirectory, check_mounted
+from raftkv.backup.errors import BackupError, DestinationFull
+from raftkv.backup.store_errors import is_missing_object, translate_store_errors
 
 _MAGIC = b"raftkvCB"
 _VERSION = b"\x01"
-_BODY_AT = len(_MAGIC) + 4
-_OWNER = "owner.raftkv"
+_BODY_OFFSET = len(_MAGIC) + 4
+_OWNER_OBJECT = "owner.raftkv"
 
 
-class Unusable(Exception):
+class UnreadableObjectError(Exception):
     """The object ``name`` is missing or damaged."""
 
     def __init__(self, name: str, what: str) -> None:
@@ -37,7 +37,7 @@ class Unusable(Exception):
         self.is_missing = what == "missing"
 
 
-class Bucket:
+class BackupBucket:
     """Reads and writes the objects of a continuous backup.
 
     All methods are thread-safe, and raise ``BackupError`` if the store can't be used.
@@ -47,17 +47,17 @@ class Bucket:
         """Wrap ``store``. If it is on a local disk, ``directory`` is its path."""
         self.url = url
         self._store = store
-        self._directory = None if directory is None else Directory(directory, _OWNER)
+        self._directory = None if directory is None else BackupDirectory(directory, _OWNER_OBJECT)
 
     @staticmethod
-    def at(url: str, *, create: bool = False) -> Bucket:
+    def from_url(url: str, *, create: bool = False) -> BackupBucket:
         """Open the bucket at ``url``, which is ``s3://BUCKET/PATH`` or a directory.
 
         With ``create``, a missing directory is created.
         """
-        with explained(url):
+        with translate_store_errors(url):
             if url.startswith("s3://"):
-                return Bucket(url, s3.connect(url))
+                return BackupBucket(url, s3.connect(url))
             if "://" in url:
                 raise BackupError(f"{url} is neither a directory nor a URL such as s3://BUCKET/PATH")
             directory = Path(url).absolute()
@@ -70,27 +70,27 @@ class Bucket:
                 if not directory.parent.is_dir():
                     raise BackupError(f"{url} can't be created: {directory.parent} isn't a directory")
                 directory.mkdir(mode=0o700, exist_ok=True)
-            return Bucket(url, LocalStore(directory), directory)
+            return BackupBucket(url, LocalStore(directory), directory)
 
-    def sizes(self) -> dict[str, int]:
+    def list_object_sizes(self) -> dict[str, int]:
         """Return the size of each object in bytes, by its name."""
-        with explained(self.url):
+        with translate_store_errors(self.url):
             if self._directory is not None:
-                self._directory.check()
+                self._directory.check_available()
             return {each["path"]: each["size"] for each in self._store.list_with_delimiter()["objects"]}
 
     def read(self, name: str) -> bytes:
-        """Return the content of an object. Raises ``Unusable`` if it is missing or damaged."""
-        with explained(self.url):
+        """Return the content of an object. Raises ``UnreadableObjectError`` if it is missing or damaged."""
+        with translate_store_errors(self.url):
             try:
                 data = s3.download(self._store, name)
             except FileNotFoundError as error:
                 if not is_missing_object(error):
                     raise
-                raise Unusable(name, "missing") from None
-        body = data[_BODY_AT:]
-        if not body or data[:_BODY_AT] != _head(name, body):
-            raise Unusable(name, "damaged")
+                raise UnreadableObjectError(name, "missing") from None
+        body = data[_BODY_OFFSET:]
+        if not body or data[:_BODY_OFFSET] != _build_header(name, body):
+            raise UnreadableObjectError(name, "damaged")
         if body[:1] != _VERSION:
             raise BackupError(
                 f"{self.url}: {name} was written by a later release of raftkv. Use that release"
@@ -100,24 +100,24 @@ class Bucket:
     def create(self, name: str, content: bytes) -> None:
         """Store an object durably. It may exist already, but only with the same content."""
         # If a response is lost, the request is repeated, and finds the object that it has written itself.
-        if not self._put(name, content) and not self._has(name, content):
+        if not self._put_if_absent(name, content) and not self._has_content(name, content):
             raise BackupError(f"{self.url}: {name} exists already, with other content")
 
     def delete(self, names: Sequence[str]) -> None:
         """Delete the objects in the given order. Missing objects are skipped."""
-        with explained(self.url):
+        with translate_store_errors(self.url):
             for name in names:
                 with suppress(FileNotFoundError):
                     self._store.delete(name)
 
-    def owner(self) -> str | None:
+    def read_owner_id(self) -> str | None:
         """Return the id of the cluster that has claimed the bucket, or None if the claim can't be read."""
         try:
-            return self.read(_OWNER).decode()
-        except Unusable:
+            return self.read(_OWNER_OBJECT).decode()
+        except UnreadableObjectError:
             return None
 
-    def claim(self, cluster_id: str) -> bool:
+    def claim_ownership(self, cluster_id: str) -> bool:
         """Reserve the bucket for a cluster, unless another cluster owns it.
 
         Returns whether this cluster is the owner. Also checks that the store lists its objects, and doesn't
@@ -125,47 +125,47 @@ class Bucket:
         """
         content = cluster_id.encode()
         try:
-            owner = self.read(_OWNER)
-        except Unusable:
-            self._put(_OWNER, content)
+            owner = self.read(_OWNER_OBJECT)
+        except UnreadableObjectError:
+            self._put_if_absent(_OWNER_OBJECT, content)
             try:
-                owner = self.read(_OWNER)
-            except Unusable as error:
+                owner = self.read(_OWNER_OBJECT)
+            except UnreadableObjectError as error:
                 raise BackupError(f"{self.url}: {error}. Delete it, and try again") from error
-        if _OWNER not in self.sizes():
+        if _OWNER_OBJECT not in self.list_object_sizes():
             raise BackupError(
-                f"{self.url} can't be used, because its listing lacks {_OWNER}, which is stored there. Use a "
+                f"{self.url} can't be used, because its listing lacks {_OWNER_OBJECT}, which is stored there. Use a "
                 "server that lists new objects at once, or a directory"
             )
 
         # A full bucket is accepted, so that the command can start and delete old objects.
-        with suppress(Full):
-            if owner == content and self._put(_OWNER, content):
+        with suppress(DestinationFull):
+            if owner == content and self._put_if_absent(_OWNER_OBJECT, content):
                 raise BackupError(
                     f"{self.url} can't be used, because its server ignores If-None-Match: it would replace "
                     "objects. Use another server, or a directory"
                 )
         return owner == content
 
-    def _has(self, name: str, content: bytes) -> bool:
+    def _has_content(self, name: str, content: bytes) -> bool:
         try:
             return self.read(name) == content
-        except Unusable:
+        except UnreadableObjectError:
             return False
 
-    def _put(self, name: str, content: bytes) -> bool:
+    def _put_if_absent(self, name: str, content: bytes) -> bool:
         """Write an object. Returns False if it exists already."""
         body = _VERSION + zlib.compress(content, 1)
-        with explained(self.url):
+        with translate_store_errors(self.url):
             if self._directory is not None:
-                return self._directory.create(name, _head(name, body) + body)
+                return self._directory.create_file(name, _build_header(name, body) + body)
             try:
-                s3.upload(self._store, name, _head(name, body) + body, "create")
+                s3.upload(self._store, name, _build_header(name, body) + body, "create")
             except AlreadyExistsError:
                 return False
         return True
 
 
-def _head(name: str, body: bytes) -> bytes:
+def _build_header(name: str, body: bytes) -> bytes:
     checksum: int = google_crc32c.extend(google_crc32c.value(name.encode()), body)
     return _MAGIC + checksum.to_bytes(4, "little")

@@ -13,13 +13,13 @@ from functools import partial
 from pathlib import Path
 
 from raftkv.backup.errors import BackupError
-from raftkv.backup.file_systems import file_locks_required, lacks_hard_links, sync_open_directory
+from raftkv.backup.file_systems import lacks_hard_links, require_file_locks, sync_open_directory
 
 _CONFIGURED_MOUNTS = Path("/etc/fstab")
 _MOUNTS = Path("/proc/self/mounts")
 
 
-class Directory:
+class BackupDirectory:
     """Creates files durably in a directory whose disk may be unmounted at any time.
 
     All methods raise ``OSError``, and ``BackupError`` if the directory is gone.
@@ -29,23 +29,23 @@ class Directory:
         """``marker`` names a file by which the directory is recognized after it was mounted again."""
         self._path = path
         self._marker = marker
-        self._known = path.stat()
+        self._known_stat = path.stat()
 
-    def check(self) -> None:
-        with self._opened():
+    def check_available(self) -> None:
+        with self._open_descriptor():
             pass
 
-    def create(self, name: str, data: bytes) -> bool:
+    def create_file(self, name: str, data: bytes) -> bool:
         """Store a file durably. Returns False if it exists."""
         # obstore's listings skip names of this form.
         temporary = f"{name}#{secrets.randbits(48)}"
-        with self._opened() as directory:
+        with self._open_descriptor() as directory:
             try:
                 with open(temporary, "xb", opener=partial(os.open, mode=0o600, dir_fd=directory)) as file:
                     file.write(data)
                     file.flush()
                     os.fsync(file.fileno())
-                self._name_file(directory, temporary, name)
+                self._link_or_rename(directory, temporary, name)
             except FileExistsError:
                 return False
             finally:
@@ -54,7 +54,7 @@ class Directory:
             sync_open_directory(directory)
         return True
 
-    def _name_file(self, directory: int, temporary: str, name: str) -> None:
+    def _link_or_rename(self, directory: int, temporary: str, name: str) -> None:
         """Give a complete file its name, in one step. Raises ``FileExistsError`` if the name is taken."""
         try:
             os.link(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
@@ -64,7 +64,7 @@ class Directory:
             import fcntl  # noqa: PLC0415 - restores import this module also on Windows
 
             # A rename would replace a file, so writers take turns. Closing the descriptor ends the lock.
-            with file_locks_required(self._path):
+            with require_file_locks(self._path):
                 fcntl.flock(directory, fcntl.LOCK_EX)
 
             # NB: os.access would take any error of the disk to mean that the name is free.
@@ -74,7 +74,7 @@ class Directory:
             os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
 
     @contextmanager
-    def _opened(self) -> Iterator[int]:
+    def _open_descriptor(self) -> Iterator[int]:
         """Yield a descriptor of the directory. It isn't kept open, because that would prevent an unmount."""
         gone = BackupError(
             f"{self._path} is gone, or its disk isn't mounted. Mount the disk again. If you have deleted the "
@@ -86,10 +86,10 @@ class Directory:
             raise gone from None
         try:
             found = os.fstat(directory)
-            if not os.path.samestat(found, self._known):
+            if not os.path.samestat(found, self._known_stat):
                 if not os.access(self._marker, os.F_OK, dir_fd=directory):
                     raise gone
-                self._known = found
+                self._known_stat = found
             yield directory
         finally:
             os.close(directory)
@@ -97,13 +97,13 @@ class Directory:
 
 def check_mounted(path: Path) -> None:
     """Raise ``BackupError`` if ``path`` belongs on a disk that /etc/fstab lists, but that isn't mounted."""
-    if mounted := _mount_points(_MOUNTS):
-        for point in _mount_points(_CONFIGURED_MOUNTS) - mounted:
+    if mounted := _read_mount_points(_MOUNTS):
+        for point in _read_mount_points(_CONFIGURED_MOUNTS) - mounted:
             if path.resolve().is_relative_to(point):
                 raise BackupError(f"{path} can't be used, because {point} isn't mounted. Mount it first")
 
 
-def _mount_points(table: Path) -> set[Path]:
+def _read_mount_points(table: Path) -> set[Path]:
     try:
         rows = [line.split() for line in table.read_text(errors="replace").splitlines()]
     except OSError:

@@ -12,12 +12,12 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, MetricsHandler
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from raftkv.backup.errors import os_errors_translated
+from raftkv.backup.errors import translate_os_errors
 from raftkv.base.addresses import Address
 from raftkv.base.threads import run_in_daemon_thread
 
 
-class _Lag(Collector):
+class _LagCollector(Collector):
     """The metric of the lag. It has the label ``group`` only if there are several groups."""
 
     def __init__(self, lags_s: Callable[[], Mapping[str, float]]) -> None:
@@ -31,20 +31,22 @@ class _Lag(Collector):
         yield lag
 
 
-class Metrics:
+class BackupMetrics:
     def __init__(
         self, lags_s: Callable[[], Mapping[str, float]] = dict, is_ready: Callable[[], bool] = lambda: False
     ) -> None:
         """``lags_s`` returns the lag of each group, by the group's name. Any thread may call both."""
         self.registry = CollectorRegistry()
-        self.registry.register(_Lag(lags_s))
+        self.registry.register(_LagCollector(lags_s))
         self._is_ready = is_ready
         ready = Gauge("raftkv_backup_ready", "1 if recent writes can be restored.", registry=self.registry)
         ready.set_function(is_ready)
-        self.failures = self._counter("failures", "Failures of the backup, which tries again.")
-        self.losses = self._counter("losses", "Times that missing or damaged objects were found.")
-        self.refused_writes = self._counter("refused_writes", "Writes that failed for lack of space.")
-        self.read_back_bytes = self._counter("read_back_bytes", "Bytes that were read back, and were intact.")
+        self.failures = self._make_counter("failures", "Failures of the backup, which tries again.")
+        self.losses = self._make_counter("losses", "Times that missing or damaged objects were found.")
+        self.refused_writes = self._make_counter("refused_writes", "Writes that failed for lack of space.")
+        self.read_back_bytes = self._make_counter(
+            "read_back_bytes", "Bytes that were read back, and were intact."
+        )
 
     def serve(self, address: Address) -> None:
         """Serve the metrics and ``/readyz``. Raises ``BackupError`` if ``address`` can't be used."""
@@ -60,7 +62,7 @@ class Metrics:
                 else:
                     super().do_GET()
 
-        with os_errors_translated(f"can't listen at {address}"):
+        with translate_os_errors(f"can't listen at {address}"):
             host = "" if address.host == "*" else address.host
 
             class Server(ThreadingHTTPServer):
@@ -68,5 +70,5 @@ class Metrics:
 
             run_in_daemon_thread(Server((host, address.port), Handler).serve_forever)
 
-    def _counter(self, name: str, meaning: str) -> Counter:
+    def _make_counter(self, name: str, meaning: str) -> Counter:
         return Counter(f"raftkv_backup_{name}", meaning, registry=self.registry)

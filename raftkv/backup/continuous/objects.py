@@ -10,34 +10,38 @@ from contextlib import suppress
 from math import ceil
 from typing import IO
 
-from raftkv.backup.continuous.bucket import Bucket
-from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot
+from raftkv.backup.continuous.bucket import BackupBucket
+from raftkv.backup.continuous.catalog import BackupChain, BackupSnapshot, LogSegment
 from raftkv.backup.errors import BackupError
 from raftkv.replica.excerpt import LogExcerpt
 
 # Snapshots are stored in pieces, because an object that must not replace another is sent in one request.
-PIECE_BYTES = 8 << 20
+CHUNK_BYTES = 8 << 20
 
-_READERS = 8
+_READER_THREADS = 8
 
 
-def write_segment(bucket: Bucket, chain: Chain, excerpt: LogExcerpt, since_ms: int) -> None:
-    segment = Segment(excerpt.previous.index, excerpt.last.index, since_ms, excerpt.until_ms)
+def write_segment(bucket: BackupBucket, chain: BackupChain, excerpt: LogExcerpt, since_ms: int) -> None:
+    segment = LogSegment(excerpt.previous.index, excerpt.last.index, since_ms, excerpt.until_ms)
     bucket.create(chain.segment_name(segment), excerpt.encode())
 
 
-def read_segments(bucket: Bucket, chain: Chain, segments: Iterable[Segment]) -> Iterator[LogExcerpt]:
-    """Yield the content of each segment, in order. Raises ``Unusable``."""
-    return map(LogExcerpt.decode, _read_all(bucket, map(chain.segment_name, segments)))
+def read_segments(
+    bucket: BackupBucket, chain: BackupChain, segments: Iterable[LogSegment]
+) -> Iterator[LogExcerpt]:
+    """Yield the content of each segment, in order. Raises ``UnreadableObjectError``."""
+    return map(LogExcerpt.decode, _read_objects(bucket, map(chain.segment_name, segments)))
 
 
-def write_snapshot(bucket: Bucket, chain: Chain, file: IO[bytes], last: int, taken_ms: int) -> None:
-    snapshot = Snapshot(last, taken_ms, ceil(file.seek(0, os.SEEK_END) / PIECE_BYTES))
+def write_snapshot(
+    bucket: BackupBucket, chain: BackupChain, file: IO[bytes], last: int, taken_ms: int
+) -> None:
+    snapshot = BackupSnapshot(last, taken_ms, ceil(file.seek(0, os.SEEK_END) / CHUNK_BYTES))
     file.seek(0)
-    names = chain.piece_names(snapshot)
+    names = chain.chunk_names(snapshot)
     for at, name in enumerate(names):
         try:
-            bucket.create(name, file.read(PIECE_BYTES))
+            bucket.create(name, file.read(CHUNK_BYTES))
         except BackupError:
             # The pieces of failed attempts would take the space that the log needs.
             with suppress(BackupError):
@@ -45,18 +49,18 @@ def write_snapshot(bucket: Bucket, chain: Chain, file: IO[bytes], last: int, tak
             raise
 
 
-def read_snapshot(bucket: Bucket, chain: Chain, snapshot: Snapshot) -> Iterator[bytes]:
-    """Yield the pieces of a snapshot, in order. Raises ``Unusable``."""
-    return _read_all(bucket, chain.piece_names(snapshot))
+def read_snapshot(bucket: BackupBucket, chain: BackupChain, snapshot: BackupSnapshot) -> Iterator[bytes]:
+    """Yield the pieces of a snapshot, in order. Raises ``UnreadableObjectError``."""
+    return _read_objects(bucket, chain.chunk_names(snapshot))
 
 
-def _read_all(bucket: Bucket, names: Iterable[str]) -> Iterator[bytes]:
+def _read_objects(bucket: BackupBucket, names: Iterable[str]) -> Iterator[bytes]:
     """Yield the content of each object, in order. A few are read ahead, because each request is slow."""
-    with ThreadPoolExecutor(_READERS) as readers:
+    with ThreadPoolExecutor(_READER_THREADS) as readers:
         pending = deque[Future[bytes]]()
         for name in names:
             pending.append(readers.submit(bucket.read, name))
-            if len(pending) == _READERS:
+            if len(pending) == _READER_THREADS:
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()

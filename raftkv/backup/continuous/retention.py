@@ -12,17 +12,17 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from raftkv.backup.continuous.bucket import Bucket
-from raftkv.backup.continuous.catalog import is_object
-from raftkv.backup.errors import Full
+from raftkv.backup.continuous.bucket import BackupBucket
+from raftkv.backup.continuous.catalog import is_backup_object
+from raftkv.backup.errors import DestinationFull
 from raftkv.base.text import format_duration_in_words
 
 DEFAULT_RETENTION_MS = 7 * 86_400_000
 
-_NAME = re.compile(r"retention-([0-9]+)-([0-9]+)\.raftkv")
+_NAME_PATTERN = re.compile(r"retention-([0-9]+)-([0-9]+)\.raftkv")
 
 
-class _Setting(NamedTuple):
+class _RetentionSetting(NamedTuple):
     generation: int
     duration_ms: int
 
@@ -34,12 +34,14 @@ class _Setting(NamedTuple):
 class RetentionPolicy:
     """The retention that applies to a bucket. Only ``refresh`` may be called from a second thread."""
 
-    def __init__(self, bucket: Bucket, inform: Callable[[str], None], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, bucket: BackupBucket, inform: Callable[[str], None], warn: Callable[[str], None]
+    ) -> None:
         self._bucket = bucket
         self._inform = inform
         self._warn = warn
-        self._current: _Setting | None = None
-        self._stored: set[_Setting] = set()
+        self._current: _RetentionSetting | None = None
+        self._stored: set[_RetentionSetting] = set()
         self._lock = threading.Lock()
 
     @property
@@ -47,21 +49,23 @@ class RetentionPolicy:
         """The retention, or None if it is unknown and nothing may expire."""
         return None if self._current is None else self._current.duration_ms
 
-    def start(self, requested_s: float | None) -> None:
+    def initialize(self, requested_s: float | None) -> None:
         """Choose, store and print the retention. ``requested_s`` is ``--retain``. Raises ``BackupError``."""
-        names = self._bucket.sizes()
+        names = self._bucket.list_object_sizes()
         self._stored = _parse_settings(names)
         previous = max(self._stored, default=None)
         if requested_s is not None:
-            self._current = _Setting(previous.generation + 1 if previous else 1, round(requested_s * 1000))
+            self._current = _RetentionSetting(
+                previous.generation + 1 if previous else 1, round(requested_s * 1000)
+            )
             source = "--retain"
             if previous and previous.duration_ms != self._current.duration_ms:
                 source += f", previously {format_duration_in_words(previous.duration_ms)}"
         elif previous:
             self._current = previous
             source = "stored with the backup"
-        elif not any(map(is_object, names)):
-            self._current = _Setting(0, DEFAULT_RETENTION_MS)
+        elif not any(map(is_backup_object, names)):
+            self._current = _RetentionSetting(0, DEFAULT_RETENTION_MS)
             source = "the default"
         else:
             self._warn(
@@ -70,7 +74,7 @@ class RetentionPolicy:
             )
             return
         self.save()
-        self._announce(self._current, source)
+        self._report_setting(self._current, source)
 
     def refresh(self, names: Iterable[str]) -> None:
         """Adopt a newer setting from a listing of the bucket."""
@@ -79,7 +83,7 @@ class RetentionPolicy:
             newest = max(self._stored, default=None)
             if newest and (self._current is None or newest > self._current):
                 if newest.duration_ms != self.duration_ms:
-                    self._announce(newest, "changed by another backup process")
+                    self._report_setting(newest, "changed by another backup process")
                 self._current = newest
 
     def save(self) -> None:
@@ -90,16 +94,20 @@ class RetentionPolicy:
         try:
             if current not in self._stored:
                 self._bucket.create(current.object_name, b"")
-        except Full as error:
+        except DestinationFull as error:
             # The backup must keep running, because a shorter retention is the way to free space.
             self._warn(f"the retention applies, but isn't stored yet: {error}. Trying again")
             return
         self._bucket.delete([setting.object_name for setting in self._stored if setting < current])
 
-    def _announce(self, setting: _Setting, source: str) -> None:
+    def _report_setting(self, setting: _RetentionSetting, source: str) -> None:
         duration = format_duration_in_words(setting.duration_ms)
         self._inform(f"Retention: {duration} ({source}). Older restore points are deleted")
 
 
-def _parse_settings(names: Iterable[str]) -> set[_Setting]:
-    return {_Setting(int(match[1]), int(match[2])) for name in names if (match := _NAME.fullmatch(name))}
+def _parse_settings(names: Iterable[str]) -> set[_RetentionSetting]:
+    return {
+        _RetentionSetting(int(match[1]), int(match[2]))
+        for name in names
+        if (match := _NAME_PATTERN.fullmatch(name))
+    }

@@ -10,9 +10,9 @@ import click
 
 from raftkv import Client
 from raftkv.cli.options import read_options
-from raftkv.cli.output import print_json, print_rows, printable
+from raftkv.cli.output import escape_bytes, print_json, print_rows
 
-_TABLES = {"users": "user", "clients": "client", "prefixes": "prefix", "nodes": "node"}
+_COLUMN_BY_TABLE = {"users": "user", "clients": "client", "prefixes": "prefix", "nodes": "node"}
 
 
 @click.command()
@@ -25,18 +25,19 @@ def top(client: Client, output: str) -> None:
     """
     found = client.nodes.activity()
     if output == "json":
-        print_json({name: found[name] for name in (*_TABLES, "warnings")})
+        print_json({name: found[name] for name in (*_COLUMN_BY_TABLE, "warnings")})
         return
     total = sum(found["nodes"].values())
     click.echo(f"Requests in the last minute: {total}")
-    for name, column in _TABLES.items():
+    for name, column in _COLUMN_BY_TABLE.items():
         rows = [
-            (str(count), f"{count / (total or 1):.0%}", _shown(each)) for each, count in found[name].items()
+            (str(count), f"{count / (total or 1):.0%}", _escape_controls(each))
+            for each, count in found[name].items()
         ]
         if rows:
             click.echo()
             print_rows(("requests", "share", column), rows, numbers=("requests", "share"))
-    _warn(found)
+    _print_warnings(found)
 
 
 @click.command()
@@ -64,25 +65,27 @@ def slow(limit: int, client: Client, output: str) -> None:
         print_json({"slow": latest, "warnings": found["warnings"]})
         return
     columns = ("time", "node", "user", "client", "request", "key", "status", "ms", "spent on")
-    print_rows(columns, [_row(each) for each in latest], empty="No slow requests", numbers=("ms",))
-    _warn(found)
+    print_rows(
+        columns, [_format_request_row(each) for each in latest], empty="No slow requests", numbers=("ms",)
+    )
+    _print_warnings(found)
 
 
-def _row(request: Mapping[str, Any]) -> list[str]:
+def _format_request_row(request: Mapping[str, Any]) -> list[str]:
     return [
         datetime.fromisoformat(request["time"]).astimezone().strftime("%m-%d %H:%M:%S"),
-        *(_shown(request[name] or "") for name in ("node", "user", "client", "request", "key")),
+        *(_escape_controls(request[name] or "") for name in ("node", "user", "client", "request", "key")),
         str(request["status"] or ""),
         str(request["duration_ms"]),
         ", ".join(f"{phase} {spent_ms}" for phase, spent_ms in request["phases_ms"].items()),
     ]
 
 
-def _shown(name: str) -> str:
+def _escape_controls(name: str) -> str:
     """Escape control characters. Backslashes stay, because nodes have escaped the other bytes of keys."""
-    return "\\".join(printable(part.encode()) for part in name.split("\\"))
+    return "\\".join(escape_bytes(part.encode()) for part in name.split("\\"))
 
 
-def _warn(found: Mapping[str, Any]) -> None:
+def _print_warnings(found: Mapping[str, Any]) -> None:
     for text in found["warnings"]:
-        click.secho(_shown(text), fg="yellow", err=True)
+        click.secho(_escape_controls(text), fg="yellow", err=True)

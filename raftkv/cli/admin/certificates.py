@@ -27,17 +27,17 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from raftkv.base.certificate_names import NODE_URI
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
-CA_DAYS = 3650
-DAYS = 365
+CA_VALIDITY_DAYS = 3650
+DEFAULT_VALIDITY_DAYS = 365
 
 # Certificates are valid from this long ago, because clocks differ.
 _BACKDATING = timedelta(hours=1)
 
 # X.520 limits a common name to this many characters.
-_MAX_NAME = 64
+_MAX_COMMON_NAME_CHARS = 64
 
 
-class Issued(NamedTuple):
+class CertificatePaths(NamedTuple):
     """The paths of an issued certificate, its key and its CA. The files are in PEM format."""
 
     ca: Path
@@ -45,7 +45,7 @@ class Issued(NamedTuple):
     key: Path
 
 
-class TrialCa:
+class CertificateAuthority:
     """The CA in ``directory``, which is created if it doesn't exist.
 
     Raises ``OSError``, or ``ValueError`` if the files there aren't a CA's.
@@ -66,36 +66,36 @@ class TrialCa:
         self._key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "raftkv trial CA")])
         self._certificate = (
-            _builder(name, name, self._key, self._key, CA_DAYS)
+            _make_cert_builder(name, name, self._key, self._key, CA_VALIDITY_DAYS)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .add_extension(_key_usage(is_ca=True), critical=True)
+            .add_extension(_build_key_usage(is_ca=True), critical=True)
             .sign(self._key, hashes.SHA256())
         )
-        _write_secret(key_path, _pem(self._key))
+        _write_secret(key_path, _key_to_pem(self._key))
         self.path.write_bytes(self._certificate.public_bytes(Encoding.PEM))
 
-    def issue_node(self, hosts: Sequence[str], days: float = DAYS) -> Issued:
+    def issue_node_cert(self, hosts: Sequence[str], days: float = DEFAULT_VALIDITY_DAYS) -> CertificatePaths:
         """Issue a certificate for the node that is reached at ``hosts``, and from its own machine.
 
         ``hosts`` are names or addresses. The certificate's directory is named after the first host.
         """
-        names = [_host(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
+        names = [_to_subject_alt_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        return self._issue(hosts[0], [*names, x509.UniformResourceIdentifier(NODE_URI)], uses, days)
+        return self._issue_cert(hosts[0], [*names, x509.UniformResourceIdentifier(NODE_URI)], uses, days)
 
-    def issue_user(self, name: str, days: float = DAYS) -> Issued:
+    def issue_user_cert(self, name: str, days: float = DEFAULT_VALIDITY_DAYS) -> CertificatePaths:
         """Issue a certificate for the clients of the user ``name``."""
-        return self._issue(name, [], [ExtendedKeyUsageOID.CLIENT_AUTH], days)
+        return self._issue_cert(name, [], [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
-    def _issue(
+    def _issue_cert(
         self, name: str, names: list[x509.GeneralName], uses: list[x509.ObjectIdentifier], days: float
-    ) -> Issued:
+    ) -> CertificatePaths:
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:_MAX_NAME])])
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:_MAX_COMMON_NAME_CHARS])])
         builder = (
-            _builder(subject, self._certificate.subject, key, self._key, days)
+            _make_cert_builder(subject, self._certificate.subject, key, self._key, days)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(_key_usage(is_ca=False), critical=True)
+            .add_extension(_build_key_usage(is_ca=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         )
         if names:
@@ -103,14 +103,14 @@ class TrialCa:
         made = builder.sign(self._key, hashes.SHA256())
         home = self.directory / name
         home.mkdir(exist_ok=True)
-        issued = Issued(home / "ca.crt", home / "tls.crt", home / "tls.key")
+        issued = CertificatePaths(home / "ca.crt", home / "tls.crt", home / "tls.key")
         issued.ca.write_bytes(self._certificate.public_bytes(Encoding.PEM))
         issued.certificate.write_bytes(made.public_bytes(Encoding.PEM))
-        _write_secret(issued.key, _pem(key))
+        _write_secret(issued.key, _key_to_pem(key))
         return issued
 
 
-def _builder(
+def _make_cert_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
@@ -133,7 +133,7 @@ def _builder(
     )
 
 
-def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
+def _build_key_usage(*, is_ca: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not is_ca,
         key_cert_sign=is_ca,
@@ -147,14 +147,14 @@ def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
     )
 
 
-def _host(host: str) -> x509.GeneralName:
+def _to_subject_alt_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
         return x509.DNSName(host)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _key_to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     data: bytes = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return data
 

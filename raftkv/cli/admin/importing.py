@@ -14,22 +14,22 @@ import click
 
 from raftkv import Client
 from raftkv.base.text import format_count
-from raftkv.cli.admin.key_files import import_keys
-from raftkv.cli.options import endpoint_list, with_client
-from raftkv.cli.output import Failure, reported, show
-from raftkv.cli.progress import bar
+from raftkv.cli.admin.key_import import import_keys
+from raftkv.cli.options import parse_endpoints, pass_client
+from raftkv.cli.output import CliError, print_result, translate_client_errors
+from raftkv.cli.progress import show_progress_bar
 from raftkv.client.http.tls import TlsSettings
 
 if TYPE_CHECKING:
     from raftkv.etcd.formats.snapshot_file import EtcdSnapshot
     from raftkv.etcd.importing.importer import EtcdImporter
 
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_client_options = with_client("30s", "How long to try each step until a node responds.", writes=True)
+_EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_client_options = pass_client("30s", "How long to try each step until a node responds.", writes=True)
 _only_users_option = click.option(
     "--only-users", is_flag=True, help="Only add the users and roles that an import has left out."
 )
-_AGAIN = "Run the import again"
+_RETRY_ADVICE = "Run the import again"
 
 
 @click.group("import")
@@ -45,32 +45,38 @@ import_data.add_command(import_keys)
 
 
 @import_data.command("etcd-snapshot")
-@click.argument("file", type=_FILE)
+@click.argument("file", type=_EXISTING_FILE)
 @_only_users_option
 @_client_options
-def from_snapshot(*, file: Path, only_users: bool, client: Client, output: str) -> None:
+def import_etcd_snapshot(*, file: Path, only_users: bool, client: Client, output: str) -> None:
     """Import FILE, which etcdctl snapshot save has written."""
     from raftkv.etcd.importing.importer import open_snapshot  # noqa: PLC0415 - needs an extra
 
-    with _copying(client, output) as copy, file.open("rb") as raw, open_snapshot(raw, str(file)) as snapshot:
+    with (
+        _open_importer(client, output) as copy,
+        file.open("rb") as raw,
+        open_snapshot(raw, str(file)) as snapshot,
+    ):
         if only_users:
-            _add_users(copy, snapshot, output)
+            _import_accounts(copy, snapshot, output)
             return
         copy.load_snapshot(snapshot)
         copy.finish()
-    _report(copy, output)
+    _print_import_summary(copy, output)
 
 
 @import_data.command("etcd")
-@click.argument("urls", metavar="URL[,URL...]", callback=endpoint_list)
+@click.argument("urls", metavar="URL[,URL...]", callback=parse_endpoints)
 @click.option("--etcd-user", metavar="NAME[:PASSWORD]", help="A user of etcd with the role root.")
-@click.option("--etcd-ca", type=_FILE, help="For https: the CA that signs etcd's certificates.")
-@click.option("--etcd-cert", type=_FILE, help="For https: your certificate, which may name a user of etcd.")
-@click.option("--etcd-key", type=_FILE, help="The private key of --etcd-cert.")
+@click.option("--etcd-ca", type=_EXISTING_FILE, help="For https: the CA that signs etcd's certificates.")
+@click.option(
+    "--etcd-cert", type=_EXISTING_FILE, help="For https: your certificate, which may name a user of etcd."
+)
+@click.option("--etcd-key", type=_EXISTING_FILE, help="The private key of --etcd-cert.")
 @click.option("--follow/--no-follow", default=True, help="Copy further changes until Ctrl-C.")
 @_only_users_option
 @_client_options
-def from_cluster(
+def import_etcd_cluster(
     *, urls: tuple[str, ...], follow: bool, only_users: bool, client: Client, output: str, **etcd: Any
 ) -> None:
     """Copy a running etcd, and follow it until you switch over.
@@ -86,10 +92,10 @@ def from_cluster(
     tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
     source = EtcdSource(urls, tls, user, password)
     switch = threading.Event()
-    with _copying(client, output) as copy:
+    with _open_importer(client, output) as copy:
         with copy.download_snapshot(source) as snapshot:
             if only_users:
-                _add_users(copy, snapshot, output)
+                _import_accounts(copy, snapshot, output)
                 return
             copy.load_snapshot(snapshot, source)
         if follow:
@@ -102,7 +108,7 @@ def from_cluster(
             )
             copy.follow_changes(source, switch)
         copy.finish()
-    _report(copy, output)
+    _print_import_summary(copy, output)
 
 
 @import_data.command()
@@ -115,32 +121,34 @@ def finish(client: Client, output: str) -> None:
     from raftkv.etcd.importing.importer import finish_pending_import  # noqa: PLC0415 - needs an extra
 
     revision = finish_pending_import(client)
-    show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
+    print_result({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
 
 
 @contextmanager
-def _copying(client: Client, output: str) -> Iterator[EtcdImporter]:
+def _open_importer(client: Client, output: str) -> Iterator[EtcdImporter]:
     """Yield an import whose progress, warnings and errors are shown."""
     from raftkv.etcd.importing.errors import ImportFailed  # noqa: PLC0415
     from raftkv.etcd.importing.importer import EtcdImporter  # noqa: PLC0415 - needs an extra
 
     try:
-        with reported(client.endpoints, _AGAIN, writes=True):
+        with translate_client_errors(client.endpoints, _RETRY_ADVICE, writes=True):
             yield EtcdImporter(
-                client, lambda unit, total: bar(unit, total, output), partial(click.echo, err=True)
+                client,
+                lambda unit, total: show_progress_bar(unit, total, output),
+                partial(click.echo, err=True),
             )
     except ImportFailed as error:
-        raise Failure(str(error)) from None
+        raise CliError(str(error)) from None
 
 
-def _add_users(copy: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
+def _import_accounts(copy: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
     copy.copy_accounts(snapshot, may_exist=True)
     text = f"Imported {format_count(copy.user_count, 'user')} and {format_count(copy.role_count, 'role')}."
-    show({"users": copy.user_count, "roles": copy.role_count, "missing": copy.skipped}, output, text)
+    print_result({"users": copy.user_count, "roles": copy.role_count, "missing": copy.skipped}, output, text)
     _check_complete(copy)
 
 
-def _report(copy: EtcdImporter, output: str) -> None:
+def _print_import_summary(copy: EtcdImporter, output: str) -> None:
     counts = {
         "change": copy.change_count,
         "lease": len(copy.leases),
@@ -159,7 +167,7 @@ def _report(copy: EtcdImporter, output: str) -> None:
         )
     text += "".join(f"\nWarning: {warning}." for warning in copy.warnings)
     fields = {f"{noun}s": number for noun, number in counts.items()}
-    show(
+    print_result(
         {"revision": copy.revision, **fields, "missing": copy.skipped, "warnings": copy.warnings},
         output,
         text,
@@ -169,4 +177,4 @@ def _report(copy: EtcdImporter, output: str) -> None:
 
 def _check_complete(copy: EtcdImporter) -> None:
     if copy.skipped:
-        raise Failure("not everything was imported:\n  " + "\n  ".join(copy.skipped))
+        raise CliError("not everything was imported:\n  " + "\n  ".join(copy.skipped))

@@ -8,7 +8,7 @@ from raftkv import Client, Probe
 from raftkv.base.threads import run_in_daemon_thread
 
 
-def look_at_all(client: Client, endpoints: Iterable[str]) -> list[Probe]:
+def probe_nodes(client: Client, endpoints: Iterable[str]) -> list[Probe]:
     """Ask all nodes at the same time. Returns their answers in the given order."""
     looks = [run_in_daemon_thread(client.nodes.status, endpoint) for endpoint in endpoints]
     return [look.result() for look in looks]

@@ -10,15 +10,21 @@ from rich.table import Table
 from rich.text import Text
 
 from raftkv.base.text import format_count, format_rough_age
-from raftkv.cli.admin.observation import ClusterEvent, NodeView, lag, leader_elsewhere, leader_of
-from raftkv.cli.output import plain_columns
+from raftkv.cli.admin.cluster_observer import (
+    ClusterEvent,
+    ObservedNode,
+    compute_apply_lag,
+    find_leader,
+    find_unpolled_leader,
+)
+from raftkv.cli.output import format_columns
 
 COLUMNS = (
     *("NODE", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"),
     *("CONSENSUS", "UNDO", "VERSION", "LINKS"),
 )
-NUMBERS = frozenset({"TERM", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"})
-WIDE_ONLY = frozenset({"APPLIED", "LAST", "REVISION", "CONSENSUS"})
+NUMERIC_COLUMNS = frozenset({"TERM", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"})
+WIDE_ONLY_COLUMNS = frozenset({"APPLIED", "LAST", "REVISION", "CONSENSUS"})
 WIDE_CHARACTERS = 120
 ROLE_STYLES = {
     "leader": "bold green",
@@ -38,58 +44,67 @@ EVENT_STYLES = {
 }
 
 # Nodes are asked at slightly different times, so a smaller lag means nothing.
-LAG_NOTICED_ENTRIES = 1_000
+LAG_WARNING_ENTRIES = 1_000
 
 
-def plain_table(views: Sequence[NodeView], now_s: float) -> str:
+def format_plain_table(views: Sequence[ObservedNode], now_s: float) -> str:
     """Return aligned columns without colours: a header, and a line for each node."""
-    leader = leader_of(views)
-    return plain_columns([COLUMNS, *(_cells(view, leader, now_s) for view in _sorted(views))])
+    leader = find_leader(views)
+    return format_columns(
+        [COLUMNS, *(_format_node_row(view, leader, now_s) for view in _sort_by_name(views))]
+    )
 
 
-def live_view(
-    views: Sequence[NodeView], events: Sequence[ClusterEvent], now_s: float, width: int, shown_events: int
+def render_live_view(
+    views: Sequence[ObservedNode], events: Sequence[ClusterEvent], now_s: float, width: int, shown_events: int
 ) -> RenderableType:
     """Return the view of ``status --watch``: the table, a summary, and the latest events."""
     recent = list(events)[-shown_events:] if shown_events > 0 else []
-    lines = [_event_line(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
-    return Group(rich_table(views, now_s, width), Text(), *notes(views, now_s), Text(), *lines)
+    lines = [_render_event(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
+    return Group(render_rich_table(views, now_s, width), Text(), *render_footer(views, now_s), Text(), *lines)
 
 
-def rich_table(views: Sequence[NodeView], now_s: float, width: int) -> Table:
+def render_rich_table(views: Sequence[ObservedNode], now_s: float, width: int) -> Table:
     """Return the table for a screen of ``width`` characters. A narrow screen gets fewer columns."""
-    columns = [name for name in COLUMNS if width >= WIDE_CHARACTERS or name not in WIDE_ONLY]
-    leader = leader_of(views)
+    columns = [name for name in COLUMNS if width >= WIDE_CHARACTERS or name not in WIDE_ONLY_COLUMNS]
+    leader = find_leader(views)
     table = Table(box=None, pad_edge=False, header_style="bold", expand=False)
     for column in columns:
-        table.add_column(column, justify="right" if column in NUMBERS else "left", no_wrap=column != "LINKS")
-    for view in _sorted(views):
-        cells = dict(zip(COLUMNS, _cells(view, leader, now_s), strict=True))
-        row = [Text(cells[column] or "-", style=_style(column, cells, view)) for column in columns]
-        row[-1] = _links(view)
+        table.add_column(
+            column, justify="right" if column in NUMERIC_COLUMNS else "left", no_wrap=column != "LINKS"
+        )
+    for view in _sort_by_name(views):
+        cells = dict(zip(COLUMNS, _format_node_row(view, leader, now_s), strict=True))
+        row = [
+            Text(cells[column] or "-", style=_choose_cell_style(column, cells, view)) for column in columns
+        ]
+        row[-1] = _render_links(view)
         table.add_row(*row)
     return table
 
 
-def notes(views: Sequence[NodeView], now_s: float) -> list[Text]:
-    """Return the lines below ``rich_table``, whose columns are too narrow to say why a node is lost."""
-    lost = (view for view in _sorted(views) if view.report is None)
-    reasons = [Text(f"{view.name} is unreachable: {_reason(view, now_s)}", style="red") for view in lost]
-    return [summary(views), *reasons, *warnings(views)]
+def render_footer(views: Sequence[ObservedNode], now_s: float) -> list[Text]:
+    """Return the lines below ``render_rich_table``, whose columns are too narrow to say why a node is lost."""
+    lost = (view for view in _sort_by_name(views) if view.report is None)
+    reasons = [
+        Text(f"{view.name} is unreachable: {_format_unreachable_reason(view, now_s)}", style="red")
+        for view in lost
+    ]
+    return [render_summary(views), *reasons, *render_warnings(views)]
 
 
-def summary(views: Sequence[NodeView]) -> Text:
+def render_summary(views: Sequence[ObservedNode]) -> Text:
     """Return a line with the leader, how many nodes are up, and how many more failures are tolerated."""
-    leader = leader_of(views)
+    leader = find_leader(views)
     up = sum(view.report is not None for view in views)
-    if leader is None and (name := leader_elsewhere(views)):
+    if leader is None and (name := find_unpolled_leader(views)):
         return Text(f"Leader {name}, which was not asked. To see all nodes, add --discover")
     if leader is None:
         return Text(f"No leader. {up} of {len(views)} nodes respond", style="bold red")
     members = {leader.name, *(node for node, _ in leader.links)}
     linked = {leader.name, *(node for node, up in leader.links if up)}
     spare = min(len(linked & voters) - (len(voters) // 2 + 1) for voters in leader.voter_sets or [members])
-    text = f"Leader {leader.name}, term {leader.number('term')}. {len(linked)} of {len(members)} nodes up. "
+    text = f"Leader {leader.name}, term {leader.get_int('term')}. {len(linked)} of {len(members)} nodes up. "
     advice = f" Start or reconnect {', '.join(sorted(members - linked))}." if members - linked else ""
     if spare < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")
@@ -99,87 +114,87 @@ def summary(views: Sequence[NodeView]) -> Text:
     return Text(text + tolerated + advice, style="green" if spare and not advice else "yellow")
 
 
-def plain_notes(views: Sequence[NodeView]) -> list[Text]:
-    """Return the lines below ``plain_table``: the summary if the leader misses a node, and the warnings."""
-    leader = leader_of(views)
+def render_plain_footer(views: Sequence[ObservedNode]) -> list[Text]:
+    """Return the lines below ``format_plain_table``: the summary if the leader misses a node, and the warnings."""
+    leader = find_leader(views)
     is_node_down = leader is not None and not all(up for _, up in leader.links)
-    return [summary(views), *warnings(views)] if is_node_down else warnings(views)
+    return [render_summary(views), *render_warnings(views)] if is_node_down else render_warnings(views)
 
 
-def warnings(views: Sequence[NodeView]) -> list[Text]:
+def render_warnings(views: Sequence[ObservedNode]) -> list[Text]:
     """Return the nodes' warnings.
 
     A condition that several nodes report appears once, in the leader's words.
     """
-    found = {name: text for view in _sorted(views) for name, text in view.warnings.items()}
-    if (leader := leader_of(views)) is not None:
+    found = {name: text for view in _sort_by_name(views) for name, text in view.warnings.items()}
+    if (leader := find_leader(views)) is not None:
         found |= leader.warnings
     return [Text(str(text), style="yellow") for text in found.values()]
 
 
-def event_text(event: ClusterEvent, now_s: float) -> str:
+def format_event(event: ClusterEvent, now_s: float) -> str:
     """Format an event with its local time, such as ``14:03:22.1  n2 is the leader, term 4``."""
     wall_s = time.time() - (now_s - event.at_s)
     clock = time.strftime("%H:%M:%S", time.localtime(wall_s))
     return f"{clock}.{int(wall_s * 10) % 10}  {event.text}"
 
 
-def _event_line(event: ClusterEvent, now_s: float) -> Text:
-    return Text(event_text(event, now_s), style=EVENT_STYLES[event.kind], overflow="ellipsis", no_wrap=True)
+def _render_event(event: ClusterEvent, now_s: float) -> Text:
+    return Text(format_event(event, now_s), style=EVENT_STYLES[event.kind], overflow="ellipsis", no_wrap=True)
 
 
-def _sorted(views: Sequence[NodeView]) -> list[NodeView]:
+def _sort_by_name(views: Sequence[ObservedNode]) -> list[ObservedNode]:
     return sorted(views, key=lambda view: (view.node is None, view.name))
 
 
-def _cells(view: NodeView, leader: NodeView | None, now_s: float) -> list[str]:
+def _format_node_row(view: ObservedNode, leader: ObservedNode | None, now_s: float) -> list[str]:
     if view.report is None:
-        return [view.name, "unreachable", *[""] * (len(COLUMNS) - 3), _reason(view, now_s)]
-    numbers = [view.number(name) for name in ("commit_index", "last_applied", "last_index")]
-    behind = lag(view, leader)
+        return [view.name, "unreachable", *[""] * (len(COLUMNS) - 3), _format_unreachable_reason(view, now_s)]
+    numbers = [view.get_int(name) for name in ("commit_index", "last_applied", "last_index")]
+    behind = compute_apply_lag(view, leader)
     return [
         view.name,
-        _role(view, leader),
-        _shown(view.number("term")),
+        _format_role(view, leader),
+        _format_number(view.get_int("term")),
         str(view.report.get("leader") or ""),
-        *map(_shown, numbers),
-        _shown(behind),
-        _shown(view.number("revision")),
+        *map(_format_number, numbers),
+        _format_number(behind),
+        _format_number(view.get_int("revision")),
         str(view.report.get("consensus") or ""),
-        _undo(view.report.get("archive")),
+        _format_history_age(view.report.get("archive")),
         str(view.report.get("version") or ""),
         ", ".join(f"{node} {'up' if up else 'DOWN'}" for node, up in view.links),
     ]
 
 
-def _undo(archive: object) -> str:
+def _format_history_age(archive: object) -> str:
     reach_ms = archive.get("reach_ms") if isinstance(archive, Mapping) else None
     return format_rough_age(reach_ms) if isinstance(reach_ms, int) else ""
 
 
-def _reason(view: NodeView, now_s: float) -> str:
-    return f"{view.lost}, {_age(now_s - view.since_s)}" if view.lost else ""
+def _format_unreachable_reason(view: ObservedNode, now_s: float) -> str:
+    return f"{view.error}, {_format_age(now_s - view.since_s)}" if view.error else ""
 
 
-def _role(view: NodeView, leader: NodeView | None) -> str:
+def _format_role(view: ObservedNode, leader: ObservedNode | None) -> str:
     if view.role == "leader" and view is not leader:
         # This node doesn't know yet that it was replaced.
         return "old leader"
     return view.role.replace("_", "-")
 
 
-def _style(column: str, cells: dict[str, str], view: NodeView) -> str:
+def _choose_cell_style(column: str, cells: dict[str, str], view: ObservedNode) -> str:
     role_style = ROLE_STYLES.get(cells["ROLE"], "")
     if column in ("NODE", "ROLE"):
         return role_style
     if view.report is None:
         return "red"
-    if column == "LAG" and cells["LAG"].isdigit() and int(cells["LAG"]) >= LAG_NOTICED_ENTRIES:
+    if column == "LAG" and cells["LAG"].isdigit() and int(cells["LAG"]) >= LAG_WARNING_ENTRIES:
         return "yellow"
     return "bold" if cells["ROLE"] == "leader" else ""
 
 
-def _links(view: NodeView) -> Text:
+def _render_links(view: ObservedNode) -> Text:
     parts = [
         Text(f"{node} {'up' if up else 'DOWN'}", style="green" if up else "bold red")
         for node, up in view.links
@@ -187,11 +202,11 @@ def _links(view: NodeView) -> Text:
     return Text(", ").join(parts) if parts else Text("-")
 
 
-def _shown(number: int | None) -> str:
+def _format_number(number: int | None) -> str:
     return "" if number is None else str(number)
 
 
-def _age(seconds: float) -> str:
+def _format_age(seconds: float) -> str:
     if seconds < 1:
         return "just now"
     return f"{seconds:.0f} s ago" if seconds < 120 else f"{seconds / 60:.0f} min ago"

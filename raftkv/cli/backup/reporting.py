@@ -9,27 +9,27 @@ from typing import Any
 import click
 
 from raftkv.backup.errors import BackupError, BadArgument
-from raftkv.backup.progress import PIECES, Progress
+from raftkv.backup.progress import CHUNKS_UNIT, Progress
 from raftkv.base.text import format_count
-from raftkv.cli.output import Failure
-from raftkv.cli.progress import SHORT, Advance, bar
+from raftkv.cli.output import CliError
+from raftkv.cli.progress import PROGRESS_THRESHOLD, AdvanceCallback, show_progress_bar
 
 
 @contextmanager
-def backup_errors_reported() -> Iterator[None]:
+def translate_backup_errors() -> Iterator[None]:
     """End the command with the message of a ``BackupError``. This is also a decorator."""
     try:
         yield
     except BadArgument as error:
-        raise Failure(error.for_command) from error
+        raise CliError(error.cli_message) from error
     except BackupError as error:
-        raise Failure(str(error)) from error
+        raise CliError(str(error)) from error
 
 
 @contextmanager
-def bars(output: str) -> Iterator[Progress]:
-    """Yield a callback that draws a progress bar for each step. ``bar`` decides whether it is visible."""
-    advance: Advance | None = None
+def show_progress_bars(output: str) -> Iterator[Progress]:
+    """Yield a callback that draws a progress bar for each step. ``show_progress_bar`` decides whether it is visible."""
+    advance: AdvanceCallback | None = None
     shown_step: tuple[str, int | None] | None = None
     shown_done = 0
 
@@ -41,7 +41,11 @@ def bars(output: str) -> Iterator[Progress]:
         if done == total:
             return
         if advance is None:
-            advance = shown.enter_context(bar(unit, total, output, short=1 if unit == PIECES else SHORT))
+            advance = shown.enter_context(
+                show_progress_bar(
+                    unit, total, output, threshold=1 if unit == CHUNKS_UNIT else PROGRESS_THRESHOLD
+                )
+            )
             shown_step, shown_done = (unit, total), 0
         advance(done - shown_done)
         shown_done = done
@@ -50,15 +54,15 @@ def bars(output: str) -> Iterator[Progress]:
         yield progress
 
 
-def inform(text: str) -> None:
+def print_info(text: str) -> None:
     click.echo(text, err=True)
 
 
-def warn(text: str) -> None:
+def print_warning(text: str) -> None:
     click.secho(f"Warning: {text}", fg="yellow", err=True)
 
 
-def group_lines(store: dict[str, Any]) -> str:
+def format_group_lines(store: dict[str, Any]) -> str:
     """Return a line for each group in the description of a sharded store's backup."""
     return "\n".join(
         f"  {group['group']}: {format_count(group['shards'], 'shard')} at revision {group['revision']}, "

@@ -7,14 +7,14 @@ from datetime import datetime
 import click
 
 from raftkv.base.timestamps import TIME_FORMATS_HELP, parse_time_or_age, reject_future_time_of_day
-from raftkv.cli.options import combined
+from raftkv.cli.options import combine_options
 
 
-def existing(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+def validate_backup_source(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     return value if "://" in value else str(click.Path(exists=True).convert(value, parameter, ctx))
 
 
-def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -> datetime | None:
+def _parse_restore_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> datetime | None:
     if value is None:
         return None
     if value.isdecimal():
@@ -26,19 +26,21 @@ def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -
         raise click.BadParameter(str(error)) from None
 
 
-source_options = combined(
-    click.argument("source", metavar="BACKUP", type=click.Path(readable=False), callback=existing),
+source_options = combine_options(
+    click.argument(
+        "source", metavar="BACKUP", type=click.Path(readable=False), callback=validate_backup_source
+    ),
     click.option(
         "--to",
         "moment",
-        callback=_moment,
+        callback=_parse_restore_time,
         metavar="MOMENT",
         help=f"The moment to read from a continuous backup: {TIME_FORMATS_HELP}. Default: the backup's end.",
     ),
 )
 
 
-def check_moment(source: str, moment: datetime | None) -> None:
+def check_restore_time_supported(source: str, moment: datetime | None) -> None:
     """Raise a usage error if ``--to`` is given for a file."""
     from raftkv.backup.source import is_continuous  # noqa: PLC0415 - slow
 

@@ -14,12 +14,12 @@ import click
 
 from raftkv import Client, Item, View
 from raftkv.base.text import format_over_limit
-from raftkv.cli.client_log import warn, warnings_shown
-from raftkv.cli.coordination.supervision import Supervision, begin_supervising, supervision_options
-from raftkv.cli.data.changes import is_message
-from raftkv.cli.options import ParentCommand, read_options, wait_time
-from raftkv.cli.output import Failure
-from raftkv.cli.prefixes import warn_of_star
+from raftkv.cli.client_log import show_client_warnings, warn
+from raftkv.cli.coordination.supervision import SupervisionLimits, init_supervisor, supervision_options
+from raftkv.cli.data.changes import is_sync_message
+from raftkv.cli.options import SubprocessCommand, parse_wait_time, read_options
+from raftkv.cli.output import CliError
+from raftkv.cli.prefixes import warn_about_wildcard
 from raftkv.client.encoding import to_directory_prefix
 
 # Linux starts no program with a longer environment variable.
@@ -29,7 +29,7 @@ _MAX_VARIABLE_BYTES = 128 << 10
 _MAX_SETTLE_TIMES = 10
 
 
-@click.command("exec", cls=ParentCommand)
+@click.command("exec", cls=SubprocessCommand)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
     "--prefix",
@@ -42,7 +42,7 @@ _MAX_SETTLE_TIMES = 10
 @click.option(
     "--settle",
     "settle_s",
-    callback=wait_time,
+    callback=parse_wait_time,
     default="1s",
     metavar="DURATION",
     help="Restart COMMAND once the keys have been unchanged for this long. If they keep changing, restart "
@@ -50,12 +50,12 @@ _MAX_SETTLE_TIMES = 10
 )
 @supervision_options
 @read_options
-def run_with_keys(
+def exec_command(
     *,
     command: tuple[str, ...],
     prefixes: tuple[str, ...],
     settle_s: float,
-    supervision: Supervision,
+    supervision: SupervisionLimits,
     client: Client,
     output: str,
 ) -> None:
@@ -71,34 +71,34 @@ def run_with_keys(
     Returns the exit code of COMMAND.
     """
     for prefix in prefixes:
-        warn_of_star(os.fsencode(prefix))
-    begin_supervising()
-    from raftkv.cli.coordination.child import POLL_S, child  # noqa: PLC0415 - it needs Unix
+        warn_about_wildcard(os.fsencode(prefix))
+    init_supervisor()
+    from raftkv.cli.coordination.child import POLL_S, supervise_command  # noqa: PLC0415 - it needs Unix
 
     with ExitStack() as stack:
         folders = [
-            _Folder(each, stack.enter_context(client.view(each)))
+            _WatchedPrefix(each, stack.enter_context(client.view(each)))
             for each in map(to_directory_prefix, prefixes)
         ]
-        stack.enter_context(warnings_shown())
-        wanted = _Variables(folders, settle_s)
+        stack.enter_context(show_client_warnings())
+        wanted = _DebouncedEnvironment(folders, settle_s)
         while True:
-            given = wanted.settled
+            given = wanted.variables
             restarts = False
-            with child(
+            with supervise_command(
                 command, given, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s
             ) as running:
                 while (code := running.wait(POLL_S)) is None:
                     wanted.update()
-                    if wanted.settled != given and not running.is_stopping:
+                    if wanted.variables != given and not running.is_stopping:
                         warn("The keys have changed: restarting the command")
                         restarts = True
                         running.stop()
-            if running.must_end or not restarts:
+            if running.stop_requested or not restarts:
                 sys.exit(code)
 
 
-class _Folder:
+class _WatchedPrefix:
     """The keys below one prefix, as they were last seen."""
 
     def __init__(self, prefix: str, view: View) -> None:
@@ -108,26 +108,26 @@ class _Folder:
         if not self.items:
             warn(f"Warning: there are no keys below {prefix!r}")
 
-    def maybe_update(self) -> bool:
+    def refresh(self) -> bool:
         former, self.items = self.items, self._view.copy()
         return self.items != former
 
 
-class _Variables:
-    """The environment variables from the folders' keys. ``settled`` has them once the keys stop changing.
+class _DebouncedEnvironment:
+    """The environment variables from the folders' keys. ``variables`` has them once the keys stop changing.
 
-    The constructor raises ``Failure`` if the keys can't be variables.
+    The constructor raises ``CliError`` if the keys can't be variables.
     """
 
-    def __init__(self, folders: Sequence[_Folder], settle_s: float) -> None:
-        self._folders = folders
+    def __init__(self, folders: Sequence[_WatchedPrefix], settle_s: float) -> None:
+        self._prefixes = folders
         self._settle_s = settle_s
         self._settles_at_s = self._overdue_at_s = inf
-        self.settled = self._current()
+        self.variables = self._build_variables()
 
     def update(self) -> None:
-        for folder in self._folders:
-            if folder.maybe_update():
+        for folder in self._prefixes:
+            if folder.refresh():
                 self._settles_at_s = time.monotonic() + self._settle_s
                 self._overdue_at_s = min(
                     self._overdue_at_s, time.monotonic() + _MAX_SETTLE_TIMES * self._settle_s
@@ -135,37 +135,37 @@ class _Variables:
         if time.monotonic() >= min(self._settles_at_s, self._overdue_at_s):
             self._settles_at_s = self._overdue_at_s = inf
             try:
-                self.settled = self._current()
-            except Failure as failure:
+                self.variables = self._build_variables()
+            except CliError as failure:
                 warn(f"The command keeps its variables: {failure.message}")
 
-    def _current(self) -> dict[str, str]:
+    def _build_variables(self) -> dict[str, str]:
         values: dict[str, bytes] = {}
-        for folder in self._folders:
-            values |= _values(folder.items, folder.prefix)
+        for folder in self._prefixes:
+            values |= _keys_to_variables(folder.items, folder.prefix)
 
         # The other half is left for the arguments and the other variables.
         most_bytes = os.sysconf("SC_ARG_MAX") // 2
         if (size_bytes := sum(len(name) + len(value) + 10 for name, value in values.items())) > most_bytes:
-            raise Failure(f"as variables, the keys are {format_over_limit(size_bytes, most_bytes)}")
+            raise CliError(f"as variables, the keys are {format_over_limit(size_bytes, most_bytes)}")
         return {name: os.fsdecode(value) for name, value in values.items()}
 
 
-def _values(items: Mapping[str, Item], prefix: str) -> dict[str, bytes]:
-    """Return the keys' values by variable name. Raises ``Failure`` if a key can't be a variable."""
+def _keys_to_variables(items: Mapping[str, Item], prefix: str) -> dict[str, bytes]:
+    """Return the keys' values by variable name. Raises ``CliError`` if a key can't be a variable."""
     keys: dict[str, str] = {}
     for key in sorted(items.keys() - {prefix}):
-        if is_message(items[key]):
+        if is_sync_message(items[key]):
             continue
         name = re.sub("[^A-Za-z0-9]", "_", key.removeprefix(prefix).lstrip("/")).upper()
         if (other := keys.setdefault(name, key)) != key:
-            raise Failure(f"the keys {other!r} and {key!r} would both be {name}: delete one")
+            raise CliError(f"the keys {other!r} and {key!r} would both be {name}: delete one")
         if (
             not name
             or b"\0" in items[key].value
             or len(name) + len(items[key].value) + 2 > _MAX_VARIABLE_BYTES
         ):
-            raise Failure(
+            raise CliError(
                 f"the key {key!r} can't be a variable: that needs a name, no NUL, and at most 128 KiB"
             )
     return {name: items[key].value for name, key in keys.items()}

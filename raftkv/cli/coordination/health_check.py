@@ -15,9 +15,9 @@ import click
 import urllib3
 
 from raftkv.base.threads import run_in_daemon_thread
-from raftkv.cli.coordination.orphans import start_own
+from raftkv.cli.coordination.orphans import spawn_tracked_process
 
-Probe = Callable[[float], None]
+HealthProbe = Callable[[float], None]
 """A function that checks the instance once, within a time limit in seconds.
 
 It raises an exception to fail.
@@ -31,13 +31,13 @@ class HealthCheck:
     """
 
     def __init__(
-        self, probe: Probe, interval_s: float, on_result: Callable[[], object] = lambda: None
+        self, probe: HealthProbe, interval_s: float, on_result: Callable[[], object] = lambda: None
     ) -> None:
         self.is_healthy = False
         self._on_result = on_result
-        run_in_daemon_thread(self._repeat, probe, interval_s)
+        run_in_daemon_thread(self._run_probe_loop, probe, interval_s)
 
-    def _repeat(self, probe: Probe, interval_s: float) -> None:
+    def _run_probe_loop(self, probe: HealthProbe, interval_s: float) -> None:
         was_healthy = None
         while True:
             next_s = time.monotonic() + interval_s
@@ -58,7 +58,7 @@ class HealthCheck:
             time.sleep(max(0.0, next_s - time.monotonic()))
 
 
-def http_probe(ctx: click.Context, parameter: click.Parameter, url: str | None) -> Probe | None:
+def make_http_probe(ctx: click.Context, parameter: click.Parameter, url: str | None) -> HealthProbe | None:
     if url is None:
         return None
     if not url.startswith(("http://", "https://")):
@@ -74,7 +74,7 @@ def http_probe(ctx: click.Context, parameter: click.Parameter, url: str | None) 
     return probe
 
 
-def tcp_probe(ctx: click.Context, parameter: click.Parameter, address: str | None) -> Probe | None:
+def make_tcp_probe(ctx: click.Context, parameter: click.Parameter, address: str | None) -> HealthProbe | None:
     if address is None:
         return None
     host, _, port = address.rpartition(":")
@@ -83,13 +83,15 @@ def tcp_probe(ctx: click.Context, parameter: click.Parameter, address: str | Non
     return lambda timeout_s: socket.create_connection((host.strip("[]"), int(port)), timeout_s).close()
 
 
-def command_probe(ctx: click.Context, parameter: click.Parameter, line: str | None) -> Probe | None:
+def make_command_probe(
+    ctx: click.Context, parameter: click.Parameter, line: str | None
+) -> HealthProbe | None:
     if line is None:
         return None
 
     def probe(timeout_s: float) -> None:
         nowhere = subprocess.DEVNULL
-        with start_own(
+        with spawn_tracked_process(
             lambda: subprocess.Popen(["/bin/sh", "-c", line], stdin=nowhere, stdout=nowhere, process_group=0)
         ) as process:
             try:

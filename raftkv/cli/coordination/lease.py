@@ -6,8 +6,8 @@ import click
 
 from raftkv import Client
 from raftkv.base.text import format_count, format_duration, format_exact_duration
-from raftkv.cli.options import duration_text, raw_bytes, read_options, write_options
-from raftkv.cli.output import printable, show, show_rows
+from raftkv.cli.options import normalize_duration, parse_bytes, read_options, write_options
+from raftkv.cli.output import escape_bytes, print_result, print_result_rows
 from raftkv.client.encoding import encode_key
 from raftkv.client.results import LeaseInfo
 
@@ -20,7 +20,7 @@ def lease() -> None:
 
 
 @lease.command()
-@click.argument("ttl", callback=duration_text)
+@click.argument("ttl", callback=normalize_duration)
 @click.option(
     "--id",
     "wanted",
@@ -30,7 +30,7 @@ def lease() -> None:
 )
 @click.option(
     "--key",
-    callback=raw_bytes,
+    callback=parse_bytes,
     metavar="KEY",
     help="Only for a sharded store: create the lease in the shard of this key.",
 )
@@ -38,7 +38,7 @@ def lease() -> None:
 def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, output: str) -> None:
     """Create a lease, and print its id. Without renewal, it expires after TTL (30s, 5m)."""
     done = client.grant(ttl, id=wanted, key=key)
-    show(done.document, output, str(done.lease))
+    print_result(done.document, output, str(done.lease))
 
 
 @lease.command()
@@ -47,7 +47,7 @@ def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, outpu
 def keepalive(lease_id: int, client: Client, output: str) -> None:
     """Renew LEASE, so that its TTL starts again."""
     done = client.keep_alive(lease_id)
-    show(done.document, output, f"renewed lease {lease_id} for {_ttl(done.ttl_s)}")
+    print_result(done.document, output, f"renewed lease {lease_id} for {_format_ttl(done.ttl_s)}")
 
 
 @lease.command()
@@ -56,7 +56,9 @@ def keepalive(lease_id: int, client: Client, output: str) -> None:
 def revoke(lease_id: int, client: Client, output: str) -> None:
     """Revoke LEASE, and delete the keys attached to it."""
     done = client.revoke(lease_id)
-    show(done.document, output, f"revoked lease {lease_id} and deleted {format_count(done.deleted, 'key')}")
+    print_result(
+        done.document, output, f"revoked lease {lease_id} and deleted {format_count(done.deleted, 'key')}"
+    )
 
 
 @lease.command()
@@ -65,9 +67,9 @@ def revoke(lease_id: int, client: Client, output: str) -> None:
 def get(lease_id: int, client: Client, output: str) -> None:
     """Show the remaining time of LEASE, and its keys."""
     found = client.lease(lease_id)
-    keys = (printable(encode_key(key)) for key in found.keys)
-    lines = (f"lease {lease_id}: {_left(found)} of {_ttl(found.ttl_s)} left", *keys)
-    show(found.document, output, "\n".join(lines))
+    keys = (escape_bytes(encode_key(key)) for key in found.keys)
+    lines = (f"lease {lease_id}: {_format_remaining_time(found)} of {_format_ttl(found.ttl_s)} left", *keys)
+    print_result(found.document, output, "\n".join(lines))
 
 
 @lease.command("list")
@@ -75,17 +77,17 @@ def get(lease_id: int, client: Client, output: str) -> None:
 def list_leases(client: Client, output: str) -> None:
     """List all leases."""
     found = client.leases()
-    rows = [(str(each.lease), _ttl(each.ttl_s), _left(each)) for each in found]
-    show_rows(
+    rows = [(str(each.lease), _format_ttl(each.ttl_s), _format_remaining_time(each)) for each in found]
+    print_result_rows(
         [each.document for each in found], output, ("lease", "ttl", "remaining"), rows, empty="no leases"
     )
 
 
-def _left(lease: LeaseInfo) -> str:
+def _format_remaining_time(lease: LeaseInfo) -> str:
     """Format the remaining time. A node that isn't the leader only knows an upper limit."""
     left = format_duration(round((lease.remaining_s or 0.0) * 1000))
     return left if lease.exact else f"at most {left}"
 
 
-def _ttl(ttl_s: float) -> str:
+def _format_ttl(ttl_s: float) -> str:
     return format_exact_duration(round(ttl_s * 1000))

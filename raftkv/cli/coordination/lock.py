@@ -7,16 +7,16 @@ import sys
 import click
 
 from raftkv import Client
-from raftkv.cli.coordination.holding import LockTarget, holding_options, run_while_held, show_holder
-from raftkv.cli.coordination.supervision import Supervision
-from raftkv.cli.options import ParentCommand, nonempty_name, write_options
-from raftkv.cli.output import reported
+from raftkv.cli.coordination.lock_runner import LockTarget, lock_options, run_under_lock, show_holder
+from raftkv.cli.coordination.supervision import SupervisionLimits
+from raftkv.cli.options import SubprocessCommand, parse_name, write_options
+from raftkv.cli.output import translate_client_errors
 from raftkv.client.recipes.locks import describe_process
 from raftkv.state_machine.store.locks import MAX_LIMIT
 
 
-@click.command(cls=ParentCommand)
-@click.argument("name", callback=nonempty_name)
+@click.command(cls=SubprocessCommand)
+@click.argument("name", callback=parse_name)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Show the holder, and how many are waiting.")
 @click.option(
@@ -25,7 +25,7 @@ from raftkv.state_machine.store.locks import MAX_LIMIT
     metavar="N",
     help="Let up to N processes hold the lock together.",
 )
-@holding_options
+@lock_options
 @write_options
 def lock(
     *,
@@ -35,7 +35,7 @@ def lock(
     limit: int | None,
     ttl_s: float,
     wait_s: float,
-    supervision: Supervision,
+    supervision: SupervisionLimits,
     client: Client,
     output: str,
 ) -> None:
@@ -53,11 +53,11 @@ def lock(
     if show == bool(command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:
-        with reported(client.endpoints):
+        with translate_client_errors(client.endpoints):
             show_holder(target, client.lock_info(name), "holder", output)
     else:
         sys.exit(
-            run_while_held(
+            run_under_lock(
                 client, target, command, supervision, ttl_s=ttl_s, wait_s=wait_s, value=describe_process()
             )
         )

@@ -17,30 +17,30 @@ from raftkv.base.threads import run_in_daemon_thread
 # The number is from prctl(2).
 _PR_GET_CHILD_SUBREAPER = 37
 
-_PAUSE_S = 0.1
+_POLL_S = 0.1
 
-_own = WeakSet[subprocess.Popen[bytes]]()
-_starting = threading.Lock()
+_tracked_processes = WeakSet[subprocess.Popen[bytes]]()
+_spawn_lock = threading.Lock()
 
 
-def start_own(start: Callable[[], subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
+def spawn_tracked_process(start: Callable[[], subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
     """Start a process that its caller reaps.
 
     NB: start all processes with this. ``Popen`` reports exit code 0 for a process that was reaped elsewhere.
     """
-    with _starting:
-        _own.add(process := start())
+    with _spawn_lock:
+        _tracked_processes.add(process := start())
     return process
 
 
 @cache
 def reap_orphans() -> None:
     """If this process adopts orphans, reap them from now on, in the background."""
-    if _adopts_orphans():
-        run_in_daemon_thread(_reap)
+    if _is_init_or_subreaper():
+        run_in_daemon_thread(_reap_forever)
 
 
-def _adopts_orphans() -> bool:
+def _is_init_or_subreaper() -> bool:
     if sys.platform != "linux":
         return False
     if os.getpid() == 1:
@@ -54,16 +54,18 @@ def _adopts_orphans() -> bool:
     return bool(is_subreaper.value)
 
 
-def _reap() -> None:
+def _reap_forever() -> None:
     while True:
         if not _maybe_reap_one():
-            time.sleep(_PAUSE_S)
+            time.sleep(_POLL_S)
 
 
 def _maybe_reap_one() -> bool:
-    with _starting, suppress(ChildProcessError):
+    with _spawn_lock, suppress(ChildProcessError):
         exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        if exited and not any(each.pid == exited.si_pid and each.returncode is None for each in _own):
+        if exited and not any(
+            each.pid == exited.si_pid and each.returncode is None for each in _tracked_processes
+        ):
             os.waitpid(exited.si_pid, os.WNOHANG)
             return True
     return False

@@ -11,22 +11,22 @@ import click
 
 from raftkv import Client
 from raftkv.base.text import format_ranges
-from raftkv.cli.client_log import warnings_shown
-from raftkv.cli.options import limit_option, raw_bytes, read_options
-from raftkv.cli.output import Failure, print_json, print_rows, printable, show_rows
-from raftkv.cli.signals import until_stopped
+from raftkv.cli.client_log import show_client_warnings
+from raftkv.cli.options import limit_option, parse_bytes, read_options
+from raftkv.cli.output import CliError, escape_bytes, print_json, print_result_rows, print_rows
+from raftkv.cli.signals import run_until_interrupted
 from raftkv.client.encoding import encode_field
 from raftkv.client.recipes.base import build_recipe_prefix
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.results import Holder
 
-WORKERS = ("worker", "lease", "count", "partitions")
-OWNER = ("partition", "worker", "lease", "fencing token")
+WORKER_COLUMNS = ("worker", "lease", "count", "partitions")
+OWNER_COLUMNS = ("partition", "worker", "lease", "fencing token")
 STYLES = {"worker": "green"}
 COLOURS = {"gained": "green", "lost": "red"}
 
 
-def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+def validate_partitions_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     try:
         build_recipe_prefix("partitions", value)
     except ValueError as error:
@@ -35,8 +35,8 @@ def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -
 
 
 @click.command()
-@click.argument("name", callback=partition_name)
-@click.argument("key", callback=raw_bytes, required=False)
+@click.argument("name", callback=validate_partitions_name)
+@click.argument("key", callback=parse_bytes, required=False)
 @click.option(
     "--watch", is_flag=True, help="Print each partition that a worker gains or loses, until Ctrl-C."
 )
@@ -58,55 +58,59 @@ def partitions(
     if watch:
         if key is not None:
             raise click.UsageError("Use either KEY or --watch.")
-        _watch(client, name, limit, output)
+        _watch_partitions(client, name, limit, output)
         return
     table = client.partition_table(name)
     if not table.assigned:
-        raise Failure(f"{name!r} has no partitions: no worker has joined yet")
+        raise CliError(f"{name!r} has no partitions: no worker has joined yet")
     if key is not None:
         _show_owner(table, key, output)
     else:
-        show_rows(_document(table), output, WORKERS, list(_shares(table)), styles=STYLES)
+        print_result_rows(
+            _table_to_json(table), output, WORKER_COLUMNS, list(_format_worker_rows(table)), styles=STYLES
+        )
 
 
 def _show_owner(table: PartitionTable, key: bytes, output: str) -> None:
     number = table.partition_of(key)
     owner = table.owner_of(key)
     if output == "json":
-        print_json(_entry(number, owner))
+        print_json(_partition_to_json(number, owner))
     elif owner is not None:
-        print_rows(OWNER, [_cells(number, owner)], styles=STYLES)
+        print_rows(OWNER_COLUMNS, [_format_owner_row(number, owner)], styles=STYLES)
     if owner is None:
-        raise Failure(f"partition {number} has no owner")
+        raise CliError(f"partition {number} has no owner")
 
 
-def _cells(number: int, owner: Holder) -> tuple[str, ...]:
-    return str(number), printable(owner.value), str(owner.lease), str(owner.fencing_token)
+def _format_owner_row(number: int, owner: Holder) -> tuple[str, ...]:
+    return str(number), escape_bytes(owner.value), str(owner.lease), str(owner.fencing_token)
 
 
-def _shares(table: PartitionTable) -> Iterator[tuple[str, ...]]:
+def _format_worker_rows(table: PartitionTable) -> Iterator[tuple[str, ...]]:
     """Yield a row for each worker, and a row for the partitions without an owner."""
     shares = defaultdict[str, list[int]](list)
     owners = table.owners
     for number in range(len(table.assigned)):
         shares[str(owners[number].lease) if number in owners else ""].append(number)
     for worker, value in sorted(table.workers.items(), key=lambda each: int(each[0])):
-        yield printable(value), worker, str(len(shares[worker])), format_ranges(shares[worker])
+        yield escape_bytes(value), worker, str(len(shares[worker])), format_ranges(shares[worker])
     if shares[""]:
         yield "", "", str(len(shares[""])), format_ranges(shares[""])
 
 
-def _document(table: PartitionTable) -> dict[str, Any]:
+def _table_to_json(table: PartitionTable) -> dict[str, Any]:
     owners = table.owners
     return {
         "workers": [
             {"lease": int(worker), **encode_field("value", value)} for worker, value in table.workers.items()
         ],
-        "partitions": [_entry(number, owners.get(number)) for number in range(len(table.assigned))],
+        "partitions": [
+            _partition_to_json(number, owners.get(number)) for number in range(len(table.assigned))
+        ],
     }
 
 
-def _entry(number: int, owner: Holder | None) -> dict[str, Any]:
+def _partition_to_json(number: int, owner: Holder | None) -> dict[str, Any]:
     if owner is None:
         return {"partition": number, "owner": None}
     shown = {"lease": owner.lease, "fencing_token": owner.fencing_token, **encode_field("value", owner.value)}
@@ -116,28 +120,28 @@ def _entry(number: int, owner: Holder | None) -> dict[str, Any]:
 # -- watch ---------------------------------------------------------------------------------------------------
 
 
-def _watch(client: Client, name: str, limit: int | None, output: str) -> None:
+def _watch_partitions(client: Client, name: str, limit: int | None, output: str) -> None:
     with (
-        until_stopped(limit),
-        warnings_shown(),
+        run_until_interrupted(limit),
+        show_client_warnings(),
         client.view(build_recipe_prefix("partitions", name)) as view,
         view.changes() as states,
     ):
         tables = (PartitionTable(name, items) for items in states)
         if output == "json":
-            for document in islice(map(_document, tables), limit):
+            for document in islice(map(_table_to_json, tables), limit):
                 print_json(document)
         else:
-            for line in islice(_moves(tables), limit):
+            for line in islice(_format_owner_changes(tables), limit):
                 click.echo(line)
 
 
-def _moves(tables: Iterator[PartitionTable]) -> Iterator[str]:
+def _format_owner_changes(tables: Iterator[PartitionTable]) -> Iterator[str]:
     before: dict[int, Holder] = {}
     for table in tables:
         now = table.owners
         for word, old, new in (("lost", before, now), ("gained", now, before)):
             for number, owner in old.items():
                 if new.get(number) != owner:
-                    yield "\t".join((click.style(word, fg=COLOURS[word]), *_cells(number, owner)))
+                    yield "\t".join((click.style(word, fg=COLOURS[word]), *_format_owner_row(number, owner)))
         before = now

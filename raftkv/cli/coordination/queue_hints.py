@@ -7,7 +7,7 @@ from difflib import get_close_matches
 
 from raftkv import Client, RaftkvError
 from raftkv.cli.client_log import warn
-from raftkv.cli.output import printable
+from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import encode_key
 
 # In an outage, the check delays the command's own error by this long.
@@ -31,8 +31,8 @@ def warn_if_unknown(client: Client, name: str, *, may_be_new: bool = False) -> N
     # An empty queue is listed if it has a worker, but also if a mistyped name was paused.
     if name in queues and not stats.paused:
         return
-    similar = [printable(encode_key(other)) for other in queues if _is_similar(name, other)]
-    problem = f"Warning: the queue {printable(encode_key(name))} is unknown or empty."
+    similar = [escape_bytes(encode_key(other)) for other in queues if _is_similar(name, other)]
+    problem = f"Warning: the queue {escape_bytes(encode_key(name))} is unknown or empty."
     if similar:
         warn(f"{problem} Did you mean {' or '.join(similar[:_MAX_SUGGESTIONS])}?")
     elif not may_be_new:

@@ -16,18 +16,18 @@ import click
 from raftkv.base.gc_threshold import restore_gc_threshold
 from raftkv.base.platforms import require_unix
 from raftkv.cli.coordination.orphans import reap_orphans
-from raftkv.cli.options import combined, optional_limit
-from raftkv.cli.signals import SigtermHandler, end_on_sigterm, has_seen_sigterm
+from raftkv.cli.options import combine_options, parse_time_limit
+from raftkv.cli.signals import SigtermHandler, exit_on_sigterm, has_seen_sigterm
 
 if TYPE_CHECKING:
-    from raftkv.cli.coordination.child import Child
+    from raftkv.cli.coordination.child import ChildProcess
 
 # The shortest TTL that a lease may have.
 MIN_TTL_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Supervision:
+class SupervisionLimits:
     """How long a command may take to stop, and how long it may run."""
 
     grace_s: float
@@ -39,13 +39,13 @@ def supervision_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def run(*, grace_s: float, time_limit_s: float, **rest: Any) -> None:
-        command(supervision=Supervision(grace_s, time_limit_s), **rest)
+        command(supervision=SupervisionLimits(grace_s, time_limit_s), **rest)
 
-    return combined(
+    return combine_options(
         click.option(
             "--grace",
             "grace_s",
-            callback=optional_limit,
+            callback=parse_time_limit,
             default="10s",
             metavar="DURATION",
             help="How long COMMAND may take to stop, before it is killed.",
@@ -53,18 +53,18 @@ def supervision_options(command: Callable[..., None]) -> Callable[..., None]:
         click.option(
             "--time-limit",
             "time_limit_s",
-            callback=optional_limit,
+            callback=parse_time_limit,
             metavar="DURATION",
             help="Stop COMMAND when it has run for so long. Default: no limit.",
         ),
     )(run)
 
 
-def begin_supervising(stop: Callable[[], object] | None = None) -> None:
+def init_supervisor(stop: Callable[[], object] | None = None) -> None:
     """Prepare this process for running commands. While none runs, SIGTERM calls ``stop``, or else exits."""
     require_unix("Running a COMMAND")
     if stop is None:
-        end_on_sigterm()
+        exit_on_sigterm()
     else:
         signal.signal(signal.SIGTERM, SigtermHandler(stop))
     reap_orphans()
@@ -74,7 +74,7 @@ def begin_supervising(stop: Callable[[], object] | None = None) -> None:
 # -- a command that needs a lease ---------------------------------------------------------------------------
 
 
-class Leased(Protocol):
+class LeasedResource(Protocol):
     """A lease, or something that depends on one."""
 
     @property
@@ -84,11 +84,11 @@ class Leased(Protocol):
     def valid_until(self) -> float: ...
 
 
-class CommandPrevented(Exception):
+class CommandAborted(Exception):
     """A command couldn't run to its end, through no fault of its own."""
 
 
-class CommandNotStarted(CommandPrevented):
+class CommandNotStarted(CommandAborted):
     """A command wasn't started: its lease had ended, or was in doubt when this process was told to stop."""
 
 
@@ -100,36 +100,36 @@ class CommandFailed(Exception):
         return str(self)
 
 
-class StartFailed(CommandFailed):
+class CommandSpawnFailed(CommandFailed):
     """The system couldn't start a command, as for a missing file or a lack of memory."""
 
     def __init__(self, command: tuple[str, ...], why: object) -> None:
         super().__init__(f"can't start {command[0]}: {why}")
 
 
-def run_while_valid(
-    lease: Leased,
+def run_under_lease(
+    lease: LeasedResource,
     command: tuple[str, ...],
     variables: Mapping[str, str],
-    supervision: Supervision,
+    supervision: SupervisionLimits,
     *,
     ttl_s: float,
     on_stop: Callable[[], object] | None = None,
     stdin: IO[bytes] | None = None,
-) -> Child:
+) -> ChildProcess:
     """Run ``command`` until its process group is gone.
 
-    See ``child`` for the arguments. Raises ``CommandPrevented`` if the lease has ended, or was about to,
-    and ``StartFailed`` if no process can be created.
+    See ``supervise_command`` for the arguments. Raises ``CommandAborted`` if the lease has ended, or was about to,
+    and ``CommandSpawnFailed`` if no process can be created.
     """
-    from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
+    from raftkv.cli.coordination.child import POLL_S, SIGTERM_TTL_FRACTION, supervise_command  # noqa: PLC0415 - it needs Unix
 
     # With so little left of the lease, the command would be stopped at once. Wait for a renewal.
-    while lease.valid_until - time.monotonic() <= ttl_s * GRACE_SHARE:
+    while lease.valid_until - time.monotonic() <= ttl_s * SIGTERM_TTL_FRACTION:
         if lease.lost or (on_stop is not None and has_seen_sigterm(signal.getsignal(signal.SIGTERM))):
             raise CommandNotStarted("the command was not started")
         time.sleep(POLL_S)
-    starting = child(
+    starting = supervise_command(
         command,
         variables,
         grace_s=supervision.grace_s,
@@ -142,19 +142,19 @@ def run_while_valid(
         try:
             running = stack.enter_context(starting)
         except OSError as error:
-            raise StartFailed(command, error) from None
+            raise CommandSpawnFailed(command, error) from None
         while running.wait(POLL_S) is None:
-            running.may_run_until(lease.valid_until)
-        if running.was_lost or lease.lost:
-            raise CommandPrevented("the command was stopped")
+            running.set_deadline(lease.valid_until)
+        if running.has_lost_lease or lease.lost:
+            raise CommandAborted("the command was stopped")
         return running
 
 
 def run_job(
-    lease: Leased,
+    lease: LeasedResource,
     command: tuple[str, ...],
     variables: Mapping[str, str],
-    supervision: Supervision,
+    supervision: SupervisionLimits,
     *,
     ttl_s: float,
     on_stop: Callable[[], object],
@@ -163,16 +163,16 @@ def run_job(
     """Run ``command`` as one of many jobs.
 
     If this process is told to stop, ``on_stop`` is called, and the command may finish within the grace
-    period. Raises ``CommandFailed``, or ``CommandPrevented`` if the lease or the stop has ended the command.
+    period. Raises ``CommandFailed``, or ``CommandAborted`` if the lease or the stop has ended the command.
     """
-    ended = run_while_valid(lease, command, variables, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
+    ended = run_under_lease(lease, command, variables, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
     if ended.start_error is not None:
-        raise StartFailed(command, ended.start_error)
+        raise CommandSpawnFailed(command, ended.start_error)
     if ended.timed_out:
         raise CommandFailed(f"time limit of {supervision.time_limit_s:g} s exceeded")
 
     # By default, systemd sends its SIGTERM to the command, too.
-    if ended.was_interrupted or (ended.must_end and ended.code == 128 + signal.SIGTERM):
-        raise CommandPrevented("the command was stopped")
-    if ended.code:
-        raise CommandFailed(f"exit code {ended.code}")
+    if ended.was_interrupted or (ended.stop_requested and ended.exit_code == 128 + signal.SIGTERM):
+        raise CommandAborted("the command was stopped")
+    if ended.exit_code:
+        raise CommandFailed(f"exit code {ended.exit_code}")

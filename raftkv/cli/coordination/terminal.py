@@ -21,23 +21,23 @@ def is_in_foreground() -> bool:
         return False
 
 
-class Terminal:
+class TerminalJobControl:
     """Gives the terminal to the command's process group ``group`` when the command needs it."""
 
     def __init__(self, group: int) -> None:
         self._group = group
-        self._is_given = False
+        self._is_command_in_foreground = False
 
-    def stopped(self, number: int) -> None:
+    def on_command_stopped(self, number: int) -> None:
         """React after the command was stopped by the signal ``number``."""
         if number in (signal.SIGTTIN, signal.SIGTTOU):
-            self._is_given = self._give(os.getpgrp(), self._group)
-            if not self._is_given:
+            self._is_command_in_foreground = self._set_foreground_group(os.getpgrp(), self._group)
+            if not self._is_command_in_foreground:
                 # This process is in the background, so it stops too, and waits for ``fg``.
                 os.killpg(0, number)
-        elif self._is_given and number == signal.SIGTSTP:
+        elif self._is_command_in_foreground and number == signal.SIGTSTP:
             # The user has pressed Ctrl-Z. Stop the whole job, as the terminal would.
-            self.take_back()
+            self.reclaim_terminal()
             os.killpg(0, number)
         else:
             # Another process has stopped the command, and will resume it.
@@ -45,13 +45,13 @@ class Terminal:
         with suppress(ProcessLookupError):
             os.killpg(self._group, signal.SIGCONT)
 
-    def take_back(self) -> None:
+    def reclaim_terminal(self) -> None:
         """Take the terminal back from the command, if it has it."""
-        if self._is_given:
-            self._is_given = False
-            self._give(self._group, os.getpgrp())
+        if self._is_command_in_foreground:
+            self._is_command_in_foreground = False
+            self._set_foreground_group(self._group, os.getpgrp())
 
-    def _give(self, owner: int, group: int) -> bool:
+    def _set_foreground_group(self, owner: int, group: int) -> bool:
         """Move the terminal from the process group ``owner`` to ``group``. Returns whether that succeeded."""
         try:
             terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)

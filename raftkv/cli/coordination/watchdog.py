@@ -5,7 +5,7 @@ modules. Usage:
 
 ``watchdog.py watch DEFAULT_GRACE_S MARGIN_S`` runs in its own session, so that signals to the job or from the
 terminal don't reach it. Standard input has lines of ``group NUMBER`` and ``until SECONDS``; the last line of
-each kind counts. The lease certainly lasts until that time of ``since_boot_s``, which all processes share.
+each kind counts. The lease certainly lasts until that time of ``time_since_boot_s``, which all processes share.
 The group's first process gets a SIGTERM ``DEFAULT_GRACE_S`` before that time, and the other processes when the first
 is gone. All get a SIGKILL ``MARGIN_S`` before that time. The end of the input means that the group must stop
 now: it gets a SIGTERM in the same way, and a SIGKILL at most ``DEFAULT_GRACE_S`` later. Before either signal, a line
@@ -28,24 +28,24 @@ import time
 POLL_S = 0.02
 
 # A shell uses the same exit codes.
-NOT_FOUND = 127
-NOT_EXECUTABLE = 126
+EXIT_NOT_FOUND = 127
+EXIT_NOT_EXECUTABLE = 126
 
 # How long to wait for the group to end after a SIGKILL.
-KILLED_S = 1.0
+KILL_TIMEOUT_S = 1.0
 
 # Scripts don't reuse a file descriptor with such a high number.
 UNUSED_FD = 100
 
 
-def since_boot_s() -> float:
+def time_since_boot_s() -> float:
     """Return the time of a monotonic clock that goes on while the machine is suspended."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.clock_gettime(time.CLOCK_MONOTONIC_RAW if sys.platform == "darwin" else time.CLOCK_MONOTONIC)
 
 
-def watch(grace_s: float, margin_s: float) -> None:
+def watch_process_group(grace_s: float, margin_s: float) -> None:
     group = 0
     until_s = float("inf")
     warned = False
@@ -53,24 +53,24 @@ def watch(grace_s: float, margin_s: float) -> None:
     data = b""
     all_warned = False
     while True:
-        now_s = since_boot_s()
+        now_s = time_since_boot_s()
         if group and now_s >= until_s - margin_s:
-            report()
-            end_s = now_s + KILLED_S
-            while send(group, signal.SIGKILL) and since_boot_s() < end_s:
+            report_stopping()
+            end_s = now_s + KILL_TIMEOUT_S
+            while signal_group(group, signal.SIGKILL) and time_since_boot_s() < end_s:
                 time.sleep(POLL_S)
             return
         if group and not warned and now_s >= until_s - grace_s:
             warned = True
-            report()
-            send_first(group, signal.SIGTERM)
+            report_stopping()
+            signal_group_leader(group, signal.SIGTERM)
 
             # A suspended process can't act on a SIGTERM.
-            send(group, signal.SIGCONT)
-        if warned and not all_warned and not send_first(group, 0):
+            signal_group(group, signal.SIGCONT)
+        if warned and not all_warned and not signal_group_leader(group, 0):
             all_warned = True
-            send(group, signal.SIGTERM)
-        if warned and not send(group, 0):
+            signal_group(group, signal.SIGTERM)
+        if warned and not signal_group(group, 0):
             return
         due_s = until_s - (margin_s if warned else grace_s) - now_s if group else POLL_S
         # NB: never use one long wait. On Linux, its timeout stands still while the process is paused.
@@ -84,12 +84,12 @@ def watch(grace_s: float, margin_s: float) -> None:
             until_s = float(told.get(b"until", until_s))
         elif group:
             follows = False
-            until_s = min(until_s, since_boot_s() + grace_s)
+            until_s = min(until_s, time_since_boot_s() + grace_s)
         else:
             return
 
 
-def report() -> None:
+def report_stopping() -> None:
     """Report that the group is being stopped. Otherwise, the command would seem to have ended by itself."""
     try:  # noqa: SIM105  (contextlib takes long to import)
         os.write(1, b"stopping\n")
@@ -98,7 +98,7 @@ def report() -> None:
         pass
 
 
-def send(group: int, number: int) -> bool:
+def signal_group(group: int, number: int) -> bool:
     """Send a signal to a process group. Returns whether the group exists."""
     try:
         os.killpg(group, number)
@@ -110,7 +110,7 @@ def send(group: int, number: int) -> bool:
     return True
 
 
-def send_first(group: int, number: int) -> bool:
+def signal_group_leader(group: int, number: int) -> bool:
     """Signal only the group's first process. Returns whether that process exists."""
     try:
         os.kill(group, number)
@@ -132,7 +132,7 @@ def kill_group_when_closed(pipe: int) -> None:
     os.close(pipe)
 
 
-def start(watched_by: int, errors: int, command: list[str]) -> None:
+def exec_command(watched_by: int, errors: int, command: list[str]) -> None:
     os.set_inheritable(errors, False)
     os.set_inheritable(watched_by, False)
     os.write(watched_by, f"group {os.getpid()}\n".encode())
@@ -146,13 +146,13 @@ def start(watched_by: int, errors: int, command: list[str]) -> None:
         why = (error.strerror or str(error)).lower()
         os.write(errors, why.encode())
         os.write(2, f"Error: {command[0]}: {why}\n".encode())
-        sys.exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)
+        sys.exit(EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE)
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "start":
         kill_group_when_closed(int(sys.argv[3]))
-        start(int(sys.argv[2]), int(sys.argv[4]), sys.argv[5:])
+        exec_command(int(sys.argv[2]), int(sys.argv[4]), sys.argv[5:])
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
-    watch(float(sys.argv[2]), float(sys.argv[3]))
+    watch_process_group(float(sys.argv[2]), float(sys.argv[3]))

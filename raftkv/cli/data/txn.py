@@ -8,8 +8,8 @@ from typing import Any, BinaryIO
 import click
 
 from raftkv import Client, ResultsNotKept
-from raftkv.cli.options import once_option, replicated_option, write_options
-from raftkv.cli.output import ExitCode, print_json, printable
+from raftkv.cli.options import idempotency_key_option, replicated_option, write_options
+from raftkv.cli.output import ExitCode, escape_bytes, print_json
 from raftkv.cli.text_input import read_text
 from raftkv.client.encoding import decode_field
 from raftkv.client.results import Result
@@ -18,7 +18,7 @@ from raftkv.client.results import Result
 @click.command()
 @click.argument("file", type=click.File("rb"))
 @replicated_option
-@once_option
+@idempotency_key_option
 @write_options
 def txn(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
     """Run the transaction in FILE.
@@ -31,7 +31,7 @@ def txn(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
 
     All operations take effect at once, or none does. Exits with 1 if "else" ran.
     """
-    done = _submit(client.commit, file, options)
+    done = _submit_request(client.commit, file, options)
     if output == "json":
         print_json(done)
     else:
@@ -45,7 +45,7 @@ def txn(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
 @click.command()
 @click.argument("file", type=click.File("rb"))
 @replicated_option
-@once_option
+@idempotency_key_option
 @write_options
 def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
     """Run the independent operations in FILE, in order.
@@ -57,7 +57,7 @@ def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
 
     Exits with 1 if an operation failed.
     """
-    done = _submit(client.batch, file, options)
+    done = _submit_request(client.batch, file, options)
     if output == "json":
         print_json(done)
     else:
@@ -78,42 +78,44 @@ def _print_results(done: Mapping[str, Any], indent: str = "") -> None:
         click.echo(done["detail"], err=True)
     for each in done.get("results") or ():
         for name, result in each.items():
-            click.echo(indent + _line(name, result))
-            for item in _items(result):
+            click.echo(indent + _format_result(name, result))
+            for item in _get_result_items(result):
                 key = decode_field(item, "key")
                 value = decode_field(item, "value")
-                click.echo(f"{indent}  {printable(key)}\t{printable(value)}")
+                click.echo(f"{indent}  {escape_bytes(key)}\t{escape_bytes(value)}")
             if name == "txn":
                 _print_results(result, indent + "  ")
 
 
-def _line(name: str, result: Mapping[str, Any]) -> str:
+def _format_result(name: str, result: Mapping[str, Any]) -> str:
     match name:
         case "put":
             what = "created" if result.get("created") else "replaced"
             return f"put: {what} (version {result.get('version')})"
         case "get":
             more = ", and more" if result.get("more") else ""
-            return f"get: {len(_items(result))} found{more}"
+            return f"get: {len(_get_result_items(result))} found{more}"
         case "delete":
             return f"delete: {result.get('deleted')} deleted"
         case "increment":
             return f"increment: now {result.get('value')}"
         case "claim":
-            return f"claim: {len(_items(result))} claimed"
+            return f"claim: {len(_get_result_items(result))} claimed"
         case "txn":
             return f"txn: applied '{'then' if result.get('succeeded') else 'else'}'"
         case _:
             return f"{name}: {result.get('detail', result)}"
 
 
-def _items(result: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _get_result_items(result: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     if "items" in result:
         return list(result["items"])
     return [result["item"]] if result.get("item") else []
 
 
-def _submit(call: Callable[..., Result], file: BinaryIO, options: Mapping[str, Any]) -> Mapping[str, Any]:
+def _submit_request(
+    call: Callable[..., Result], file: BinaryIO, options: Mapping[str, Any]
+) -> Mapping[str, Any]:
     """Send the request in ``file``, and return the node's response.
 
     Its ``results`` are None if they were too large to be kept for a retry.

@@ -7,15 +7,15 @@ from collections import Counter
 import click
 
 from raftkv import Client
-from raftkv.cli.options import moment_option, raw_bytes, read_options
-from raftkv.cli.output import printable, show_rows
-from raftkv.cli.prefixes import PrefixCommand, prefix_option
-from raftkv.cli.progress import bar
+from raftkv.cli.options import parse_bytes, point_in_time_option, read_options
+from raftkv.cli.output import escape_bytes, print_result_rows
+from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
+from raftkv.cli.progress import show_progress_bar
 from raftkv.client.encoding import encode_field, encode_key
 
 
-@click.command("du", cls=PrefixCommand)
-@click.argument("prefix", callback=raw_bytes, required=False)
+@click.command("du", cls=KeyPrefixCommand)
+@click.argument("prefix", callback=parse_bytes, required=False)
 @prefix_option("Count the keys that begin with PREFIX. Default: all keys.")
 @click.option(
     "--depth",
@@ -26,14 +26,14 @@ from raftkv.client.encoding import encode_field, encode_key
 )
 @click.option(
     "--delimiter",
-    callback=raw_bytes,
+    callback=parse_bytes,
     default="/",
     metavar="TEXT",
     help="The text that separates the levels of a key.",
 )
-@moment_option("--at", "at", what="Count the keys as they were at this moment")
+@point_in_time_option("--at", "at", help_text="Count the keys as they were at this moment")
 @read_options
-def usage(
+def show_usage_by_prefix(
     *, prefix: bytes, depth: int, delimiter: bytes, at: str | None, client: Client, output: str
 ) -> None:
     """Show the number of keys, and their bytes, by prefix.
@@ -45,7 +45,7 @@ def usage(
         raise click.UsageError("--delimiter must not be empty.")
     keys = Counter[bytes]()
     sizes = Counter[bytes]()
-    with bar("keys", None, output) as advance:
+    with show_progress_bar("keys", None, output) as advance:
         for item in client.scan(prefix, at=at):
             key = encode_key(item.key)
             below = key[len(prefix) :].split(delimiter, depth)[-1]
@@ -61,6 +61,6 @@ def usage(
         "keys": keys.total(),
         "bytes": sizes.total(),
     }
-    rows = [(str(size), str(count), printable(name) or "(no prefix)") for name, count, size in found]
+    rows = [(str(size), str(count), escape_bytes(name) or "(no prefix)") for name, count, size in found]
     rows.append((str(sizes.total()), str(keys.total()), "(total)"))
-    show_rows(document, output, ("bytes", "keys", "prefix"), rows, numbers=("bytes", "keys"))
+    print_result_rows(document, output, ("bytes", "keys", "prefix"), rows, numbers=("bytes", "keys"))

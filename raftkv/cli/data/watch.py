@@ -9,31 +9,33 @@ from typing import Any
 import click
 
 from raftkv import Client, Event
-from raftkv.cli.client_log import warnings_shown
-from raftkv.cli.options import limit_option, moment_option, raw_bytes, read_options
-from raftkv.cli.output import Failure, on_terminal, print_json, printable
-from raftkv.cli.prefixes import PrefixCommand, prefix_option
-from raftkv.cli.signals import until_stopped
+from raftkv.cli.client_log import show_client_warnings
+from raftkv.cli.options import limit_option, parse_bytes, point_in_time_option, read_options
+from raftkv.cli.output import CliError, escape_bytes, is_stdout_terminal, print_json
+from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
+from raftkv.cli.signals import run_until_interrupted
 from raftkv.client.encoding import encode_key
 from raftkv.errors import RevisionCompacted
 
 COLOURS = {"put": "green", "delete": "red"}
 
 
-def _say_that_it_moved(why: str) -> None:
-    if on_terminal():
+def _report_failover(why: str) -> None:
+    if is_stdout_terminal():
         click.echo(f"{why}. Continuing at another node", err=True)
 
 
-FOLLOWING: dict[str, Any] = {"on_moved": _say_that_it_moved}
+STREAM_OPTIONS: dict[str, Any] = {"on_moved": _report_failover}
 """The options of a stream that a command follows."""
 
 
-@click.command(cls=PrefixCommand)
-@click.argument("prefix", callback=raw_bytes, required=False)
+@click.command(cls=KeyPrefixCommand)
+@click.argument("prefix", callback=parse_bytes, required=False)
 @prefix_option("Watch the keys that begin with PREFIX. Default: all keys.")
-@click.option("--key", callback=raw_bytes, metavar="KEY", help="Watch a single key, instead of --prefix.")
-@moment_option("--from", "since", what="Start with the changes since this moment, instead of only new ones")
+@click.option("--key", callback=parse_bytes, metavar="KEY", help="Watch a single key, instead of --prefix.")
+@point_in_time_option(
+    "--from", "since", help_text="Start with the changes since this moment, instead of only new ones"
+)
 @click.option("--prev", is_flag=True, help="With --output json: add the previous value.")
 @limit_option
 @read_options
@@ -54,24 +56,24 @@ def watch(
     """
     if key is not None and prefix:
         raise click.UsageError("Use either --prefix or --key.")
-    first = None if since is None else _first_revision(client, key, prefix, since)
+    first = None if since is None else _resolve_start_revision(client, key, prefix, since)
     changes = client.watch(
-        key, prefix=prefix if key is None else None, from_revision=first, previous=prev, **FOLLOWING
+        key, prefix=prefix if key is None else None, from_revision=first, previous=prev, **STREAM_OPTIONS
     )
-    with until_stopped(limit), warnings_shown(), closing(changes):
+    with run_until_interrupted(limit), show_client_warnings(), closing(changes):
         try:
             for event in islice(changes, limit):
-                _print(event, output)
+                _print_event(event, output)
         except RevisionCompacted as error:
             oldest = error.extra.get("oldest")
             why = "compacted, or from before the cluster was restored"
-            raise Failure(
+            raise CliError(
                 f"the changes before revision {oldest} are {why}: read the current state, and watch "
                 f"with --from {oldest} or later"
             ) from error
 
 
-def _first_revision(client: Client, key: bytes | None, prefix: bytes, moment: str) -> int:
+def _resolve_start_revision(client: Client, key: bytes | None, prefix: bytes, moment: str) -> int:
     """Return the revision to watch from: ``moment`` if it is one, or else the first one after it."""
     if moment.isdecimal():
         if not int(moment):
@@ -80,17 +82,17 @@ def _first_revision(client: Client, key: bytes | None, prefix: bytes, moment: st
 
     # A read at a time returns the revision of one group, which may not have owned these keys at that time.
     if client.shards.table().version:
-        raise Failure("in a sharded store, --from must be a revision. raftkv history shows those of a key")
+        raise CliError("in a sharded store, --from must be a revision. raftkv history shows those of a key")
     keys: dict[str, Any] = {"prefix": prefix} if key is None else {"start": key, "end": key + b"\0"}
     return client.page(**keys, limit=1, keys_only=True, at=moment).revision + 1
 
 
-def _print(event: Event, output: str) -> None:
+def _print_event(event: Event, output: str) -> None:
     if output == "json":
         print_json(event.document)
         return
     kind = click.style(event.kind, fg=COLOURS.get(event.kind))
-    fields = [str(event.revision), kind, printable(encode_key(event.key))]
+    fields = [str(event.revision), kind, escape_bytes(encode_key(event.key))]
     if event.item is not None:
-        fields.append(printable(event.item.value))
+        fields.append(escape_bytes(event.item.value))
     click.echo("\t".join(fields))

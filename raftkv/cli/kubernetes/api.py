@@ -12,34 +12,34 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from raftkv.base.tls_contexts import create_tls_context
-from raftkv.cli.output import Failure
+from raftkv.cli.output import CliError
 
-_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _TIMEOUT_S = 20.0
 
 
-class Namespace(Protocol):
+class KubernetesClient(Protocol):
     def request(self, method: str, path: str, body: object = None) -> dict[str, Any] | None:
         """Send a request for the objects at ``path``, such as ``pods`` or ``statefulsets/raftkv``.
 
         Returns the response, or None if the object doesn't exist, or exists already and can't be created.
-        Raises ``Failure`` for all other errors.
+        Raises ``CliError`` for all other errors.
         """
         ...
 
 
-class OwnNamespace:
-    """The namespace of the pod in which this process runs. Raises ``Failure`` outside a pod."""
+class InClusterClient:
+    """The namespace of the pod in which this process runs. Raises ``CliError`` outside a pod."""
 
     def __init__(self) -> None:
         try:
             self._host = os.environ["KUBERNETES_SERVICE_HOST"]
             self._port = int(os.environ["KUBERNETES_SERVICE_PORT"])
-            self._name = (_ACCOUNT / "namespace").read_text().strip()
-            self._token = (_ACCOUNT / "token").read_text().strip()
-            self._tls = create_tls_context(ssl.SSLContext, _ACCOUNT / "ca.crt")
+            self._namespace = (_SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
+            self._token = (_SERVICE_ACCOUNT_DIR / "token").read_text().strip()
+            self._tls = create_tls_context(ssl.SSLContext, _SERVICE_ACCOUNT_DIR / "ca.crt")
         except (KeyError, OSError):
-            raise Failure(
+            raise CliError(
                 "this command must run in a pod with a service account, as in the Helm chart"
             ) from None
 
@@ -51,13 +51,13 @@ class OwnNamespace:
             with closing(
                 HTTPSConnection(self._host, self._port, timeout=_TIMEOUT_S, context=self._tls)
             ) as api:
-                api.request(method, f"/{group}/namespaces/{self._name}/{path}", data, headers)
+                api.request(method, f"/{group}/namespaces/{self._namespace}/{path}", data, headers)
                 response = api.getresponse()
                 document: dict[str, Any] = json.load(response)
         except (OSError, HTTPException, ValueError) as error:
-            raise Failure(f"Kubernetes didn't answer {method} {path}: {error}. Try again") from error
+            raise CliError(f"Kubernetes didn't answer {method} {path}: {error}. Try again") from error
         if response.status == (HTTPStatus.CONFLICT if method == "POST" else HTTPStatus.NOT_FOUND):
             return None
         if response.status >= HTTPStatus.MULTIPLE_CHOICES:
-            raise Failure(f"Kubernetes rejected {method} {path}: {document.get('message', response.reason)}")
+            raise CliError(f"Kubernetes rejected {method} {path}: {document.get('message', response.reason)}")
         return document

@@ -12,20 +12,24 @@ from raftkv import RaftkvError, backup
 from raftkv.backup.errors import BackupError
 from raftkv.base.restore_fingerprint import compute_restore_fingerprint
 from raftkv.base.timestamps import parse_time_or_age
-from raftkv.cli.kubernetes.api import OwnNamespace
-from raftkv.cli.kubernetes.release import Change, Release
-from raftkv.cli.options import combined, connect, endpoint_list
-from raftkv.cli.output import Failure, reported
+from raftkv.cli.kubernetes.api import InClusterClient
+from raftkv.cli.kubernetes.release import HelmRelease, ReleaseChange
+from raftkv.cli.options import combine_options, connect, parse_endpoints
+from raftkv.cli.output import CliError, translate_client_errors
 
 _TIMEOUT_S = 30.0
-_ATTEMPT_S = 2.0
+_ATTEMPT_TIMEOUT_S = 2.0
 _POLL_S = 1.0
 
 # The usual options require the files of the Secrets, which don't exist before the installation.
 _endpoints_option = click.option(
-    "--endpoints", required=True, callback=endpoint_list, metavar="URL", help="URL of the cluster's Service."
+    "--endpoints",
+    required=True,
+    callback=parse_endpoints,
+    metavar="URL",
+    help="URL of the cluster's Service.",
 )
-_restore_options = combined(
+_restore_options = combine_options(
     click.option("--restore-from", required=True, metavar="BACKUP", help="The same as for raftkv serve."),
     click.option("--restore-at", default="", metavar="MOMENT", help="The same as for raftkv serve."),
     click.option("--restore-name", default="", metavar="TEXT", help="The same as for raftkv serve."),
@@ -65,9 +69,9 @@ def prepare(
     is out. With --scale, it removes the members beyond --replicas, and deletes their disks.
     """
     hosts = certificate_for.split(",") if certificate_for else []
-    with reported(endpoints, "It is safe to run the upgrade again"):
-        found = Release(release, OwnNamespace(), partial(connect, endpoints, _TIMEOUT_S))
-        found.prepare(Change(replicas, scale, restore, rollback, hosts))
+    with translate_client_errors(endpoints, "It is safe to run the upgrade again"):
+        found = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
+        found.prepare_change(ReleaseChange(replicas, scale, restore, rollback, hosts))
 
 
 @kubernetes.command("verify-backup")
@@ -77,7 +81,7 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
     """Check the backup before a restore stops any member."""
     # The backup of a finished restore may be gone. Before an installation, the Secrets' files are missing.
     with suppress(click.ClickException, RaftkvError):
-        if not _why_not_restored(
+        if not _explain_pending_restore(
             endpoints, compute_restore_fingerprint(restore_from, restore_at, restore_name)
         ):
             click.echo("The cluster was already restored from this backup")
@@ -86,7 +90,7 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
         moment = None if restore_at in ("", "latest") else parse_time_or_age(restore_at)
         backup.verify(restore_from, moment=moment)
     except (BackupError, ValueError) as error:
-        raise Failure(
+        raise CliError(
             f"Restore refused: {error}. Nothing was changed. Check restore.from, restore.at and s3Secret"
         ) from error
     click.echo("The backup can be restored")
@@ -101,7 +105,7 @@ def wait_for_restore(
     """Wait until the restored cluster serves requests."""
     mark = compute_restore_fingerprint(restore_from, restore_at, restore_name)
     said = ""
-    while reason := _why_not_restored(endpoints, mark):
+    while reason := _explain_pending_restore(endpoints, mark):
         if reason != said:
             click.echo(f"Waiting for the restore: {reason}. The members' logs show its progress", err=True)
             said = reason
@@ -109,9 +113,9 @@ def wait_for_restore(
     click.echo("The restored cluster serves requests")
 
 
-def _why_not_restored(endpoints: tuple[str, ...], mark: str) -> str:
+def _explain_pending_restore(endpoints: tuple[str, ...], mark: str) -> str:
     # A client stays with the first cluster that it meets, so each attempt needs a new client.
-    with connect(endpoints, _ATTEMPT_S) as client:
+    with connect(endpoints, _ATTEMPT_TIMEOUT_S) as client:
         try:
             leader = client.members().leader
         except RaftkvError as error:

@@ -21,9 +21,9 @@ from urllib.parse import urlencode
 import click
 
 from raftkv import Client, RaftkvError
-from raftkv.cli.admin.cert import MAX_DAYS, trial_ca
-from raftkv.cli.kubernetes.api import Namespace
-from raftkv.cli.output import Failure
+from raftkv.cli.admin.cert import MAX_VALIDITY_DAYS, load_or_create_ca
+from raftkv.cli.kubernetes.api import KubernetesClient
+from raftkv.cli.output import CliError
 from raftkv.client.calls.cluster import Members
 
 _RESTORE_ANNOTATION = "raftkv/restore"
@@ -31,68 +31,68 @@ _UNCHANGED = "Nothing was changed"
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ReleaseChange:
     """What Helm is about to apply."""
 
     replicas: int
     may_scale: bool = False
     """Whether the user has asked for this number of members."""
-    restore: str = ""
+    restore_digest: str = ""
     """A digest of the restore values, or "" if there is nothing to restore."""
     is_rollback: bool = False
     hosts: Sequence[str] = ()
     """The names for the certificate of a new cluster. Without any, no certificate is created."""
 
 
-class Release:
+class HelmRelease:
     """The objects of the release ``name``. ``connect`` returns a client of its cluster."""
 
     def __init__(
-        self, name: str, namespace: Namespace, connect: Callable[[], AbstractContextManager[Client]]
+        self, name: str, namespace: KubernetesClient, connect: Callable[[], AbstractContextManager[Client]]
     ) -> None:
         self._name = name
-        self._namespace = namespace
+        self._kubernetes = namespace
         self._connect = connect
 
-    def prepare(self, change: Change) -> None:
-        """Raises ``Failure`` if Helm must not make the change, or ``RaftkvError`` if a removal fails."""
-        current = self._namespace.request("GET", f"statefulsets/{self._name}")
+    def prepare_change(self, change: ReleaseChange) -> None:
+        """Raises ``CliError`` if Helm must not make the change, or ``RaftkvError`` if a removal fails."""
+        current = self._kubernetes.request("GET", f"statefulsets/{self._name}")
         if current is None:
             self._prepare_installation(change)
             return
         replicas = current["spec"]["replicas"]
         restored = current["metadata"].get("annotations", {}).get(_RESTORE_ANNOTATION, "")
-        is_restore = change.restore not in ("", restored)
+        is_restore = change.restore_digest not in ("", restored)
         resizes = f"it would change the number of members from {replicas} to {change.replicas}"
         if change.is_rollback:
             if is_restore:
-                raise self._rollback_refusal(
+                raise self._make_rollback_error(
                     "that revision has other restore values, and would replace the data"
                 )
             if change.replicas != replicas:
-                raise self._rollback_refusal(resizes)
+                raise self._make_rollback_error(resizes)
         elif change.replicas != replicas and not change.may_scale:
-            raise Failure(f"Upgrade refused: {resizes}. {_UNCHANGED}. Add --set members={replicas}")
+            raise CliError(f"Upgrade refused: {resizes}. {_UNCHANGED}. Add --set members={replicas}")
         elif not is_restore:
             self._prepare_upgrade(change, replicas)
         elif change.replicas < replicas:
-            raise Failure(
+            raise CliError(
                 f"Restore refused: it can't remove members. {_UNCHANGED}. "
                 f"Restore with --set members={replicas}, and scale down afterwards"
             )
 
-    def _rollback_refusal(self, reason: str) -> Failure:
+    def _make_rollback_error(self, reason: str) -> CliError:
         # NB: Helm 4.2 leaves the release pending if this hook fails, and then rejects all upgrades.
-        return Failure(
+        return CliError(
             f"Rollback refused: {reason}. {_UNCHANGED}. Helm keeps this rollback pending: end it with "
             f"'helm rollback {self._name}', without a revision. Then use helm upgrade instead"
         )
 
-    def _prepare_installation(self, change: Change) -> None:
+    def _prepare_installation(self, change: ReleaseChange) -> None:
         # An earlier installation may have left its disks, whose members all need a pod.
-        needed = max(self._objects("persistentvolumeclaims"), default=-1) + 1
+        needed = max(self._list_member_resources("persistentvolumeclaims"), default=-1) + 1
         if needed > change.replicas:
-            raise Failure(
+            raise CliError(
                 f"Installation refused: there are disks of {needed} members, but only {change.replicas} "
                 f"would start. {_UNCHANGED}. Use --set members={needed}, or delete the disks"
             )
@@ -100,24 +100,24 @@ class Release:
         if change.hosts:
             # The key of the CA isn't kept, so nothing else can ever be signed with it.
             with tempfile.TemporaryDirectory() as directory:
-                files = trial_ca(Path(directory)).issue_node(change.hosts, MAX_DAYS)
+                files = load_or_create_ca(Path(directory)).issue_node_cert(change.hosts, MAX_VALIDITY_DAYS)
                 self._create_secret("tls", {file.name: file.read_text() for file in files})
 
     def _create_secret(self, suffix: str, files: dict[str, str]) -> None:
         """Create the Secret, unless it exists."""
         name = f"{self._name}-{suffix}"
-        if self._namespace.request("POST", "secrets", {"metadata": {"name": name}, "stringData": files}):
+        if self._kubernetes.request("POST", "secrets", {"metadata": {"name": name}, "stringData": files}):
             click.echo(f"Created the Secret {name}")
 
-    def _prepare_upgrade(self, change: Change, replicas: int) -> None:
+    def _prepare_upgrade(self, change: ReleaseChange, replicas: int) -> None:
         staying = range(min(replicas, change.replicas))
-        _require_none(list(self._pods_that_are_out(staying)))
+        _require_no_blockers(list(self._describe_unready_pods(staying)))
         with self._connect() as client:
             try:
                 found = client.members()
             except RaftkvError as error:
-                raise _refusal([f"the cluster doesn't answer ({error})"]) from error
-            numbers = {each.id: self._number(each.id) for each in found.members}
+                raise _make_upgrade_error([f"the cluster doesn't answer ({error})"]) from error
+            numbers = {each.id: self._parse_ordinal(each.id) for each in found.members}
             leaving = [
                 node for node, number in numbers.items() if change.may_scale and number >= change.replicas
             ]
@@ -126,41 +126,43 @@ class Release:
                 node for node, number in numbers.items() if not change.may_scale or number < len(staying)
             }
             needed |= {f"{self._name}-{number}" for number in staying}
-            _require_none(list(_members_that_are_out(found, sorted(needed))))
+            _require_no_blockers(list(_describe_unready_members(found, sorted(needed))))
             # Members that are out are removed first, so that the working members stay a majority.
             for node in sorted(leaving, key=lambda node: found[node].healthy):
                 client.remove_member(node)
                 click.echo(f"Removed the member {node}")
         if change.may_scale:
             # Kubernetes keeps each disk until its pod is gone.
-            for number in sorted(self._objects("persistentvolumeclaims").keys() - range(change.replicas)):
-                self._namespace.request("DELETE", f"persistentvolumeclaims/data-{self._name}-{number}")
+            for number in sorted(
+                self._list_member_resources("persistentvolumeclaims").keys() - range(change.replicas)
+            ):
+                self._kubernetes.request("DELETE", f"persistentvolumeclaims/data-{self._name}-{number}")
 
-    def _pods_that_are_out(self, numbers: range) -> Iterator[str]:
-        pods = self._objects("pods")
+    def _describe_unready_pods(self, numbers: range) -> Iterator[str]:
+        pods = self._list_member_resources("pods")
         for number in numbers:
             conditions = pods.get(number, {}).get("status", {}).get("conditions", [])
             if not any(each["type"] == "Ready" and each["status"] == "True" for each in conditions):
                 yield f"the pod {self._name}-{number} isn't ready"
 
-    def _objects(self, kind: str) -> dict[int, dict[str, Any]]:
+    def _list_member_resources(self, kind: str) -> dict[int, dict[str, Any]]:
         """Return the members' pods or disks by their number, except for objects that are being deleted."""
         labels = f"app.kubernetes.io/instance={self._name},app.kubernetes.io/component=member"
-        found = self._namespace.request("GET", f"{kind}?{urlencode({'labelSelector': labels})}") or {}
+        found = self._kubernetes.request("GET", f"{kind}?{urlencode({'labelSelector': labels})}") or {}
         return {
             number: each
             for each in found.get("items", [])
             if "deletionTimestamp" not in each["metadata"]
-            and (number := self._number(each["metadata"]["name"])) >= 0
+            and (number := self._parse_ordinal(each["metadata"]["name"])) >= 0
         }
 
-    def _number(self, name: str) -> int:
+    def _parse_ordinal(self, name: str) -> int:
         """Return the number in the name of a member or its disk, or -1 if it isn't from this release."""
         found = re.fullmatch(rf"(?:data-)?{re.escape(self._name)}-([0-9]+)", name)
         return int(found[1]) if found else -1
 
 
-def _members_that_are_out(found: Members, needed: Sequence[str]) -> Iterator[str]:
+def _describe_unready_members(found: Members, needed: Sequence[str]) -> Iterator[str]:
     if not found.leader:
         yield "the cluster has no leader"
     members = {each.id: each for each in found.members}
@@ -173,13 +175,13 @@ def _members_that_are_out(found: Members, needed: Sequence[str]) -> Iterator[str
             yield f"the member {node} doesn't vote yet"
 
 
-def _require_none(obstacles: Sequence[str]) -> None:
+def _require_no_blockers(obstacles: Sequence[str]) -> None:
     if obstacles:
-        raise _refusal(obstacles)
+        raise _make_upgrade_error(obstacles)
 
 
-def _refusal(obstacles: Sequence[str]) -> Failure:
-    return Failure(
+def _make_upgrade_error(obstacles: Sequence[str]) -> CliError:
+    return CliError(
         f"Upgrade refused: {', and '.join(obstacles)}. Restarting another member could stop the store. "
         f"{_UNCHANGED}. Try again when all members work, or force the upgrade with --no-hooks"
     )

@@ -16,38 +16,44 @@ from itertools import count
 
 import click
 
-from raftkv.cli.options import ConsistencyChoice, duration, endpoints_option, output_option, timeout_option
-from raftkv.cli.output import Failure, print_json, reported
-from raftkv.cli.units import size
+from raftkv.cli.options import (
+    ConsistencyChoice,
+    endpoints_option,
+    output_option,
+    parse_bounded_duration,
+    timeout_option,
+)
+from raftkv.cli.output import CliError, print_json, translate_client_errors
+from raftkv.cli.units import parse_size
 from raftkv.client.async_client import AsyncClient
 from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError
 
 
 @dataclass(slots=True)
-class BenchLoad:
+class BenchWorkload:
     """The clients' requests and their results: seconds by operation, and failed requests by code."""
 
     prefix: str
-    reads: int
-    keys: int
+    read_percent: int
+    key_count: int
     value: bytes
     consistency: Consistency
-    times_s: dict[str, list[float]] = field(default_factory=lambda: {"put": [], "get": []})
+    latencies_s: dict[str, list[float]] = field(default_factory=lambda: {"put": [], "get": []})
     errors: Counter[str] = field(default_factory=Counter)
-    numbers: count[int] = field(default_factory=count)
+    request_counter: count[int] = field(default_factory=count)
 
-    async def fill(self, client: AsyncClient, numbers: range) -> None:
+    async def create_keys(self, client: AsyncClient, numbers: range) -> None:
         """Create keys, before the measurement."""
         for number in numbers:
             await client.put(f"{self.prefix}{number}", self.value)
 
-    async def work(self, client: AsyncClient, until_s: float) -> None:
+    async def run_client(self, client: AsyncClient, until_s: float) -> None:
         """Send one operation after the other until ``until_s``, and record the results."""
         while (began_s := time.perf_counter()) < until_s:
-            number = next(self.numbers)
-            key = f"{self.prefix}{number % self.keys}"
-            kind = "get" if number % 100 < self.reads else "put"
+            number = next(self.request_counter)
+            key = f"{self.prefix}{number % self.key_count}"
+            kind = "get" if number % 100 < self.read_percent else "put"
             try:
                 if kind == "get":
                     await client.get(key, consistency=self.consistency)
@@ -56,10 +62,10 @@ class BenchLoad:
             except RaftkvError as error:
                 self.errors[error.code] += 1
             else:
-                self.times_s[kind].append(time.perf_counter() - began_s)
+                self.latencies_s[kind].append(time.perf_counter() - began_s)
 
 
-def _value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
+def _validate_value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
     if not 0 <= value <= 1 << 20:
         raise click.BadParameter("a value must have from 0 bytes to 1MiB")
     return value
@@ -67,7 +73,12 @@ def _value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> i
 
 @click.command()
 @click.option(
-    "--time", "time_s", callback=duration, default="5s", metavar="DURATION", help="How long to measure."
+    "--time",
+    "time_s",
+    callback=parse_bounded_duration,
+    default="5s",
+    metavar="DURATION",
+    help="How long to measure.",
 )
 @click.option("--clients", type=click.IntRange(1, 1000), default=16, help="Number of simultaneous requests.")
 @click.option(
@@ -76,8 +87,8 @@ def _value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> i
 @click.option("--keys", type=click.IntRange(1, 100_000), default=100, help="Number of keys.")
 @click.option(
     "--value-bytes",
-    type=size,
-    callback=_value_size,
+    type=parse_size,
+    callback=_validate_value_size,
     default="64",
     metavar="SIZE",
     help="Size of each value, up to 1MiB.",
@@ -110,11 +121,15 @@ def bench(
     The keys begin with raftkv-bench/. They are created first, and deleted at the end. Like all changes, these
     stay in the history.
     """
-    load = BenchLoad(f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency)
+    load = BenchWorkload(
+        f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency
+    )
     turned = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
-    with reported(endpoints):
-        lasted_s = asyncio.run(_play(load, turned, timeout_s, clients, time_s))
-    found = {kind: _summary(times_s, lasted_s) for kind, times_s in load.times_s.items() if times_s}
+    with translate_client_errors(endpoints):
+        lasted_s = asyncio.run(_run_benchmark(load, turned, timeout_s, clients, time_s))
+    found = {
+        kind: _summarize_latencies(times_s, lasted_s) for kind, times_s in load.latencies_s.items() if times_s
+    }
     if output == "json":
         print_json({"seconds": round(lasted_s, 3), **found, "errors": dict(load.errors)})
     else:
@@ -125,11 +140,11 @@ def bench(
             )
     if load.errors:
         codes = ", ".join(f"{number} {code}" for code, number in load.errors.most_common())
-        raise Failure(f"{load.errors.total()} requests failed: {codes}")
+        raise CliError(f"{load.errors.total()} requests failed: {codes}")
 
 
-async def _play(
-    load: BenchLoad, turned: Sequence[Sequence[str]], timeout_s: float, clients: int, time_s: float
+async def _run_benchmark(
+    load: BenchWorkload, turned: Sequence[Sequence[str]], timeout_s: float, clients: int, time_s: float
 ) -> float:
     """Create the keys, run the load, and return its duration in seconds.
 
@@ -139,12 +154,14 @@ async def _play(
     several = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in turned]
     try:
         # One key is created first, so that an unreachable cluster causes only one error.
-        await load.fill(several[0], range(1))
+        await load.create_keys(several[0], range(1))
         each = [several[i % len(several)] for i in range(clients)]
-        await asyncio.gather(*(load.fill(one, range(i, load.keys, clients)) for i, one in enumerate(each, 1)))
+        await asyncio.gather(
+            *(load.create_keys(one, range(i, load.key_count, clients)) for i, one in enumerate(each, 1))
+        )
         began_s = time.perf_counter()
         until_s = began_s + time_s
-        await asyncio.gather(*(load.work(one, until_s) for one in each))
+        await asyncio.gather(*(load.run_client(one, until_s) for one in each))
         lasted_s = time.perf_counter() - began_s
         await several[0].delete_prefix(load.prefix)
         return lasted_s
@@ -153,7 +170,7 @@ async def _play(
             await client.close()
 
 
-def _summary(times_s: list[float], lasted_s: float) -> dict[str, float]:
+def _summarize_latencies(times_s: list[float], lasted_s: float) -> dict[str, float]:
     ordered = sorted(times_s)
     return {
         "requests": len(ordered),

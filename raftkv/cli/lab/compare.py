@@ -10,20 +10,20 @@ import click
 from raftkv.cli.lab.trace import record_option, write_trace
 from raftkv.cli.options import output_option
 from raftkv.cli.output import (
-    console,
+    make_console,
     print_json,
-    show_rows,
+    print_result_rows,
 )
 
 
-def _names(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+def _complete_scenario_names(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     from raftkv.sim.explain.compare import SCENARIOS  # noqa: PLC0415
 
     return [name for name in SCENARIOS if name.startswith(incomplete)]
 
 
 @click.command()
-@click.argument("name", metavar="[SCENARIO]", required=False, shell_complete=_names)
+@click.argument("name", metavar="[SCENARIO]", required=False, shell_complete=_complete_scenario_names)
 @output_option
 @record_option
 def compare(name: str | None, output: str, record: Path | None) -> None:
@@ -37,7 +37,7 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
         raise click.UsageError(f"--record needs a scenario: choose one of {', '.join(SCENARIOS)}")
     if name is None:
         rows = [(scenario.name, scenario.summary) for scenario in SCENARIOS.values()]
-        show_rows(dict(rows), output, ("scenario", "what happens"), rows, styles={"scenario": "bold"})
+        print_result_rows(dict(rows), output, ("scenario", "what happens"), rows, styles={"scenario": "bold"})
         return
     if name not in SCENARIOS:
         raise click.BadParameter(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
@@ -47,9 +47,9 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
     if output == "json":
         print_json({algorithm: asdict(each) for algorithm, each in recordings.items()})
         return
-    from raftkv.cli.lab.side_by_side import page  # noqa: PLC0415 - rich is slow to import
+    from raftkv.cli.lab.side_by_side import render_comparison  # noqa: PLC0415 - rich is slow to import
 
-    screen = console()
+    screen = make_console()
     with screen.capture() as capture:
-        screen.print(page(SCENARIOS[name], recordings, screen.width))
+        screen.print(render_comparison(SCENARIOS[name], recordings, screen.width))
     click.echo("\n".join(line.rstrip() for line in capture.get().rstrip().splitlines()))

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, BinaryIO
 import click
 
 from raftkv.cli.lab.trace import read_trace
-from raftkv.cli.node.local import MAX_NODES, MAX_PORT, require_free
-from raftkv.cli.output import Failure
+from raftkv.cli.node.local import MAX_NODES, MAX_PORT, require_free_ports
+from raftkv.cli.output import CliError
 from raftkv.launcher import HOST, PEER_PORT_OFFSET
 
 if TYPE_CHECKING:
@@ -48,18 +48,20 @@ def playground(*, nodes: int, consensus: str, port: int, trace: BinaryIO | None,
     from raftkv.playground.server import PlaygroundSettings  # noqa: PLC0415
 
     settings = PlaygroundSettings(port, nodes, consensus, read_trace(trace, "--trace") if trace else ())
-    require_free([port, *settings.node_ports, *(each + PEER_PORT_OFFSET for each in settings.node_ports)])
+    require_free_ports(
+        [port, *settings.node_ports, *(each + PEER_PORT_OFFSET for each in settings.node_ports)]
+    )
     for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
         # These variables are meant for another cluster, and the nodes would read them.
         del os.environ[name]
     try:
         with suppress(asyncio.CancelledError):
-            asyncio.run(_run(settings, opens=opens))
+            asyncio.run(_run_playground(settings, opens=opens))
     except (PlaygroundError, OSError) as error:
-        raise Failure(f"can't start the playground: {error}") from None
+        raise CliError(f"can't start the playground: {error}") from None
 
 
-async def _run(settings: PlaygroundSettings, *, opens: bool) -> None:
+async def _run_playground(settings: PlaygroundSettings, *, opens: bool) -> None:
     from raftkv.playground.server import run_playground  # noqa: PLC0415
 
     task = asyncio.current_task()

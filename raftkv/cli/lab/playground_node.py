@@ -49,7 +49,7 @@ def install_faults(data_dir: Path) -> None:
     OsFileSystem.disk_usage = faulty_space  # type: ignore[method-assign]
 
 
-def _exit_without(parent: int) -> None:
+def _exit_when_parent_dies(parent: int) -> None:
     while os.getppid() == parent:
         time.sleep(1)
     os._exit(1)
@@ -59,6 +59,6 @@ if __name__ == "__main__":
     if sys.platform == "linux":
         # The kernel kills the node when its parent dies, because a paused node can't notice that itself.
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    threading.Thread(target=_exit_without, args=(int(sys.argv.pop(1)),), daemon=True).start()
+    threading.Thread(target=_exit_when_parent_dies, args=(int(sys.argv.pop(1)),), daemon=True).start()
     install_faults(Path(sys.argv[sys.argv.index("--data-dir") + 1]))
     main(prog_name="raftkv")

@@ -19,7 +19,7 @@ MAX_LINE = 100  # characters in a line of prose
 # Two diagrams fit side by side on a terminal with this many columns.
 MIN_WIDTH = 76
 
-RULES = {
+ELECTION_RULES = {
     "raft": "A node that lacks entries is denied the votes.",
     "paxos": "A node that lacks entries gets them with the votes.",
 }
@@ -31,7 +31,7 @@ LEGEND = (
     ("term", "the numbered period of one leader; in Paxos: a ballot"),
     ("PreVote", "a poll: only a node that would win asks for votes (in Paxos: WouldPromise)"),
 )
-FIGURES: Mapping[str, Callable[[Recording], str]] = {
+STAT_FORMATTERS: Mapping[str, Callable[[Recording], str]] = {
     "leader": lambda recording: recording.leader or "none",
     "ms without a leader": lambda recording: f"{recording.leaderless_ms:,}",
     "messages": lambda recording: f"{recording.messages:,}",
@@ -40,30 +40,30 @@ FIGURES: Mapping[str, Callable[[Recording], str]] = {
 }
 
 
-def page(scenario: Scenario, recordings: Mapping[str, Recording], width: int) -> RenderableType:
+def render_comparison(scenario: Scenario, recordings: Mapping[str, Recording], width: int) -> RenderableType:
     """Return the whole output for a terminal of ``width`` characters."""
     parts = (
         Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_LINE),
-        _legend(),
-        _diagrams(recordings, width),
-        _figures(recordings),
+        _render_legend(),
+        _render_diagrams(recordings, width),
+        _render_stats(recordings),
         Constrain(Text.assemble(("Explanation: ", "bold"), scenario.explanation), MAX_LINE),
     )
     return Group(*(line for part in parts for line in (part, "")))
 
 
-def _legend() -> Table:
+def _render_legend() -> Table:
     grid = Table.grid(padding=(0, 2))
     for sign, meaning in LEGEND:
         grid.add_row(Text(sign, style="bold"), Text(meaning, style="dim"))
     return grid
 
 
-def _diagrams(recordings: Mapping[str, Recording], width: int) -> RenderableType:
+def _render_diagrams(recordings: Mapping[str, Recording], width: int) -> RenderableType:
     """Draw the diagrams side by side if there is room, otherwise one below the other."""
     is_wide = width >= MIN_WIDTH
     table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
-    heads = [Text.assemble((name.upper(), "bold"), f"  {RULES[name]}") for name in recordings]
+    heads = [Text.assemble((name.upper(), "bold"), f"  {ELECTION_RULES[name]}") for name in recordings]
     diagrams = [
         SequenceDiagram(recording, (width - 3) // 2 if is_wide else width).drawn()
         for recording in recordings.values()
@@ -80,10 +80,10 @@ def _diagrams(recordings: Mapping[str, Recording], width: int) -> RenderableType
     return table
 
 
-def _figures(recordings: Mapping[str, Recording]) -> Table:
+def _render_stats(recordings: Mapping[str, Recording]) -> Table:
     table = Table("", box=None, pad_edge=False, header_style="bold")
     for name in recordings:
         table.add_column(name.upper(), justify="right")
-    for name, figure in FIGURES.items():
+    for name, figure in STAT_FORMATTERS.items():
         table.add_row(name, *map(figure, recordings.values()))
     return table

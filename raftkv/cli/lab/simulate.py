@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftkv.cli.lab.trace import record_option, write_trace
-from raftkv.cli.output import Failure, on_terminal
+from raftkv.cli.output import CliError, is_stdout_terminal
 
 if TYPE_CHECKING:
     from raftkv.sim.report import Report
@@ -70,7 +70,7 @@ def simulate(
     from raftkv.sim.probes import PROBES, missed  # noqa: PLC0415 - no other command needs the simulator
     from raftkv.sim.report import record as record_story  # noqa: PLC0415
 
-    chosen = _numbers(only)
+    chosen = _parse_fault_numbers(only)
     if chosen is not None and seeds != 1:
         raise click.UsageError("--only needs a single seed: add --seeds 1 --from SEED.")
     if record is not None and seeds != 1:
@@ -82,26 +82,28 @@ def simulate(
     if record is not None:
         write_trace(record, [record_story(first, chosen, consensus, groups, history)])
     started = time.perf_counter()
-    total = _play(
+    total = _simulate_seeds(
         first, seeds, jobs=jobs, only=chosen, consensus=consensus, groups=groups, history=history, trace=trace
     )
     seconds = time.perf_counter() - started
     click.echo(
-        f"{seeds} seeds, {len(total.failures)} failed; {total.events} events, "
+        f"{seeds} seeds, {len(total.failed_seeds)} failed; {total.events} events, "
         f"{total.virtual_ms / 1000:.0f} virtual s in {seconds:.1f} s ({total.events / seconds:.0f} events/s)"
         f"; hash {total.digest.hexdigest()}"
     )
     if probes:
         for name in PROBES:
-            click.echo(f"{total.hits[name]:>10}  {name}")
-        if never := missed(total.hits):
-            raise Failure("rare cases that never occurred: " + ", ".join(never))
-    if total.failures:
-        shown = ", ".join(map(str, total.failures[:20])) + (", ..." if len(total.failures) > 20 else "")
-        raise Failure(f"failing seeds: {shown}")
+            click.echo(f"{total.probe_hits[name]:>10}  {name}")
+        if never := missed(total.probe_hits):
+            raise CliError("rare cases that never occurred: " + ", ".join(never))
+    if total.failed_seeds:
+        shown = ", ".join(map(str, total.failed_seeds[:20])) + (
+            ", ..." if len(total.failed_seeds) > 20 else ""
+        )
+        raise CliError(f"failing seeds: {shown}")
 
 
-def _numbers(only: str | None) -> frozenset[int] | None:
+def _parse_fault_numbers(only: str | None) -> frozenset[int] | None:
     try:
         return None if only is None else frozenset(int(number) for number in only.split(",") if number)
     except ValueError:
@@ -111,11 +113,11 @@ def _numbers(only: str | None) -> frozenset[int] | None:
 
 
 @dataclass(slots=True)
-class _Total:
+class _SimulationTotals:
     events: int = 0
     virtual_ms: float = 0.0
-    hits: Counter[str] = field(default_factory=Counter)
-    failures: list[int] = field(default_factory=list)
+    probe_hits: Counter[str] = field(default_factory=Counter)
+    failed_seeds: list[int] = field(default_factory=list)
 
     # This combines the hashes of all runs.
     digest: blake2b = field(default_factory=partial(blake2b, digest_size=8))
@@ -123,13 +125,13 @@ class _Total:
     def add(self, report: Report) -> None:
         self.events += report.events
         self.virtual_ms += report.virtual_ms
-        self.hits.update(report.probes)
+        self.probe_hits.update(report.probes)
         self.digest.update(report.digest.encode())
         if report.failure is not None:
-            self.failures.append(report.seed)
+            self.failed_seeds.append(report.seed)
 
 
-def _play(
+def _simulate_seeds(
     first: int,
     seeds: int,
     *,
@@ -139,7 +141,7 @@ def _play(
     groups: int,
     history: bool | None,
     trace: bool,
-) -> _Total:
+) -> _SimulationTotals:
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
     from raftkv.sim.report import play, play_all  # noqa: PLC0415
@@ -149,25 +151,27 @@ def _play(
     options = "" if consensus == "raft" else f" --consensus {consensus}"
     options += "" if groups == 1 else f" --groups {groups}"
     options += "" if history is None else " --history" if history else " --no-history"
-    total = _Total()
+    total = _SimulationTotals()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, disable=not on_terminal(), transient=True) as progress:
+    with Progress(*columns, disable=not is_stdout_terminal(), transient=True) as progress:
         say = partial(progress.console.print, markup=False, highlight=False, soft_wrap=True)
         task = progress.add_task("simulating", total=seeds)
         for report in play_all(range(first, first + seeds), partial(play_one, only=only), jobs):
             progress.advance(task)
             total.add(report)
             if report.failure is not None:
-                progress.update(task, description=f"simulating, {len(total.failures)} failed")
-                if len(total.failures) == 1 and only is None:
-                    _show_shrunk(shrink(report, play_only=play_one), len(report.faults), options, say)
-            if (report.failure is not None and len(total.failures) <= SHOWN_FAILURES) or trace:
+                progress.update(task, description=f"simulating, {len(total.failed_seeds)} failed")
+                if len(total.failed_seeds) == 1 and only is None:
+                    _show_minimized_failure(
+                        shrink(report, play_only=play_one), len(report.faults), options, say
+                    )
+            if (report.failure is not None and len(total.failed_seeds) <= SHOWN_FAILURES) or trace:
                 say(report.trace)
                 say(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
     return total
 
 
-def _show_shrunk(report: Report, before: int, options: str, say: Callable[[str], None]) -> None:
+def _show_minimized_failure(report: Report, before: int, options: str, say: Callable[[str], None]) -> None:
     """Show the first failed run, reduced from ``before`` faults to as few as necessary.
 
     ``options`` are the command-line options that are needed to repeat the run.

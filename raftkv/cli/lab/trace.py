@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from raftkv.cli.output import console, os_errors_reported
+from raftkv.cli.output import make_console, translate_os_errors
 
 if TYPE_CHECKING:
     from raftkv.sim.world.story import Story
@@ -32,7 +32,7 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
 
     for story in read_trace(file, "FILE"):
         story.steps = [step for step in story.steps if messages or not step.message]
-        click.echo(f"{story.title}\n\n{as_text(story, console())}\n")
+        click.echo(f"{story.title}\n\n{as_text(story, make_console())}\n")
 
 
 def read_trace(file: BinaryIO, parameter: str) -> list[Story]:
@@ -47,5 +47,5 @@ def read_trace(file: BinaryIO, parameter: str) -> list[Story]:
 def write_trace(path: Path, stories: Iterable[Story]) -> None:
     from raftkv.sim.world.story import encode_stories  # noqa: PLC0415
 
-    with os_errors_reported(f"{path} can't be written"):
+    with translate_os_errors(f"{path} can't be written"):
         path.write_text(encode_stories(stories), encoding="utf-8")

@@ -12,7 +12,7 @@ from typing import BinaryIO
 import click
 
 from raftkv.cli.options import timeout_option
-from raftkv.cli.output import Failure, os_errors_reported
+from raftkv.cli.output import CliError, translate_os_errors
 from raftkv.cli.text_input import read_text
 
 
@@ -49,6 +49,6 @@ def verify(history: BinaryIO, model: str, html: Path | None, timeout_s: float) -
         return
     click.echo(report.render_text(operations, verdict), nl=False)
     if html is not None:
-        with os_errors_reported(f"{html} can't be written"):
+        with translate_os_errors(f"{html} can't be written"):
             html.write_text(report.render_html(operations, verdict), encoding="utf-8")
-    raise Failure(f"{history.name}: {verdict.result.value}")
+    raise CliError(f"{history.name}: {verdict.result.value}")

@@ -13,9 +13,9 @@ import click
 
 from raftkv.base.text import format_count, format_size
 from raftkv.cli.options import output_option
-from raftkv.cli.output import Failure, print_json, start_errors_reported
+from raftkv.cli.output import CliError, print_json, translate_node_errors
 
-DIRECTORY = click.argument(
+directory_argument = click.argument(
     "directory", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path)
 )
 
@@ -26,7 +26,7 @@ def wal() -> None:
 
 
 @wal.command()
-@DIRECTORY
+@directory_argument
 @output_option
 def dump(directory: Path, output: str) -> None:
     """Print the records of the log in DIR.
@@ -34,28 +34,28 @@ def dump(directory: Path, output: str) -> None:
     It starts after the oldest snapshot, and stops at the first damaged record. If the node is running, the
     last records may be missing.
     """
-    from raftkv.cli.node.log_commands import record_as_json, record_in_words  # noqa: PLC0415
+    from raftkv.cli.node.wal_formatting import format_record, record_to_json  # noqa: PLC0415
     from raftkv.storage import inspect  # noqa: PLC0415 - no other command needs the storage
 
     empty = True
     file = ""
-    with start_errors_reported():
+    with translate_node_errors():
         for line in inspect.dump_wal(directory):
             empty = False
             if output == "json":
-                print_json(record_as_json(line))
+                print_json(record_to_json(line))
                 continue
             if line.file != file:
                 file = line.file
                 click.secho(file, bold=True)
             place = f"{line.offset:>10}  {line.size_bytes:>7}  batch {line.batch:<6}"
-            click.echo(f"{place}  {line.type.name:<10} {record_in_words(line.detail)}")
+            click.echo(f"{place}  {line.type.name:<10} {format_record(line.detail)}")
     if empty:
-        raise _no_log(directory)
+        raise _make_missing_log_error(directory)
 
 
 @wal.command()
-@DIRECTORY
+@directory_argument
 @output_option
 def verify(directory: Path, output: str) -> None:
     """Check whether a node could start with the data in DIR.
@@ -64,18 +64,18 @@ def verify(directory: Path, output: str) -> None:
     """
     from raftkv.storage import inspect  # noqa: PLC0415
 
-    with start_errors_reported():
+    with translate_node_errors():
         report = inspect.verify_data_dir(directory)
     if report["segments"] == 0 and report["damage"] is None:
-        raise _no_log(directory)
+        raise _make_missing_log_error(directory)
     if output == "json":
         print_json(report)
     else:
         _print_report(report)
     if report["repairable"] is not None:
-        raise Failure(f"the node would repair this at its next start. {report['repairable']}")
+        raise CliError(f"the node would repair this at its next start. {report['repairable']}")
     if report["damage"] is not None:
-        raise Failure(f"the node would not start. {report['damage']}")
+        raise CliError(f"the node would not start. {report['damage']}")
 
 
 def _print_report(document: Mapping[str, Any]) -> None:
@@ -112,11 +112,11 @@ def _print_report(document: Mapping[str, Any]) -> None:
         click.secho("intact", fg="green")
 
 
-def _no_log(directory: Path) -> Failure:
+def _make_missing_log_error(directory: Path) -> CliError:
     from raftkv.storage.identity import IDENTITY_NAME  # noqa: PLC0415
 
     if (directory / IDENTITY_NAME).exists():
-        return Failure(f"there is no log in {directory} yet: its node has not joined a cluster so far")
+        return CliError(f"there is no log in {directory} yet: its node has not joined a cluster so far")
     inner = sorted(path.parent.name for path in directory.glob("*/wal-*.log"))
     hint = f": did you mean {directory / inner[0]}?" if inner else ": give a node's --data-dir"
-    return Failure(f"there is no log in {directory}{hint}")
+    return CliError(f"there is no log in {directory}{hint}")

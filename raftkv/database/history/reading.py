@@ -135,7 +135,7 @@ class HistoryReader:
     @property
     def _shard_epochs(self) -> list[int]:
         shards = self._sharding.shards
-        return [] if shards is None else [each.epoch for each in shards.held]
+        return [] if shards is None else [each.epoch for each in shards.local_shards]
 
     async def read_page(self, question: PageQuery, deadline: float) -> HistoryPage:
         """Returns this group's page for ``question``.
@@ -262,7 +262,7 @@ class HistoryReader:
             shard = shard_of_range(start, end) or 0
         except MultipleShardsError:
             return 0
-        return 0 if shards.serving[shard] else shards.held[shard].frozen_revision
+        return 0 if shards.serving[shard] else shards.local_shards[shard].frozen_revision
 
     def _to_local_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
         """Translates a revision of a range to the revision at which this group must read its history.
@@ -276,7 +276,7 @@ class HistoryReader:
                 raise CrossShard(
                     "these keys are in different shards, whose revisions differ: give a time or an age"
                 ) from None
-            held = shards.held[shard]
+            held = shards.local_shards[shard]
             if not shards.serving[shard]:
                 is_unconcerned = held == LocalShard() or 0 < held.frozen_revision <= revision
                 revision = self._store.revision if is_unconcerned else min(revision, self._store.revision)

@@ -159,7 +159,7 @@ async def confirm_waiting_groups(
     for name in sorted(waiting, key=lambda name: name == table.home):
         shards = waiting[name]
         stages = bytes(
-            plan_confirmation(table.owners[at], name, held)[0] for at, held in enumerate(shards.held)
+            plan_confirmation(table.owners[at], name, held)[0] for at, held in enumerate(shards.local_shards)
         )
         step = steps.Confirm(shards.membership.changed_revision, epochs, stages)
         if not (await send_steps(groups[name], table.home_incarnation, [step], deadline=deadline))[0]:
@@ -183,7 +183,7 @@ def _find_moves_to_revert(
         shard: after
         for name, shards in waiting.items()
         for shard, owner in enumerate(table.owners)
-        if (after := plan_confirmation(owner, name, shards.held[shard])[1]) != owner
+        if (after := plan_confirmation(owner, name, shards.local_shards[shard])[1]) != owner
     }
 
 

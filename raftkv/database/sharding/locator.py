@@ -322,7 +322,7 @@ class ShardLocator:
         shard = self.require_local_range(start, end)
         found = revision if shard is None else self.shards.translate_revision(shard, revision)
         if found is None:
-            oldest = self.shards.held[shard or 0].arrival_revision
+            oldest = self.shards.local_shards[shard or 0].arrival_revision
             detail = (
                 f"revision {revision} is from before the shard moved; the oldest that can be read is {oldest}"
             )
@@ -332,7 +332,7 @@ class ShardLocator:
     def shard_arrival_revision(self, start: bytes, end: bytes | None) -> int:
         """Returns the revision at which a range's shard came to this group, or 0 if it was always here."""
         shard = None if self.shards is None else _require_single_shard(start, end)
-        return 0 if self.shards is None or shard is None else self.shards.held[shard].arrival_revision
+        return 0 if self.shards is None or shard is None else self.shards.local_shards[shard].arrival_revision
 
     def make_ownership_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
         """A function that raises ``ShardMoved`` once the shard of a range has left, even if it is back."""
@@ -357,7 +357,7 @@ class ShardLocator:
         shard = None if self.shards is None else _require_single_shard(start, end)
         if self.shards is None or shard is None or self.shards.serving[shard]:
             return None
-        return self.shards.held[shard].frozen_revision
+        return self.shards.local_shards[shard].frozen_revision
 
     def make_hidden_key_filter(self) -> Callable[[bytes], bool] | None:
         """Returns a test for keys that are here only because their shard is moving, or None if there are
@@ -366,7 +366,7 @@ class ShardLocator:
         shards = self.shards
         if shards is None or not any(
             (each.has_rows or each.last_chunk) and not serves
-            for each, serves in zip(shards.held, shards.serving, strict=True)
+            for each, serves in zip(shards.local_shards, shards.serving, strict=True)
         ):
             return None
         serving = shards.serving

@@ -156,7 +156,7 @@ class RestoreConfirmation:
             error.detail = f"the confirmation isn't complete, so repeat it: {error.detail}"
             error.outcome = Outcome.UNKNOWN
             raise
-        held = {name: seen.shards.held for name, seen in states.items() if name in new}
+        held = {name: seen.shards.local_shards for name, seen in states.items() if name in new}
         incomplete = [
             shard
             for shard, owner in enumerate(table.owners)
@@ -351,7 +351,10 @@ class RestoreConfirmation:
         live = [name for name, seen in states.items() if seen.shards.is_member]
         owners = [
             recover_owner(
-                owner, old.home, {name: seen.shards.held[shard] for name, seen in states.items()}, live
+                owner,
+                old.home,
+                {name: seen.shards.local_shards[shard] for name, seen in states.items()},
+                live,
             )
             for shard, owner in enumerate(old.owners)
         ]

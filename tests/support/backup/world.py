@@ -15,11 +15,11 @@ import pytest
 from obstore.store import MemoryStore
 
 from raftkv.backup import BackupError
-from raftkv.backup.continuous.bucket import Bucket
-from raftkv.backup.continuous.catalog import Chain, chains_of
-from raftkv.backup.continuous.copier import Copier
-from raftkv.backup.continuous.replay import backup_at
-from raftkv.backup.parts import parts_of
+from raftkv.backup.continuous.bucket import BackupBucket
+from raftkv.backup.continuous.catalog import BackupChain, group_into_chains
+from raftkv.backup.continuous.copier import ClusterCopier
+from raftkv.backup.continuous.replay import open_backup_at
+from raftkv.backup.parts import iter_backup_parts
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.server.snapshots.backup import StateMachineBackup, read_log_excerpt
@@ -38,7 +38,7 @@ HOME_ID = "1" * 16
 
 
 class Cluster(KvMachine):
-    """A state machine that keeps what it applies in a log (``copier.Source``)."""
+    """A state machine that keeps what it applies in a log (``copier.ClusterSource``)."""
 
     def __init__(self, world: World, cluster_id: str) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Cluster(KvMachine):
         return excerpt.encode()
 
     @contextmanager
-    def snapshot(self) -> Iterator[io.BytesIO]:
+    def open_snapshot(self) -> Iterator[io.BytesIO]:
         meta = self.log.meta_at(self.log.last_index)
         yield io.BytesIO(b"".join(StateMachineBackup(FileOwner(self.id, NodeId("n1")), meta, self.export())))
 
@@ -76,17 +76,21 @@ class World:
     def __init__(self) -> None:
         self.now_ms = START_MS
         self.store = MemoryStore()
-        self.bucket = Bucket("there", self.store)
+        self.bucket = BackupBucket("there", self.store)
         self.home = Cluster(self, HOME_ID)
         self.warnings: list[str] = []
 
-    def chain(self, cluster_id: str = HOME_ID) -> Chain:
-        return chains_of(self.bucket.sizes()).get(cluster_id, Chain(HOME_ID, cluster_id))
+    def chain(self, cluster_id: str = HOME_ID) -> BackupChain:
+        return group_into_chains(self.bucket.list_object_sizes()).get(
+            cluster_id, BackupChain(HOME_ID, cluster_id)
+        )
 
-    def copier(self, cluster: Cluster | None = None, every_s: float = 1e9, *, copies: bool = True) -> Copier:
+    def copier(
+        self, cluster: Cluster | None = None, every_s: float = 1e9, *, copies: bool = True
+    ) -> ClusterCopier:
         """``copies``: it has copied what there is."""
         cluster = cluster or self.home
-        copier = Copier(
+        copier = ClusterCopier(
             self.bucket,
             self.chain(cluster.id),
             cluster,
@@ -108,8 +112,8 @@ class World:
         """By the names of the groups."""
         moment = None if moment_ms is None else datetime.fromtimestamp(0, UTC) + timedelta(0, 0, 0, moment_ms)
         found = {}
-        with backup_at(self.bucket, moment, None) as (file, _):
-            for part in parts_of(Path("backup"), file):
+        with open_backup_at(self.bucket, moment, None) as (file, _):
+            for part in iter_backup_parts(Path("backup"), file):
                 restore = KvMachine().create_restorer()
                 check_backup(part.path, part.open(), restore.feed)
                 found[part.group] = restore.finish()
@@ -120,11 +124,11 @@ class World:
         return None if item is None else int(item.value)
 
 
-def copy(*copiers: Copier) -> None:
+def copy(*copiers: ClusterCopier) -> None:
     """All that is new, and the snapshots that are due."""
     for copier in copiers:
         for _ in range(2):  # the second step notices the end of a snapshot
-            while copier.step():
+            while copier.copy_new_entries():
                 pass
             block_until(lambda: not copier.is_taking_snapshot)  # noqa: B023
 

@@ -21,7 +21,7 @@ import pytest
 
 from raftkv import AsyncClient, Client, Run
 from raftkv.base import threads
-from raftkv.cli.coordination.child import GRACE_SHARE, MARGIN_SHARE
+from raftkv.cli.coordination.child import SIGKILL_TTL_FRACTION, SIGTERM_TTL_FRACTION
 from raftkv.client.http.loop_transport import PerLoopTransport
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.sync.iterators import BlockingIterator
@@ -103,30 +103,30 @@ class FakeGroup:
     is_lost: bool = False
     start_error: str | None = None
 
-    def may_run_until(self, until_s: float) -> None:
+    def set_deadline(self, until_s: float) -> None:
         self.until_s = until_s
 
-    def was_lost(self) -> bool:
+    def has_lost_lease(self) -> bool:
         return self.is_lost
 
-    def take_start_error(self) -> str | None:
+    def read_start_error(self) -> str | None:
         return self.start_error
 
     def poll(self) -> int | None:
         left_s = self.until_s - time.monotonic()
-        if left_s <= self.ttl_s * GRACE_SHARE and not self.is_lost:
+        if left_s <= self.ttl_s * SIGTERM_TTL_FRACTION and not self.is_lost:
             self.is_lost = True
-            self.signal_first(signal.SIGTERM)
-        if left_s <= self.ttl_s * MARGIN_SHARE:
+            self.signal_group_leader(signal.SIGTERM)
+        if left_s <= self.ttl_s * SIGKILL_TTL_FRACTION:
             self.signal_all(signal.SIGKILL)
         if self.killed_by:
             return 128 + self.killed_by
         return (self.work.result() or 0) if self.work.done() else None
 
-    def is_gone(self) -> bool:
+    def has_exited(self) -> bool:
         return self.poll() is not None and not self.has_worker
 
-    def signal_first(self, number: int, whom: str = "first") -> None:
+    def signal_group_leader(self, number: int, whom: str = "first") -> None:
         is_alive = not (self.killed_by or self.work.done())
         if number != signal.SIGCONT and (is_alive or self.has_worker):
             self.signals.append((whom, signal.Signals(number).name, round(time.monotonic() - self.began_s)))
@@ -135,7 +135,7 @@ class FakeGroup:
             self.work.cancel()
 
     def signal_all(self, number: int) -> None:
-        self.signal_first(number, "all")
+        self.signal_group_leader(number, "all")
         self.has_worker &= number != signal.SIGKILL
 
 
@@ -147,7 +147,7 @@ class FakeChildren(list[FakeGroup]):
         self.ignores_sigterm = self.have_workers = False
         self._loop = loop
         self._handlers: dict[int, Any] = {}
-        patch.setattr("raftkv.cli.coordination.child.started", self._started)
+        patch.setattr("raftkv.cli.coordination.child.spawn_process_group", self._started)
         patch.setattr(signal, "signal", self._handlers.__setitem__)
         patch.setattr(signal, "getsignal", lambda number: self._handlers.get(number, signal.SIG_DFL))
 

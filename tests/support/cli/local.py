@@ -1,6 +1,6 @@
 """Runs ``raftkv local`` with real nodes. As a program, this is ``raftkv`` with other time limits.
 
-``START_S`` in the environment is how long it waits for a leader. ``NODE_SCRIPT`` is shell code that runs
+``START_TIMEOUT_S`` in the environment is how long it waits for a leader. ``NODE_SCRIPT`` is shell code that runs
 before each node, in the same process: ``$*`` is the node's command.
 """
 
@@ -74,5 +74,5 @@ if __name__ == "__main__":
     if script := os.environ.get("NODE_SCRIPT"):
         launcher.PROGRAM = ("sh", "-c", f'{script}\nexec "$@"', "sh", *launcher.PROGRAM)
     start_s = float(os.environ.get("START_S", DEADLINE_S))
-    with patch.multiple("raftkv.cli.node.local", START_S=start_s, STOP_S=DEADLINE_S):
+    with patch.multiple("raftkv.cli.node.local", START_TIMEOUT_S=start_s, STOP_TIMEOUT_S=DEADLINE_S):
         main(prog_name="raftkv")

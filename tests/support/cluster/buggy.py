@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from raftkv.backup.continuous.directory import Directory
+from raftkv.backup.continuous.directory import BackupDirectory
 from raftkv.cli import main
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.server.driver import Driver
@@ -59,6 +59,6 @@ if __name__ == "__main__":
     plant(disk, "_fdatasync", switches / "disk-hangs", hang)
     plant(SnapshotWriter, "append", switches / "snapshots-hang", hang)
     if sys.argv[1] == "backup":
-        plant(Directory, "create", switches / "destination-is-full", lack_space)
+        plant(BackupDirectory, "create_file", switches / "destination-is-full", lack_space)
         skip_minutes(switches / "minutes-pass")
     main()

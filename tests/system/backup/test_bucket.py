@@ -15,12 +15,12 @@ import pytest
 
 from raftkv import Client, backup
 from raftkv.backup import BackupError
-from raftkv.backup.continuous.bucket import Bucket, Unusable
-from raftkv.backup.download import destination
-from raftkv.backup.locations import location_of
-from raftkv.backup.receipts import check_no_receipt, leave_receipt
+from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
+from raftkv.backup.download import open_destination
+from raftkv.backup.locations import parse_location
+from raftkv.backup.receipts import check_not_already_restored, write_restore_receipt
 from raftkv.backup.s3 import PART_BYTES
-from raftkv.backup.schedule import next_path, repeat
+from raftkv.backup.schedule import next_backup_path, run_backup_schedule
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER, RestNode
@@ -37,16 +37,16 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture(params=["directory", "directory without hard links", "s3"])
-def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bucket:
+def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BackupBucket:
     if request.param == "directory without hard links":
         monkeypatch.setattr(os, "link", failing_with(errno.EPERM))
     if request.param != "s3":
-        return Bucket.at(str(tmp_path / "backup"), create=True)
+        return BackupBucket.from_url(str(tmp_path / "backup"), create=True)
     request.getfixturevalue("s3")
-    return Bucket.at(f"{BUCKET}/{uuid4()}")
+    return BackupBucket.from_url(f"{BUCKET}/{uuid4()}")
 
 
-def test_an_object_is_never_replaced(bucket: Bucket) -> None:
+def test_an_object_is_never_replaced(bucket: BackupBucket) -> None:
     bucket.create("one", b"first")
     bucket.create("one", b"first")  # as after a lost response
     with pytest.raises(BackupError, match="exists already, with other content"):
@@ -54,22 +54,22 @@ def test_an_object_is_never_replaced(bucket: Bucket) -> None:
     assert bucket.read("one") == b"first"
 
 
-def test_one_of_several_clusters_gets_a_path(bucket: Bucket) -> None:
+def test_one_of_several_clusters_gets_a_path(bucket: BackupBucket) -> None:
     ids = [f"{number:016}" for number in range(8)]
     with ThreadPoolExecutor(len(ids)) as pool:
-        first = list(pool.map(bucket.claim, ids))
+        first = list(pool.map(bucket.claim_ownership, ids))
     assert sum(first) == 1
-    assert list(map(bucket.claim, ids)) == first
+    assert list(map(bucket.claim_ownership, ids)) == first
 
 
-def test_a_listing_has_neither_folders_nor_neighbors(bucket: Bucket) -> None:
+def test_a_listing_has_neither_folders_nor_neighbors(bucket: BackupBucket) -> None:
     for url in (f"{bucket.url}/within", f"{bucket.url}2"):
-        Bucket.at(url, create=True).create("other", b"")
+        BackupBucket.from_url(url, create=True).create("other", b"")
     for name in ("one", "two"):
         bucket.create(name, b"")
     bucket.delete(["gone", "two"])
-    assert list(bucket.sizes()) == ["one"]
-    with pytest.raises(Unusable, match="the object two is missing"):
+    assert list(bucket.list_object_sizes()) == ["one"]
+    with pytest.raises(UnreadableObjectError, match="the object two is missing"):
         bucket.read("two")
 
 
@@ -87,8 +87,8 @@ def test_errors_of_the_server_name_the_cause_without_the_secret(
 ) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    bucket = Bucket.at(f"s3://{bucket_name}/x")
-    for call in (bucket.sizes, lambda: bucket.read("one"), lambda: bucket.create("one", b"")):
+    bucket = BackupBucket.from_url(f"s3://{bucket_name}/x")
+    for call in (bucket.list_object_sizes, lambda: bucket.read("one"), lambda: bucket.create("one", b"")):
         with pytest.raises(BackupError, match=message) as raised:
             call()
         assert not re.search("wrong-secret|<|\n", str(raised.value))
@@ -110,7 +110,7 @@ def test_a_single_backup_is_saved_checked_and_restored(node: RestNode, tmp_path:
 @pytest.mark.usefixtures("s3")
 def test_a_large_file_travels_in_parts(tmp_path: Path) -> None:
     data, url = os.urandom(PART_BYTES + 1000), f"{BUCKET}/large"
-    with destination(url) as sink:
+    with open_destination(url) as sink:
         sink.write(data)
     backup.extract(url, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == data
@@ -118,10 +118,10 @@ def test_a_large_file_travels_in_parts(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("s3")
 def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
-    directory, said = location_of(f"{BUCKET}/nightly/"), list[str]()
-    foreign = next_path(directory, datetime(2026, 1, 1, tzinfo=UTC))
+    directory, said = parse_location(f"{BUCKET}/nightly/"), list[str]()
+    foreign = next_backup_path(directory, datetime(2026, 1, 1, tzinfo=UTC))
     other = SnapshotEncoder(FileOwner("f" * 16, OWNER.node_id), BACKED_UP)
-    with destination(str(foreign)) as sink:
+    with open_destination(str(foreign)) as sink:
         sink.write(tar_file(tmp_path, g1=other.encode_header(b"") + other.encode_trailer()).read_bytes())
     saved: list[str] = []
 
@@ -130,12 +130,12 @@ def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
             raise SystemExit
 
     with Client(node.url, timeout=DEADLINE_S) as client, pytest.raises(SystemExit):
-        repeat(
+        run_backup_schedule(
             lambda path: saved.append(backup.save(client, str(path))["file"]),
             directory,
             0.001,
             2,
-            end_if_told=end_if_told,
+            exit_if_signaled=end_if_told,
             inform=pytest.fail,
             warn=said.append,
         )
@@ -143,11 +143,11 @@ def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
     assert "of another cluster" in said[-1]
 
 
-def test_a_receipt_names_one_restore_of_one_backup(bucket: Bucket) -> None:
+def test_a_receipt_names_one_restore_of_one_backup(bucket: BackupBucket) -> None:
     bucket.create("monday.snap", b"")
     for source in (bucket.url, f"{bucket.url}/monday.snap"):
-        check_no_receipt(source, "first")
-        leave_receipt(source, "first")
-        check_no_receipt(source, "second")
+        check_not_already_restored(source, "first")
+        write_restore_receipt(source, "first")
+        check_not_already_restored(source, "second")
         with pytest.raises(BackupError, match="restored it before"):
-            check_no_receipt(source, "first")
+            check_not_already_restored(source, "first")

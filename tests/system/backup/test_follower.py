@@ -65,10 +65,10 @@ def test_the_log_is_copied_while_a_snapshot_is_slow(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(copier_module, "write_snapshot", write_late)
     copier, times = world.copier(copies=False), list[int]()
-    copier.step()
+    copier.copy_new_entries()
     for value in range(3):
         moment = world.write(value)
-        copier.step()
+        copier.copy_new_entries()
         world.home.log.compact(world.home.log.last_index)
         times.append(moment)
     copy(copier)

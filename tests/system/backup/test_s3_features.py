@@ -14,9 +14,9 @@ import pytest
 
 from raftkv import Client, backup
 from raftkv.backup import BackupError, s3
-from raftkv.backup.continuous.bucket import Bucket
+from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.s3_path import S3Path
-from raftkv.backup.schedule import repeat
+from raftkv.backup.schedule import run_backup_schedule
 from tests.support.api.node import RestNode
 from tests.support.backup.commands import run
 from tests.support.backup.files import KEYS
@@ -132,7 +132,7 @@ class Handler(BaseHTTPRequestHandler):
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     with Server() as server:
         use_s3_at(f"127.0.0.1:{server.server_port}", monkeypatch)
-        monkeypatch.setattr(s3, "_RETRIES", {"max_retries": 0})
+        monkeypatch.setattr(s3, "_RETRY_CONFIG", {"max_retries": 0})
         Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.shutdown()
@@ -151,7 +151,7 @@ def test_a_single_backup_needs_only_plain_reads_and_writes(
 def test_an_object_is_read_at_any_position(server: Server, lacks: str) -> None:
     server.lacks = lacks
     server.objects["one"] = CONTENT
-    with S3Path.at(OBJECT).opened() as file:
+    with S3Path.from_url(OBJECT).open_reader() as file:
         for offset in (0, 1_000_000, 2_000_000, 5, len(CONTENT) - 7, len(CONTENT) + 1):
             file.seek(offset)
             assert file.read(50_000) == CONTENT[offset : offset + 50_000]
@@ -168,12 +168,12 @@ def test_a_download_continues_as_long_as_it_makes_progress(server: Server, lacks
     server.lacks = lacks
     server.objects["one"] = CONTENT
     server.breaks = [50_000 * number for number in range(1, 7)]
-    with S3Path.at(OBJECT).opened() as file:
+    with S3Path.from_url(OBJECT).open_reader() as file:
         assert file.read() == CONTENT
     assert not server.breaks
 
     server.breaks = [10] * s3.DOWNLOAD_ATTEMPTS
-    with S3Path.at(OBJECT).opened() as file, pytest.raises(BackupError, match="was interrupted"):
+    with S3Path.from_url(OBJECT).open_reader() as file, pytest.raises(BackupError, match="was interrupted"):
         file.read()
 
 
@@ -182,7 +182,7 @@ def test_two_versions_of_an_object_are_never_mixed(server: Server, lacks: str) -
     server.lacks = lacks
     server.objects["one"] = CONTENT
     server.breaks = [50_000]
-    with S3Path.at(OBJECT).opened() as file:
+    with S3Path.from_url(OBJECT).open_reader() as file:
         server.objects["one"] = CONTENT[::-1]
         with pytest.raises(BackupError, match="replaced during the download"):
             file.read()
@@ -192,7 +192,7 @@ def test_two_versions_of_an_object_are_never_mixed(server: Server, lacks: str) -
 def test_a_large_backup_names_multipart_uploads(tmp_path: Path) -> None:
     (path := tmp_path / "large").write_bytes(bytes(s3.PART_BYTES + 1))
     with path.open("rb") as file, pytest.raises(BackupError, match="doesn't support multipart uploads"):
-        S3Path.at(OBJECT).upload(file)
+        S3Path.from_url(OBJECT).upload(file)
 
 
 def back_up_twice(node: RestNode) -> list[str]:
@@ -207,9 +207,11 @@ def back_up_twice(node: RestNode) -> list[str]:
         if len(saved) == 2:
             raise SystemExit
 
-    directory = S3Path.at(f"{BUCKET}/nightly")
+    directory = S3Path.from_url(f"{BUCKET}/nightly")
     with Client(node.url, timeout=DEADLINE_S) as client, pytest.raises(SystemExit):
-        repeat(save, directory, 0.001, 1, end_if_told=end_if_told, inform=pytest.fail, warn=warnings.append)
+        run_backup_schedule(
+            save, directory, 0.001, 1, exit_if_signaled=end_if_told, inform=pytest.fail, warn=warnings.append
+        )
     return warnings
 
 
@@ -250,7 +252,7 @@ def test_a_continuous_backup_does_not_begin_without_what_it_needs(
 ) -> None:
     server.lacks = lacks
     with pytest.raises(BackupError, match=message):
-        Bucket.at(f"{BUCKET}/prod").claim("a" * 16)
+        BackupBucket.from_url(f"{BUCKET}/prod").claim_ownership("a" * 16)
 
 
 def test_a_continuous_backup_needs_neither_ranges_nor_bulk_deletions(
@@ -260,9 +262,9 @@ def test_a_continuous_backup_needs_neither_ranges_nor_bulk_deletions(
 
     # This variable may be meant for another program.
     monkeypatch.setenv("AWS_CONDITIONAL_PUT", "disabled")
-    bucket = Bucket.at(f"{BUCKET}/prod")
-    assert bucket.claim("a" * 16)
+    bucket = BackupBucket.from_url(f"{BUCKET}/prod")
+    assert bucket.claim_ownership("a" * 16)
     bucket.create("one", CONTENT)
     assert bucket.read("one") == CONTENT
     bucket.delete(["one"])
-    assert list(bucket.sizes()) == ["owner.raftkv"]
+    assert list(bucket.list_object_sizes()) == ["owner.raftkv"]

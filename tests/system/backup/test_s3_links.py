@@ -12,7 +12,7 @@ from threading import Event, Thread
 import pytest
 
 from raftkv.backup import BackupError, s3
-from raftkv.backup.continuous.bucket import Bucket
+from raftkv.backup.continuous.bucket import BackupBucket
 from tests.support.certificates import node_files
 from tests.support.s3 import use_s3_at
 
@@ -70,7 +70,7 @@ class Handler(BaseHTTPRequestHandler):
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     with Server() as server:
         use_s3_at(f"127.0.0.1:{server.server_port}", monkeypatch)
-        monkeypatch.setattr(s3, "_RETRIES", {"max_retries": 0})
+        monkeypatch.setattr(s3, "_RETRY_CONFIG", {"max_retries": 0})
         Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.closed.set()
@@ -88,15 +88,15 @@ def test_only_silence_ends_a_download() -> None:
 def test_an_upload_may_last_while_the_server_responds(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bucket = Bucket.at("s3://a/b")
-    monkeypatch.setattr(s3, "STALL_S", 0.02)
+    bucket = BackupBucket.from_url("s3://a/b")
+    monkeypatch.setattr(s3, "STALL_TIMEOUT_S", 0.02)
     server.checks_before_upload = 5
     bucket.create("one", CONTENT)
     assert bucket.read("one") == CONTENT
 
 
 def test_a_download_that_breaks_off_is_repeated(server: Server) -> None:
-    bucket = Bucket.at("s3://a/b")
+    bucket = BackupBucket.from_url("s3://a/b")
     bucket.create("one", CONTENT)
     server.breaks = 3
     assert bucket.read("one") == CONTENT
@@ -106,9 +106,13 @@ def test_a_download_that_breaks_off_is_repeated(server: Server) -> None:
 
 
 def test_a_dead_link_is_noticed(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(s3, "STALL_S", 0.05)
-    server.is_dead, bucket = True, Bucket.at("s3://a/b")
-    for call in (bucket.sizes, lambda: bucket.create("one", b""), lambda: bucket.create("one", CONTENT)):
+    monkeypatch.setattr(s3, "STALL_TIMEOUT_S", 0.05)
+    server.is_dead, bucket = True, BackupBucket.from_url("s3://a/b")
+    for call in (
+        bucket.list_object_sizes,
+        lambda: bucket.create("one", b""),
+        lambda: bucket.create("one", CONTENT),
+    ):
         with pytest.raises(BackupError, match=r"doesn't respond\. Check the network"):
             call()
 
@@ -121,9 +125,9 @@ def test_a_private_ca_is_explained_and_can_be_trusted(
     server.tls = context
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{server.server_port}")
     with pytest.raises(BackupError, match=r"isn't trusted\. Set AWS_CA_BUNDLE"):
-        Bucket.at("s3://a/b").sizes()
+        BackupBucket.from_url("s3://a/b").list_object_sizes()
     monkeypatch.setenv("AWS_CA_BUNDLE", str(files.ca))
-    Bucket.at("s3://a/b").create("one", CONTENT)
+    BackupBucket.from_url("s3://a/b").create("one", CONTENT)
 
 
 def test_a_wrong_endpoint_is_explained(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,4 +140,4 @@ def test_a_wrong_endpoint_is_explained(server: Server, monkeypatch: pytest.Monke
     for endpoint, message in endpoints.items():
         monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
         with pytest.raises(BackupError, match=message):
-            Bucket.at("s3://a/b").sizes()
+            BackupBucket.from_url("s3://a/b").list_object_sizes()

@@ -86,11 +86,11 @@ def test_all_processes_of_a_command_end_when_the_watchdog_is_killed_too(node: Re
 SUSPENDS_ITSELF = """
 import os, signal, sys, time
 from raftkv.cli.coordination.child import child
-with child(tuple(sys.argv[1:]), {}, grace_s=10, lease=(0.5, float("inf"))) as running:
+with supervise_command(tuple(sys.argv[1:]), {}, grace_s=10, lease=(0.5, float("inf"))) as running:
     input()
-    running.may_run_until(time.monotonic() + 0.5)
+    running.set_deadline(time.monotonic() + 0.5)
     os.killpg(0, signal.SIGSTOP)
-    print(running.wait(60) is not None, running.was_lost)
+    print(running.wait(60) is not None, running.has_lost_lease)
 """
 
 
@@ -165,7 +165,7 @@ def test_the_first_process_of_a_container_reaps_orphans(node: RestNode) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
 def test_a_zombie_is_not_waited_for() -> None:
-    with child.child(("sleep", "3600"), {}, grace_s=3600) as running:
+    with child.supervise_command(("sleep", "3600"), {}, grace_s=3600) as running:
         group = running._group._process.pid
         with subprocess.Popen(["true"], process_group=group):
             running.stop()
@@ -176,18 +176,18 @@ def test_a_renewal_counts_that_comes_while_the_command_starts(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     slow_start = ("sh", "-c", f'until [ -e {tmp_path}/renewed ]; do sleep 0.02; done; exec "$@"', "sh")
-    monkeypatch.setattr(child, "_WATCHDOG", (*slow_start, *child._WATCHDOG))
-    with child.child(("sleep", "0.5"), {}, grace_s=10, lease=(3600, time.monotonic())) as running:
-        running.may_run_until(time.monotonic() + 3600)
+    monkeypatch.setattr(child, "_WATCHDOG_COMMAND", (*slow_start, *child._WATCHDOG_COMMAND))
+    with child.supervise_command(("sleep", "0.5"), {}, grace_s=10, lease=(3600, time.monotonic())) as running:
+        running.set_deadline(time.monotonic() + 3600)
         (tmp_path / "renewed").touch()
         assert running.wait(DEADLINE_S) == 0
 
 
 def test_a_command_that_is_killed_without_a_warning_counts_as_stopped() -> None:
     """As by a watchdog that got no CPU time for long. The lease may have been renewed by now."""
-    with child.child(("sleep", "3600"), {}, grace_s=10, lease=(10, time.monotonic())) as running:
+    with child.supervise_command(("sleep", "3600"), {}, grace_s=10, lease=(10, time.monotonic())) as running:
         assert running.wait(DEADLINE_S) == 128 + signal.SIGKILL
-        assert running.was_lost
+        assert running.has_lost_lease
 
 
 def test_a_watchdog_that_was_killed_is_replaced(node: RestNode) -> None:

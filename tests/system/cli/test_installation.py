@@ -25,7 +25,7 @@ sys.modules.update(dict.fromkeys({SERVER_PACKAGES!r}))
 from click.testing import CliRunner
 from raftkv.cli import main
 import raftkv, raftkv.cli.backup.backup, raftkv.backup.download
-import raftkv.backup.files, raftkv.storage.inspect
+import raftkv.backup.data_directory, raftkv.storage.inspect
 results = [CliRunner().invoke(main, line.split()) for line in sys.argv[1:]]
 try:
     raftkv.Node

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.cli.node.local import REPEAT_S, _stop_signals
+from raftkv.cli.node.local import SIGNAL_DEBOUNCE_S, _handle_stop_signals
 from raftkv.launcher import reserve_ports
 from tests.support.cli.local import ROOT, running
 from tests.support.cli.run_commands import run_at
@@ -155,7 +155,7 @@ def test_a_second_signal_kills_what_does_not_stop(tmp_path: Path) -> None:
         block_until((tmp_path / "told").exists, "the node's SIGTERM")
         # A signal that follows the first closely counts as the same.
         with pytest.raises(subprocess.TimeoutExpired):
-            local.process.wait(REPEAT_S)
+            local.process.wait(SIGNAL_DEBOUNCE_S)
         local.process.send_signal(signal.SIGINT)
         code, stderr = local.finish()
         assert (code, stderr.splitlines()[0]) == (0, "killed, because they did not stop in time: n1")
@@ -163,14 +163,14 @@ def test_a_second_signal_kills_what_does_not_stop(tmp_path: Path) -> None:
 
 def test_a_signal_that_comes_twice_at_once_kills_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """``timeout 30 raftkv local`` sends it to the process, and to the process group."""
-    monkeypatch.setattr("raftkv.cli.node.local.REPEAT_S", DEADLINE_S)
-    with _stop_signals() as (stopping, hurry):
+    monkeypatch.setattr("raftkv.cli.node.local.SIGNAL_DEBOUNCE_S", DEADLINE_S)
+    with _handle_stop_signals() as (stopping, hurry):
         assert not stopping.is_set()
         os.kill(os.getpid(), signal.SIGTERM)
         assert stopping.is_set()
         os.kill(os.getpid(), signal.SIGTERM)
         assert not hurry.is_set()
-        monkeypatch.setattr("raftkv.cli.node.local.REPEAT_S", 0.0)
+        monkeypatch.setattr("raftkv.cli.node.local.SIGNAL_DEBOUNCE_S", 0.0)
         os.kill(os.getpid(), signal.SIGTERM)
         assert hurry.is_set()
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from raftkv.cli.progress import bar
+from raftkv.cli.progress import show_progress_bar
 
 
 @pytest.mark.parametrize(("total", "shown"), [(3_000, "3,000 of 3,000 keys"), (None, "3,000 keys")])
@@ -13,7 +13,7 @@ def test_people_see_how_far_it_is(total: int | None, shown: str, monkeypatch: py
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(sys, "stderr", io.StringIO())
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    with bar("keys", total, "table") as advance:
+    with show_progress_bar("keys", total, "table") as advance:
         advance(1_000)
         advance(2_000)
     assert shown in sys.stderr.getvalue()  # type: ignore[attr-defined]

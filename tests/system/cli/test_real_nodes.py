@@ -144,7 +144,7 @@ def test_a_learner_is_added_moved_and_removed(
     assert curl(f"-X POST {url}/v1/cluster/members/n2/promote?timeout=100ms")[0] != "200"
     assert client.members()["n2"].role == "learner"
     assert len(client.remove_member("n2").members) == len(client.members().members) == 1
-    monkeypatch.setattr("raftkv.cli.admin.members.CONTACT_S", 0.0)
+    monkeypatch.setattr("raftkv.cli.admin.members.CONNECT_TIMEOUT_S", 0.0)
     assert "has no vote" in output(url, "member add n3 127.0.0.1:1 --learner")
     output(url, "member move n3 127.0.0.1:2")
     output(url, "member remove n3")

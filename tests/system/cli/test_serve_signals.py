@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.cli.signals import signals_end_it
+from raftkv.cli.signals import exit_on_stop_signals
 
 ARGUMENTS = ["serve", "--id", "n1", "--data-dir", "nowhere", "--cluster", "n1=127.0.0.1:9001"]
 
@@ -44,7 +44,7 @@ def test_a_signal_that_arrives_in_a_finalizer_counts() -> None:
         def __del__(self) -> None:
             signal.raise_signal(signal.SIGTERM)
 
-    with signals_end_it() as end_if_told:
+    with exit_on_stop_signals() as end_if_told:
         Last()
         with pytest.raises(SystemExit) as caught:
             end_if_told()

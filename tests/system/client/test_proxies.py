@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, Client, Unreachable
-from raftkv.cli.admin.certificates import TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.client.http.proxies import find_proxy
 from raftkv.client.http.transport import RequestNotSent
 from raftkv.client.requests import Request
@@ -137,8 +137,8 @@ async def test_tls_goes_through_a_tunnel_to_the_right_node(
                 for _ in range(2):
                     await asyncio.to_thread(client._runner.run, client._executor.get_json("/v1/kv/k"))
 
-    ca, tls = TrialCa(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(*ca.issue_node(["node.test"])[1:])
+    ca, tls = CertificateAuthority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*ca.issue_node_cert(["node.test"])[1:])
     async with tunnel(tls) as (url, heads):
         monkeypatch.setenv("HTTPS_PROXY", url)
         await probe("https://node.test:8001/kv")

@@ -87,7 +87,7 @@ def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyP
 
 
 def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Path) -> None:
-    other, alice = ca("another").issue_user("mallory"), user_files()
+    other, alice = ca("another").issue_user_cert("mallory"), user_files()
     cases = [
         (url(node), {"ca": other.ca}, "the node's certificate is rejected: self-signed certificate"),
         (url(node), {"ca": ""}, "the node's certificate is rejected: self-signed certificate"),
@@ -139,7 +139,7 @@ def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> N
 
 
 async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestNode) -> None:
-    other = ca("another").issue_user("mallory")
+    other = ca("another").issue_user_cert("mallory")
     async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
         with pytest.raises(BadEndpoint, match="rejects this client's certificate"):
             await client._executor.sender.send_once(Request("GET", "/livez"), url(node), DEADLINE_S)

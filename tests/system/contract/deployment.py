@@ -25,7 +25,7 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
-from raftkv.cli.admin.certificates import TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.cli.node.serve import serve
 from raftkv.launcher import HOST, NodeProcess, kill_all, reserve_ports
 from tests.support.cluster.forked import ForkedNode, forked_command
@@ -274,7 +274,7 @@ class Deployment:
 
     def create_secrets(self) -> None:
         if self.configuration.has_tls:
-            self.anonymous = User(ca=TrialCa(self.directory / "tls").issue_node([HOST]).ca)
+            self.anonymous = User(ca=CertificateAuthority(self.directory / "tls").issue_node_cert([HOST]).ca)
         if self.configuration.is_secured:
             token = secrets.token_hex(32)
             self._secret("root.token", token)
@@ -284,7 +284,7 @@ class Deployment:
         """Credentials with the right form, of a user that the store doesn't have to know."""
         if not self.configuration.has_tls:
             return User(name, token=secrets.token_hex(32))
-        ca, cert, key = TrialCa(self.directory / "tls").issue_user(name)
+        ca, cert, key = CertificateAuthority(self.directory / "tls").issue_user_cert(name)
         return User(name, ca=ca, cert=cert, key=key)
 
     async def add_user(self, name: str, *permissions: dict[str, Any], **fields: Any) -> User:

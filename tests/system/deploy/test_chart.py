@@ -95,7 +95,7 @@ def test_only_members_are_selected_as_members() -> None:
 
 def test_raftkv_understands_the_environment_of_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
     given: dict[str, Any] = {}
-    monkeypatch.setattr(serve, "_serve", lambda options, _: given.update(options))
+    monkeypatch.setattr(serve, "_run_node", lambda options, _: given.update(options))
     (container,) = pod(EVERYTHING)["spec"]["containers"]
     env = {
         each["name"]: each.get("value", "kv-1").replace("$(RAFTKV_ID)", "kv-1") for each in container["env"]

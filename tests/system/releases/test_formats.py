@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from raftkv import Client, Permission, PermissionDenied, backup
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
-from raftkv.cli.data.changes import is_message
+from raftkv.cli.data.changes import is_sync_message
 from raftkv.client.recipes.view_cache import ViewCache
 from raftkv.launcher import PROGRAM
 from raftkv.settings import LiveSettings
@@ -62,7 +62,7 @@ def check_store(client: Client, store: Path) -> None:
     if is_from(store, "0.2.0"):
         check_paused_queue(client)
         check_schedulers(client)
-        assert is_message(client.get("synced/"))
+        assert is_sync_message(client.get("synced/"))
     if is_from(store, "0.3.0"):
         check_failures_and_workers(client)
         check_enqueued_runs(client)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.admin.certificates import TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.client.http.proxies import Proxy
 from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.database.sharding.locator import ForwardedRequest
@@ -75,7 +75,7 @@ async def test_proxies_of_the_environment_are_ignored(
 
 
 async def test_a_node_needs_a_trusted_certificate(connections: GroupConnectionPool, tmp_path: Path) -> None:
-    issued = TrialCa(tmp_path).issue_node(["127.0.0.1"])
+    issued = CertificateAuthority(tmp_path).issue_node_cert(["127.0.0.1"])
     incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     incoming.load_cert_chain(issued.certificate, issued.key)
     outgoing = ssl.create_default_context(cafile=issued.ca)

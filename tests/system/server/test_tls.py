@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, Node, node_config
-from raftkv.cli.admin.certificates import TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.errors import FatalNodeError
 from raftkv.launcher import reserve_ports
 from tests.support.certificates import HOST, ca
@@ -28,8 +28,8 @@ async def test_a_cluster_whose_certificates_are_replaced_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.02)
-    authority = TrialCa(tmp_path / "tls")
-    files = authority.issue_node([HOST])
+    authority = CertificateAuthority(tmp_path / "tls")
+    files = authority.issue_node_cert([HOST])
     tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
     written, is_over = 0, asyncio.Event()
 
@@ -50,7 +50,7 @@ async def test_a_cluster_whose_certificates_are_replaced_under_load(
             writers = [asyncio.create_task(write(nodes[i % 3], i)) for i in range(CLIENTS)]
             with capture_logs() as lines:
                 for round_ in range(1, 4):
-                    new = authority.issue_node(["new", HOST])
+                    new = authority.issue_node_cert(["new", HOST])
                     shutil.copy(new.certificate, files.certificate)
                     shutil.copy(new.key, files.key)
                     before = written
@@ -80,7 +80,7 @@ def _count(lines: Sequence[Mapping[str, object]], event: str) -> int:
 
 
 async def test_a_node_does_not_start_with_files_that_others_would_reject(tmp_path: Path) -> None:
-    user = ca().issue_user("bob")
+    user = ca().issue_user_cert("bob")
     (config,) = configs(tmp_path, 1, tls_cert=user.certificate, tls_key=user.key, tls_ca=user.ca)
     with pytest.raises(FatalNodeError, match=r"tls\.crt can't be used") as error:
         await Node(config).start()

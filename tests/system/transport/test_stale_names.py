@@ -33,7 +33,7 @@ def nodes(*hosts: str) -> tuple[Node, Node]:
     """With ``hosts``, the nodes use TLS, and the certificate of the second has these."""
     first = second = None
     if hosts:
-        issued = ca().issue_node(list(hosts))
+        issued = ca().issue_node_cert(list(hosts))
         first, second = (
             certificates(),
             CertificateReloader(TlsFiles(issued.certificate, issued.key, issued.ca), ""),

@@ -17,7 +17,7 @@ import aiohttp
 import pytest
 import uvloop
 
-from raftkv.cli.admin.certificates import Issued
+from raftkv.cli.admin.certificates import CertificatePaths
 from raftkv.consensus.messages import Propose
 from raftkv.transport.hello import BULK_PATH, LINK_PATH
 from raftkv.transport.peers import PeerRoute
@@ -43,7 +43,7 @@ def log_lines() -> Iterator[Lines]:
         yield lines
 
 
-def unchecked(issued: Issued, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader:
+def unchecked(issued: CertificatePaths, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader:
     """Certificates that a node wouldn't load."""
     sound = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2099 GMT"}
     sound |= {"issuer": "", "subject": ""}
@@ -97,13 +97,13 @@ def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader | N
     if case == "no TLS":
         return None
     if case == "another CA":
-        return certificates(ca("another").issue_node([HOST]))
+        return certificates(ca("another").issue_node_cert([HOST]))
     if case == "another host":
         monkeypatch.setattr("raftkv.cli.admin.certificates.LOOPBACK", ())
-        return unchecked(ca().issue_node(["10.1.2.3"]), monkeypatch)
+        return unchecked(ca().issue_node_cert(["10.1.2.3"]), monkeypatch)
     if case == "not a node's":
         monkeypatch.setattr("raftkv.cli.admin.certificates.NODE_URI", "urn:another")
-    return unchecked(ca().issue_node(["wrong"], -0.01 if case == "expired" else 1), monkeypatch)
+    return unchecked(ca().issue_node_cert(["wrong"], -0.01 if case == "expired" else 1), monkeypatch)
 
 
 @pytest.mark.parametrize("case", CASES)

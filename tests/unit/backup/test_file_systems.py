@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from raftkv.backup import BackupError
-from raftkv.backup.continuous.bucket import Bucket
-from raftkv.backup.download import destination
-from raftkv.backup.receipts import leave_receipt
-from raftkv.backup.schedule import repeat
+from raftkv.backup.continuous.bucket import BackupBucket
+from raftkv.backup.download import open_destination
+from raftkv.backup.receipts import write_restore_receipt
+from raftkv.backup.schedule import run_backup_schedule
 from tests.support.backup.files import failing_with
 
 
@@ -33,7 +33,7 @@ def test_without_hard_links_other_writers_wait_for_the_rename(
 
     monkeypatch.setattr(os, "link", failing_with(number))
     monkeypatch.setattr(os, "rename", rename_while_locked)
-    bucket = Bucket.at(str(tmp_path))
+    bucket = BackupBucket.from_url(str(tmp_path))
     bucket.create("one", b"first")
     with pytest.raises(BackupError, match="exists already"):
         bucket.create("one", b"second")
@@ -48,7 +48,7 @@ def test_without_hard_links_other_writers_wait_for_the_rename(
 def test_without_hard_links_a_failed_lookup_replaces_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bucket = Bucket.at(str(tmp_path))
+    bucket = BackupBucket.from_url(str(tmp_path))
     bucket.create("one", b"first")
     with monkeypatch.context() as failing:
         failing.setattr(os, "link", failing_with(errno.EPERM))
@@ -63,10 +63,10 @@ def test_a_lack_of_locks_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(fcntl, "flock", failing_with(errno.ENOTSUP))
     unused: Any = pytest.fail
     with pytest.raises(BackupError, match="has no file locks"):
-        repeat(unused, tmp_path, 1, 1, end_if_told=unused, inform=unused, warn=unused)
+        run_backup_schedule(unused, tmp_path, 1, 1, exit_if_signaled=unused, inform=unused, warn=unused)
 
     # A continuous backup needs either hard links or locks.
-    bucket = Bucket.at(str(tmp_path))
+    bucket = BackupBucket.from_url(str(tmp_path))
     bucket.create("one", b"")
     monkeypatch.setattr(os, "link", failing_with(errno.EPERM))
     with pytest.raises(BackupError, match="has no file locks"):
@@ -84,12 +84,12 @@ def test_a_directory_need_not_support_a_sync_but_must_not_fail_in_it(
 
     def write() -> None:
         if kind == "single":
-            with destination(tmp_path / "one") as sink:
+            with open_destination(tmp_path / "one") as sink:
                 sink.write(b"content")
         elif kind == "continuous":
-            Bucket.at(str(tmp_path)).create("one", b"content")
+            BackupBucket.from_url(str(tmp_path)).create("one", b"content")
         else:
-            leave_receipt(str(tmp_path), "one")
+            write_restore_receipt(str(tmp_path), "one")
 
     monkeypatch.setattr(os, "fsync", fsync)
     if number == errno.EINVAL:

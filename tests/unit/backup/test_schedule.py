@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.backup import BackupError, schedule
-from raftkv.backup.schedule import due_in_s, next_path, repeat, rotate
+from raftkv.backup.schedule import next_backup_path, rotate_backups, run_backup_schedule, time_until_due_s
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
@@ -21,7 +21,7 @@ HOUR_S = 3600.0
 
 
 class Stopped(Exception):
-    """Ends ``repeat``, which otherwise never returns."""
+    """Ends ``run_backup_schedule``, which otherwise never returns."""
 
 
 class Clock:
@@ -40,7 +40,9 @@ def repeat_until_stopped(save: Callable[[Path], None], directory: Path, keep: in
     """Back up every hour. Returns the messages and the warnings."""
     said: list[str] = []
     with pytest.raises(Stopped):
-        repeat(save, directory, HOUR_S, keep, end_if_told=lambda: None, inform=said.append, warn=said.append)
+        run_backup_schedule(
+            save, directory, HOUR_S, keep, exit_if_signaled=lambda: None, inform=said.append, warn=said.append
+        )
     return said
 
 
@@ -53,23 +55,23 @@ def snapshot(cluster: str, index: int = 7) -> bytes:
 
 def add(directory: Path, data: bytes | dict[str, bytes]) -> Path:
     """The next backup in ``directory``: a snapshot, or those of several groups."""
-    path = next_path(directory, NOON)
+    path = next_backup_path(directory, NOON)
     path.write_bytes(data if isinstance(data, bytes) else tar_file(directory, **data).read_bytes())
     return path
 
 
 def test_names_sort_by_time_even_if_the_clock_is_set_back(tmp_path: Path) -> None:
-    first = next_path(tmp_path, NOON)
+    first = next_backup_path(tmp_path, NOON)
     assert first.name == "raftkv-20260301T120000Z.snap"
     first.touch()
-    assert next_path(tmp_path, NOON - timedelta(days=3)).name == "raftkv-20260301T120001Z.snap"
+    assert next_backup_path(tmp_path, NOON - timedelta(days=3)).name == "raftkv-20260301T120001Z.snap"
 
 
 def test_the_next_one_is_due_an_interval_after_the_newest(tmp_path: Path) -> None:
-    assert due_in_s(tmp_path, NOON, HOUR_S) == 0
-    next_path(tmp_path, NOON).touch()
+    assert time_until_due_s(tmp_path, NOON, HOUR_S) == 0
+    next_backup_path(tmp_path, NOON).touch()
     for passed_s, due_s in ((0, 3600), (600, 3000), (3600, 0), (10_000, 0), (-86_400, 3600)):
-        assert due_in_s(tmp_path, NOON + timedelta(seconds=passed_s), HOUR_S) == due_s
+        assert time_until_due_s(tmp_path, NOON + timedelta(seconds=passed_s), HOUR_S) == due_s
 
 
 def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
@@ -78,15 +80,15 @@ def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
         (tmp_path / name).write_bytes(snapshot("a"))
     paths = [add(tmp_path, snapshot("a")) for _ in range(5)]
     for keep, left in ((None, paths), (6, paths), (2, paths[-2:]), (1, paths[-1:])):
-        rotate(tmp_path, paths[-1], keep, pytest.fail)
+        rotate_backups(tmp_path, paths[-1], keep, pytest.fail)
         assert {path.name for path in tmp_path.iterdir()} == others | {path.name for path in left}
 
 
 def test_two_commands_do_not_delete_the_backups_of_each_other(tmp_path: Path) -> None:
     first, second = add(tmp_path, snapshot("a")), add(tmp_path, snapshot("a"))
-    rotate(tmp_path, first, 1, pytest.fail)
+    rotate_backups(tmp_path, first, 1, pytest.fail)
     assert sorted(tmp_path.glob("raftkv-*")) == [first, second]
-    rotate(tmp_path, second, 1, pytest.fail)
+    rotate_backups(tmp_path, second, 1, pytest.fail)
     assert sorted(tmp_path.glob("raftkv-*")) == [second]
 
 
@@ -120,7 +122,7 @@ def test_a_backup_is_deleted_only_for_one_that_continues_it(
     for _ in range(3):
         last = add(tmp_path, new)
         warnings: list[str] = []
-        rotate(tmp_path, last, 1, warnings.append)
+        rotate_backups(tmp_path, last, 1, warnings.append)
         said = "\n".join(warnings)
         assert sorted(tmp_path.glob("raftkv-*")) == [first] * bool(warning) + [last]
         assert (warning in said and first.name in said) if warning else not said
@@ -129,7 +131,7 @@ def test_a_backup_is_deleted_only_for_one_that_continues_it(
 def test_a_failure_is_reported_and_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(NOON + timedelta(hours=4.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
-    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
+    monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
     (tmp_path / "raftkv-20260101T000000Z.snap.tmp").touch()  # of a process that was killed
     tries: list[str] = []
 
@@ -155,8 +157,8 @@ def test_a_listing_that_lacks_the_backups_does_not_hasten_the_next(
 ) -> None:
     clock = Clock(NOON + timedelta(hours=1.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
-    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
-    monkeypatch.setattr(schedule, "backups_in", lambda _: [])
+    monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
+    monkeypatch.setattr(schedule, "list_backups", lambda _: [])
 
     def save(path: Path) -> None:
         assert not path.exists()
@@ -169,8 +171,8 @@ def test_a_listing_that_lacks_the_backups_does_not_hasten_the_next(
 def test_a_clock_that_was_ahead_delays_no_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(NOON + timedelta(hours=1.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
-    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
-    next_path(tmp_path, NOON + timedelta(days=365)).write_bytes(A)
+    monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
+    next_backup_path(tmp_path, NOON + timedelta(days=365)).write_bytes(A)
     tries: list[str] = []
 
     def save(path: Path) -> None:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from raftkv.backup import verify
-from raftkv.backup.parts import source_of
+from raftkv.backup.parts import find_part_for_shard
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.shards import LocalShard, ShardStage
 from raftkv.storage.segment import FileOwner
@@ -86,7 +86,7 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
         for name, service in store.services.items():
             machine, shards = service.machine, service.machine.shards
             assert shards is not None
-            held = shards.held[SHARD]
+            held = shards.local_shards[SHARD]
             if held.stage is ShardStage.SERVING and not (moments[name] and moments[name][-1].held == held):
                 machine.store.put(KEY.encode(), b"%d" % now, None)
                 written[now] = now
@@ -104,7 +104,7 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
         await store.settle()
     accepted, refused = set(), 0
     for parts in product(*moments.values()):
-        source = source_of([part.held for part in parts], parts[0].table_epoch)
+        source = find_part_for_shard([part.held for part in parts], parts[0].table_epoch)
         first = min(part.end for part in parts)  # the latest time at which the backup may have begun
         if source is None:
             assert max(part.begin for part in parts) > first, "parts of one moment are always complete"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.backup.errors import BackupError, DestinationUnavailable
-from raftkv.backup.store_errors import explained, explanation
+from raftkv.backup.store_errors import explain_error, translate_store_errors
 
 WRONG_REGION = "<Message>The region 'us-east-1' is wrong; expecting 'eu-west-1'</Message>"
 
@@ -22,8 +22,8 @@ WRONG_REGION = "<Message>The region 'us-east-1' is wrong; expecting 'eu-west-1'<
 )
 def test_a_response_becomes_a_sentence(code: str, rest: str, wanted: str) -> None:
     text = f"GET https://s3.example/a - status code: 400:\n<Error><Code>{code}</Code>{rest}</Error>"
-    assert wanted in explanation(text)
-    assert "<" not in explanation(text)
+    assert wanted in explain_error(text)
+    assert "<" not in explain_error(text)
 
 
 @pytest.mark.parametrize(
@@ -36,6 +36,6 @@ def test_a_response_becomes_a_sentence(code: str, rest: str, wanted: str) -> Non
     ],
 )
 def test_only_outages_are_transient(text: str, is_transient: bool) -> None:
-    with pytest.raises(BackupError) as raised, explained("s3://a/b"):
+    with pytest.raises(BackupError) as raised, translate_store_errors("s3://a/b"):
         raise OSError(text)
     assert isinstance(raised.value, DestinationUnavailable) == is_transient

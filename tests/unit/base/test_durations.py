@@ -66,7 +66,9 @@ def test_sizes_have_units(text: str, found_bytes: int | None, monkeypatch: pytes
 
 def test_backups_are_retained_for_days(monkeypatch: pytest.MonkeyPatch) -> None:
     given: list[Any] = []
-    monkeypatch.setattr("raftkv.cli.backup.backup._follow", lambda *_, **options: given.append(options))
+    monkeypatch.setattr(
+        "raftkv.cli.backup.backup._run_continuous_backup", lambda *_, **options: given.append(options)
+    )
     CliRunner().invoke(main, ["backup", "--follow", "there", "--every", "90m", "--retain", "30d"])
     assert [(each["every_s"], each["retain_s"]) for each in given] == [(5400, 30 * 86_400)]
 

@@ -11,7 +11,7 @@ from click.core import ParameterSource
 from click.testing import CliRunner
 
 from raftkv.cli import ambient_options, main
-from raftkv.cli.settings import option_word
+from raftkv.cli.config_file import get_config_key
 from raftkv.server import process
 from tests.support.cli.contexts import ALL
 from tests.support.cli.faults import DEAD_URL
@@ -19,7 +19,7 @@ from tests.support.cli.run_commands import run_at
 
 COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL}
 OPTIONS = {
-    (name, option_word(option)): option
+    (name, get_config_key(option)): option
     for name, context in COMMANDS.items()
     for option in context.command.params
     if isinstance(option, click.Option)
@@ -86,9 +86,11 @@ def test_safeguards_have_variables_and_retired_options_have_none() -> None:
 
 
 def test_listed_options_exist() -> None:
-    listed = {(command, name) for command, names in ambient_options._BY_COMMAND.items() for name in names}
+    listed = {
+        (command, name) for command, names in ambient_options._OPTIONS_BY_COMMAND.items() for name in names
+    }
     assert listed <= OPTIONS.keys()
-    assert {name for _, name in OPTIONS} >= ambient_options._IN_ALL_COMMANDS
+    assert {name for _, name in OPTIONS} >= ambient_options._GLOBAL_OPTIONS
 
 
 def test_only_retired_variable_causes_warning() -> None:
@@ -113,7 +115,7 @@ def test_node_starts_with_retired_top_level_keys(tmp_path: Path) -> None:
 
 def test_single_backup_ignores_metrics_address_of_node(tmp_path: Path) -> None:
     arguments = ["backup", str(tmp_path / "backup")]
-    with patch("raftkv.cli.backup.backup._save") as save:
+    with patch("raftkv.cli.backup.backup._save_backup") as save:
         result = CliRunner().invoke(main, arguments, env={"RAFTKV_METRICS_LISTEN": "0.0.0.0:9180"})
     assert (result.exit_code, save.call_count) == (0, 1)
 

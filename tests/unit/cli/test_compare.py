@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from rich.console import Console
 
 from raftkv.cli import main
-from raftkv.cli.lab.side_by_side import page
+from raftkv.cli.lab.side_by_side import render_comparison
 from raftkv.consensus.types import Timing
 from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
 from raftkv.sim.explain.recording import Recording
@@ -85,7 +85,7 @@ def test_where_there_is_a_leader_all_logs_end_equal_and_committed(scenario: str)
 def test_it_fits_the_terminal_and_has_colours(width: int) -> None:
     console = Console(width=width, force_terminal=True, color_system="standard", highlight=False)
     with console.capture() as capture:
-        console.print(page(SCENARIOS["stale-hub"], recordings("stale-hub"), width))
+        console.print(render_comparison(SCENARIOS["stale-hub"], recordings("stale-hub"), width))
     assert "\x1b[31m" in capture.get() or "\x1b[1;31m" in capture.get()
     plain = re.sub(r"\x1b\[[\d;]*m", "", capture.get())
     assert max(map(len, plain.splitlines())) <= width

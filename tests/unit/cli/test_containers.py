@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv import cli
-from raftkv.cli.group import CommandGroup
+from raftkv.cli.group import LazyCommandGroup
 from raftkv.server import process
 
 
@@ -18,7 +18,7 @@ def test_the_variable_of_a_kubernetes_service_is_no_option(value: str, port: str
     command = click.Command("show", params=[click.Option(["--port"], default=8001)])
     command.callback = lambda port: click.echo(f"{port}")
     with patch.object(cli, "show", command, create=True):
-        group = CommandGroup(sections={"Commands": {"local": "raftkv.cli:show"}})
+        group = LazyCommandGroup(sections={"Commands": {"local": "raftkv.cli:show"}})
         assert CliRunner().invoke(group, ["local"], env={"RAFTKV_PORT": value}).output == f"{port}\n"
 
 

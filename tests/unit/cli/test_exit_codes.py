@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.cli.output import Failure, reported
+from raftkv.cli.output import CliError, translate_client_errors
 from raftkv.client.errors import Unreachable, make_non_node_error
 from raftkv.errors import Outcome, RaftkvError, TimedOut
 from tests.support.cli.faults import DEAD_URL
@@ -31,6 +31,6 @@ def test_unreachable_cluster_exits_with_4(line: str) -> None:
     ],
 )
 def test_exit_code_of_unanswered_request(error: RaftkvError, writes: bool, exit_code: int) -> None:
-    with pytest.raises(Failure) as raised, reported([DEAD_URL], writes=writes):
+    with pytest.raises(CliError) as raised, translate_client_errors([DEAD_URL], writes=writes):
         raise error
     assert raised.value.exit_code == exit_code

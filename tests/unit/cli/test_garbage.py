@@ -6,7 +6,7 @@ import gc
 import signal
 
 from raftkv.base.gc_threshold import raise_gc_threshold
-from raftkv.cli.signals import end_on_sigterm, until_stopped
+from raftkv.cli.signals import exit_on_sigterm, run_until_interrupted
 
 
 def test_a_command_that_follows_changes_ends_the_rare_collections() -> None:
@@ -14,7 +14,7 @@ def test_a_command_that_follows_changes_ends_the_rare_collections() -> None:
     try:
         raise_gc_threshold()
         rare = gc.get_threshold()
-        with until_stopped():
+        with run_until_interrupted():
             assert gc.get_threshold() != rare
     finally:
         gc.set_threshold(*former)
@@ -25,7 +25,7 @@ def test_a_command_that_holds_something_ends_the_rare_collections() -> None:
     try:
         raise_gc_threshold()
         rare = gc.get_threshold()
-        end_on_sigterm()
+        exit_on_sigterm()
         assert gc.get_threshold() != rare
     finally:
         gc.set_threshold(*former)

@@ -15,7 +15,7 @@ import pytest
 from click.testing import Result
 
 from raftkv import Client, Job, Queue, RunRecord
-from raftkv.cli.coordination.child import child
+from raftkv.cli.coordination.child import supervise_command
 from raftkv.client.runtime.release_timeout import RELEASE_TIMEOUT_S
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, Unauthenticated
 from tests.support.api.node import RestNode
@@ -165,9 +165,9 @@ def stop_before_the_start(children: FakeChildren, patch: pytest.MonkeyPatch) -> 
     def late_child(*arguments: Any, **options: Any) -> object:
         with suppress(SystemExit):
             children.signal_raftkv()
-        return child(*arguments, **options)
+        return supervise_command(*arguments, **options)
 
-    patch.setattr("raftkv.cli.coordination.child.child", late_child)
+    patch.setattr("raftkv.cli.coordination.child.supervise_command", late_child)
     children.program, children.ignores_sigterm = lambda: advance(20_000), True
 
 
@@ -205,7 +205,7 @@ def test_a_worker_that_cannot_create_processes_pauses_longer_and_uses_no_attempt
         raise OSError("too many processes")
 
     work_on_jobs(monkeypatch, 4)
-    monkeypatch.setattr("raftkv.cli.coordination.child.started", start)
+    monkeypatch.setattr("raftkv.cli.coordination.child.spawn_process_group", start)
     run(node, "queue", "put", "mail", "hello")
     result = run(node, "queue", "work", "mail", "--max-attempts", "1", "--ttl", "1h", "--", "true")
     assert result.stderr.count("can't start true: too many processes") == 4

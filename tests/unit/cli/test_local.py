@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 from raftkv.cli.node.local import plan_nodes
-from raftkv.cli.node.local_groups import directories_of
-from raftkv.cli.output import Failure
+from raftkv.cli.node.local_groups import resolve_group_directories
+from raftkv.cli.output import CliError
 
 
 def test_a_directory_of_another_cluster_size_is_refused(tmp_path: Path) -> None:
@@ -24,14 +24,16 @@ def test_other_groups_than_those_of_the_data_are_refused(tmp_path: Path) -> None
     data = tmp_path / "one" / "n1", tmp_path / "two" / "g1" / "n1", tmp_path / "two" / "g2" / "n1"
     for directory in data:
         directory.mkdir(parents=True)
-    with pytest.raises(Failure, match="has the data of a single group"):
-        directories_of(tmp_path / "one", 2, 1)
-    with pytest.raises(Failure, match="has the data of 2 groups: use --groups 2"):
-        directories_of(tmp_path / "two", 1, 1)
-    with pytest.raises(Failure, match="two/g1 has the data of 1 nodes"):
-        directories_of(tmp_path / "two", 2, 3)
-    assert directories_of(tmp_path / "one", 1, 1) == {"": tmp_path / "one"}
-    assert list(directories_of(tmp_path / "two", 3, 1)) == ["g1", "g2", "g3"], "so that the store can grow"
+    with pytest.raises(CliError, match="has the data of a single group"):
+        resolve_group_directories(tmp_path / "one", 2, 1)
+    with pytest.raises(CliError, match="has the data of 2 groups: use --groups 2"):
+        resolve_group_directories(tmp_path / "two", 1, 1)
+    with pytest.raises(CliError, match="two/g1 has the data of 1 nodes"):
+        resolve_group_directories(tmp_path / "two", 2, 3)
+    assert resolve_group_directories(tmp_path / "one", 1, 1) == {"": tmp_path / "one"}
+    assert list(resolve_group_directories(tmp_path / "two", 3, 1)) == ["g1", "g2", "g3"], (
+        "so that the store can grow"
+    )
 
 
 def test_the_nodes_stand_for_election_as_they_are_told(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv import AsyncClient, Client, Run
-from raftkv.cli.coordination.supervision import CommandPrevented, Supervision, run_while_valid
+from raftkv.cli.coordination.supervision import CommandAborted, SupervisionLimits, run_under_lease
 from raftkv.errors import NoQuorum
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import DEAD_URL
@@ -143,11 +143,11 @@ def test_a_command_is_not_started_while_a_renewal_is_overdue(
     lease = SimpleNamespace(valid_until=loop.time() + 10, lost=False)
     loop.call_later(5, setattr, lease, "valid_until", loop.time() + 60)
     children.program = lambda: advance(1_000)
-    assert run_while_valid(cast(Run, lease), ("work",), {}, Supervision(10), ttl_s=60).code == 0
+    assert run_under_lease(cast(Run, lease), ("work",), {}, SupervisionLimits(10), ttl_s=60).exit_code == 0
     lease.valid_until = loop.time() + 10
     loop.call_later(5, setattr, lease, "lost", True)
-    with pytest.raises(CommandPrevented, match="the command was not started"):
-        run_while_valid(cast(Run, lease), ("work",), {}, Supervision(10), ttl_s=60)
+    with pytest.raises(CommandAborted, match="the command was not started"):
+        run_under_lease(cast(Run, lease), ("work",), {}, SupervisionLimits(10), ttl_s=60)
     assert len(children) == 1
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raftkv.cli.admin.observation import ClusterObserver, NodeView, lag, leader_of
-from raftkv.cli.admin.status_table import live_view, plain_table, summary
+from raftkv.cli.admin.cluster_observer import ClusterObserver, ObservedNode, compute_apply_lag, find_leader
+from raftkv.cli.admin.status_table import format_plain_table, render_live_view, render_summary
 from tests.support.cli.reports import NODES, report
 
 
@@ -21,10 +21,10 @@ class Scene:
         self.observer = ClusterObserver(NODES, self.now_s)
 
     def see(self, node: str, role: str, term: int, leader: str | None = None, **more: Any) -> None:
-        self.observer.answered(node, report(node, role, term, leader, **more), self.now_s)
+        self.observer.record_response(node, report(node, role, term, leader, **more), self.now_s)
 
     def lose(self, node: str) -> None:
-        self.observer.lost(node, "connection refused", self.now_s)
+        self.observer.record_unreachable(node, "connection refused", self.now_s)
 
     @property
     def events(self) -> list[str]:
@@ -77,16 +77,16 @@ def test_a_failover_from_loss_to_return(steady: Scene) -> None:
 def test_a_deposed_leader_that_has_not_noticed_is_not_the_leader(steady: Scene) -> None:
     steady.see("n2", "leader", 4, "n2")
     steady.see("n1", "leader", 3, "n1")
-    leader = leader_of(steady.observer.views)
+    leader = find_leader(steady.observer.views)
     assert leader is not None
     assert leader.node == "n2"
-    assert "old leader" in plain_table(steady.observer.views, steady.now_s)
+    assert "old leader" in format_plain_table(steady.observer.views, steady.now_s)
     assert steady.events[1:] == ["n2 is the leader, term 4 (n1 was last seen as leader 0.0 s ago)"]
 
 
 def test_a_leader_whose_term_is_over_does_not_lead(steady: Scene) -> None:
     steady.see("n2", "candidate", 4)
-    assert leader_of(steady.observer.views) is None
+    assert find_leader(steady.observer.views) is None
     assert steady.events[1:] == ["n2 started an election, term 4", "no leader responds"]
 
 
@@ -127,7 +127,7 @@ def test_events_are_bounded(steady: Scene) -> None:
 def test_lag(steady: Scene, applied: int, expected: int) -> None:
     steady.see("n2", "follower", 3, "n1", last_applied=applied)
     views = steady.observer.views
-    assert lag(views[1], leader_of(views)) == expected
+    assert compute_apply_lag(views[1], find_leader(views)) == expected
 
 
 def test_the_plain_table(steady: Scene) -> None:
@@ -136,7 +136,7 @@ def test_the_plain_table(steady: Scene) -> None:
     steady.see("n1", "leader", 3, "n1", links=links, consensus="paxos", archive={"reach_ms": 650_000_000})
     steady.see("n2", "follower", 3, "n1", consensus="raft", version="0.1.0")
     steady.now_s += 7
-    assert plain_table(steady.observer.views, steady.now_s).splitlines() == [
+    assert format_plain_table(steady.observer.views, steady.now_s).splitlines() == [
         "NODE  ROLE         TERM  LEADER  COMMIT  APPLIED  LAST  LAG  REVISION  CONSENSUS  UNDO  "
         "VERSION  LINKS",
         "n1    leader       3     n1      10      10       10    0    9         paxos      7d    "
@@ -154,7 +154,7 @@ def test_the_live_view_fits_80_columns_and_shows_the_newest_events(steady: Scene
         steady.see("n2", "follower", 3, "n1")
     steady.lose("n3")
     console = Console(width=80, record=True, file=io.StringIO())
-    console.print(live_view(steady.observer.views, steady.observer.events, steady.now_s, 80, 10))
+    console.print(render_live_view(steady.observer.views, steady.observer.events, steady.now_s, 80, 10))
     lines = console.export_text().splitlines()
     assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "LAG", "UNDO", "VERSION", "LINKS"]
     assert lines[1].split()[-4:] == ["n2", "up,", "n3", "up"]
@@ -173,8 +173,8 @@ def test_the_live_view_fits_80_columns_and_shows_the_newest_events(steady: Scene
 )
 def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expected: str) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3")}
-    view = NodeView("http://a", "n1", report("n1", "leader", 3, "n1", links=links), None, 0.0)
-    assert summary([view]).plain == expected
+    view = ObservedNode("http://a", "n1", report("n1", "leader", 3, "n1", links=links), None, 0.0)
+    assert render_summary([view]).plain == expected
 
 
 @pytest.mark.parametrize(
@@ -189,10 +189,10 @@ def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expec
 def test_only_voters_count_for_the_quorum(voters: str, outgoing: str, down: str, expected: str) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3", "n4", "n5")}
     status = report("n1", "leader", 3, "n1", links=links, voters=voters.split(), outgoing=outgoing.split())
-    assert summary([NodeView("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
+    assert render_summary([ObservedNode("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
 
 
 def test_strange_reports_are_shown_not_believed() -> None:
     observer = ClusterObserver(["e"], 0.0)
-    observer.answered("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
-    assert plain_table(observer.views, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]
+    observer.record_response("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
+    assert format_plain_table(observer.views, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from raftkv.cli.backup.reporting import bars
-from raftkv.cli.progress import bar
+from raftkv.cli.backup.reporting import show_progress_bars
+from raftkv.cli.progress import show_progress_bar
 
 
 class Terminal(io.StringIO):
@@ -25,7 +25,7 @@ def test_nothing_is_shown_in_a_pipe_for_scripts_and_for_little(monkeypatch: pyte
         (Terminal(), "table", 10),
     ):
         monkeypatch.setattr(sys, "stderr", stderr)
-        with bar("keys", total, output) as advance:
+        with show_progress_bar("keys", total, output) as advance:
             advance(total)
         assert stderr.getvalue() == ""
 
@@ -39,8 +39,8 @@ def test_each_step_of_a_backup_has_its_own_bar(monkeypatch: pytest.MonkeyPatch) 
         yield events.append
         events.append("end")
 
-    monkeypatch.setattr("raftkv.cli.backup.reporting.bar", record)
-    with bars("table") as progress:
+    monkeypatch.setattr("raftkv.cli.backup.reporting.show_progress_bar", record)
+    with show_progress_bars("table") as progress:
         for done, total in ((0, None), (5, None), (5, 5), (0, None), (2, None), (3, None)):
             progress("keys", done, total)
         progress("bytes", 0, 9)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.cli.data import kv as kv_commands
-from raftkv.cli.output import printable
+from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import build_key_path
 from raftkv.errors import NoQuorum, Outcome, TimedOut
 from tests.support.api.node import RestNode
@@ -119,9 +119,9 @@ def test_plain_lines_cannot_be_broken_by_what_is_in_them(node: RestNode) -> None
 
 
 def test_a_table_on_a_terminal(full: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kv_commands, "on_terminal", lambda: True)
-    monkeypatch.setattr("raftkv.cli.output.on_terminal", lambda: True)
-    monkeypatch.setattr(kv_commands, "TERMINAL_ITEMS", 3)
+    monkeypatch.setattr(kv_commands, "is_stdout_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.output.is_stdout_terminal", lambda: True)
+    monkeypatch.setattr(kv_commands, "MAX_TERMINAL_ITEMS", 3)
     result = run_at(full.url, "list")
     head, _, _, last = (line.split() for line in result.stdout.splitlines())
     assert (head, last) == (["KEY", "VALUE", "REVISION", "VERSION"], ["k002", "v2", "3", "1"])
@@ -137,7 +137,7 @@ def test_a_prefix_may_be_any_bytes(node: RestNode) -> None:
 @given(st.binary(max_size=40))
 @examples(300)
 def test_printable_is_one_line_and_can_be_told_back(raw: bytes) -> None:
-    line = printable(raw)
+    line = escape_bytes(raw)
     assert line.isprintable()
     back = line.encode().decode("unicode_escape").encode("latin-1") if line.isascii() else raw
     assert back == raw

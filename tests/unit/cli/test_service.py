@@ -42,7 +42,7 @@ def test_an_instance_is_listed_until_it_is_removed(node: RestNode) -> None:
 
 
 def test_a_table_on_a_terminal(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(output, "on_terminal", lambda: True)
+    monkeypatch.setattr(output, "is_stdout_terminal", lambda: True)
     assert run(node, "service", "list", "web").output == "no instances of web\n"
     assert run(node, "service", "register", "web", "[red]h:80", "--id", "i1").exit_code == 0
     head, row = run(node, "service", "list", "web").output.splitlines()

@@ -13,8 +13,8 @@ from pydantic_settings import BaseSettings
 
 from raftkv import Item
 from raftkv.base.setting_types import LITERAL_TYPE, StoredSetting
-from raftkv.cli.data.sources import as_yaml, read_source
-from raftkv.cli.output import Failure
+from raftkv.cli.data.sync_sources import read_source, to_yaml
+from raftkv.cli.output import CliError
 from raftkv.settings import RaftkvSettingsSource
 
 
@@ -129,7 +129,7 @@ def test_yaml_names_and_anchors(tmp_path: Path) -> None:
     ],
 )
 def test_an_unclear_file_is_refused(tmp_path: Path, name: str, text: str, reason: str) -> None:
-    with pytest.raises(Failure, match=reason):
+    with pytest.raises(CliError, match=reason):
         read(tmp_path, name, text)
 
 
@@ -142,7 +142,7 @@ def test_only_a_single_line_of_text_loses_its_newline(tmp_path: Path) -> None:
 
 def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Path) -> None:
     folder = create(tmp_path / ".source", {".git/config": b"x", "a/.b": b"x", "..data/c": b"1"})
-    with pytest.raises(Failure, match="has no keys"):
+    with pytest.raises(CliError, match="has no keys"):
         read_source(folder)
     (folder / "c").symlink_to("..data/c")
     (folder / ".out").symlink_to(tmp_path)
@@ -164,18 +164,18 @@ def test_an_unclear_folder_is_refused(tmp_path: Path, target: str, reason: str) 
     create(tmp_path, {"source/a": b"1", "source-2/secret": b"x"})
     os.mkfifo(tmp_path / "source/.pipe")
     (tmp_path / "source/link").symlink_to(target)
-    with pytest.raises(Failure, match=reason):
+    with pytest.raises(CliError, match=reason):
         read_source(tmp_path / "source")
 
 
 def test_an_unknown_version_of_yaml_is_an_ordinary_error(tmp_path: Path) -> None:
-    with pytest.raises(Failure, match="Nothing was changed"):
+    with pytest.raises(CliError, match="Nothing was changed"):
         read(tmp_path, "s.yaml", "%YAML 1.3\n---\na: 1")
 
 
 @pytest.mark.parametrize("password", ["*hunter2", "!hunter2", "!hunter2!x", "!hunter2's"])
 def test_an_unquoted_password_stays_out_of_the_error(tmp_path: Path, password: str) -> None:
-    with pytest.raises(Failure, match=r"line 1: .* in quotes") as raised:
+    with pytest.raises(CliError, match=r"line 1: .* in quotes") as raised:
         read(tmp_path, "s.yaml", f"password: {password}")
     assert "hunter2" not in raised.value.message.removeprefix(str(tmp_path))
 
@@ -194,17 +194,17 @@ def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
     values = {each.encode(): each.encode() for each in texts}
     values |= {b"empty": b"", b"bytes": bytes(range(256)), b"bytes/below": b"\xff", b"again": b"\xff"}
     assert (
-        read(tmp_path, "s.yaml", as_yaml({name: StoredSetting(each) for name, each in values.items()}))
+        read(tmp_path, "s.yaml", to_yaml({name: StoredSetting(each) for name, each in values.items()}))
         == values
     )
 
     # An edit in the dashboard keeps the type, whatever the new value is.
     edits = [*texts, "", " 1", "1\n", "[1, 2]", '{"a":1}', '"a"', "Infinity", "[NaN]"]
     edited = {b"%d" % number: StoredSetting(each.encode(), LITERAL_TYPE) for number, each in enumerate(edits)}
-    assert read_source(create(tmp_path, {"s.yaml": as_yaml(edited).encode()}) / "s.yaml") == edited
+    assert read_source(create(tmp_path, {"s.yaml": to_yaml(edited).encode()}) / "s.yaml") == edited
 
 
 @pytest.mark.parametrize("name", [b".a", b"a/.b", b"a//b", b"/a", b"a/", b"\xff"])
 def test_a_name_that_could_not_be_read_is_not_written(name: bytes) -> None:
-    with pytest.raises(Failure, match="can't read the name"):
-        as_yaml({b"fine": StoredSetting(b"1"), name: StoredSetting(b"1")})
+    with pytest.raises(CliError, match="can't read the name"):
+        to_yaml({b"fine": StoredSetting(b"1"), name: StoredSetting(b"1")})

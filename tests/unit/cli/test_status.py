@@ -136,7 +136,7 @@ def test_a_rejected_request_is_explained(reporting: Reporting) -> None:
 def test_a_narrow_terminal_shows_the_whole_reason(
     reporting: Reporting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.cli.admin.status.on_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.admin.status.is_stdout_terminal", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     rejecting = reporting(BadRequest(NO_TLS))
     shown = run_at(f"{reporting(LEADER)},{rejecting}", "status").stdout

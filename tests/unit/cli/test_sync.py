@@ -310,7 +310,7 @@ def test_a_lost_response_is_an_unknown_outcome(
 
 def test_a_message_is_no_environment_variable(shell: Shell) -> None:
     sync(shell, {"host": "a"}, "--yes --message why", prefix="c/db/")
-    assert environment._values(items(shell, ""), "c/") == {"DB_HOST": b"a"}
+    assert environment._keys_to_variables(items(shell, ""), "c/") == {"DB_HOST": b"a"}
 
 
 @both
@@ -403,7 +403,7 @@ def test_a_type_is_compared_exported_and_undone(shell: Shell) -> None:
     sync(shell, {"a": "false"})
     assert "content type: none -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
     sync(shell, {"a": False, "b": None})
-    assert environment._values(items(shell, ""), P) == {"A": b"false", "B": b"null"}
+    assert environment._keys_to_variables(items(shell, ""), P) == {"A": b"false", "B": b"null"}
     undo = suggested(sync(shell, {"a": "false"}))
     assert items(shell)["a"].content_type is None
     shell.run(f"{undo} --yes")

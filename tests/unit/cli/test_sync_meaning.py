@@ -18,9 +18,9 @@ from ruamel.yaml import YAML
 
 from raftkv import Item
 from raftkv.base.setting_types import StoredSetting
-from raftkv.cli.data.sources import as_yaml, read_source
-from raftkv.cli.data.sync import _plan
-from raftkv.cli.output import Failure
+from raftkv.cli.data.sync import _plan_writes
+from raftkv.cli.data.sync_sources import read_source, to_yaml
+from raftkv.cli.output import CliError
 from raftkv.settings import RaftkvSettingsSource
 
 Keys = dict[bytes, Item]
@@ -52,7 +52,7 @@ def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") 
             yaml.dump(file, path)
         wanted = {b"c/" + name: each for name, each in read_source(path).items()}
     keys = dict(old)
-    for each in _plan(b"c/", wanted, old, prunes=prunes):
+    for each in _plan_writes(b"c/", wanted, old, prunes=prunes):
         if each.value is None:
             del keys[each.key]
         else:
@@ -61,7 +61,7 @@ def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") 
 
 
 def exported(keys: Keys) -> str:
-    return as_yaml({key[2:]: StoredSetting(each.value, each.content_type) for key, each in keys.items()})
+    return to_yaml({key[2:]: StoredSetting(each.value, each.content_type) for key, each in keys.items()})
 
 
 def load(model: Any, keys: Keys) -> Any:
@@ -115,7 +115,7 @@ def test_a_file_means_the_same_after_any_other(old: Any, new: Any, prunes: bool,
     try:
         expected = new if prunes else merged(old, new)
     except TypeError:
-        with pytest.raises(Failure, match="unreadable"):
+        with pytest.raises(CliError, match="unreadable"):
             synced(new, before)
         return
     keys = synced(new, before, prunes=prunes)
@@ -175,7 +175,7 @@ def test_unusual_spellings_keep_their_meaning(suffix: str, text: str) -> None:
 
 def test_an_octal_number_that_would_be_read_as_decimal_is_refused() -> None:
     header = "%YAML 1.1\n---\n"
-    with pytest.raises(Failure, match="'log/mode' is an octal number"):
+    with pytest.raises(CliError, match="'log/mode' is an octal number"):
         synced(header + "log: {mode: 0755}", {})
     keys = synced(header + "{a: 07, b: [0755], c: '0755', d: 0x10}", {})
     assert load(Anything, keys).model_dump() == {"a": 7, "b": [0o755], "c": "0755", "d": 16}

@@ -150,7 +150,7 @@ def test_a_prefix_is_deleted(node: RestNode) -> None:
 def test_keys_are_deleted_in_steps_if_necessary(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, steps: int, options: tuple[str, ...], revision: int
 ) -> None:
-    monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)
     node.service.machine.work_limit = OPERATION_COST + RANGE_COST + steps
     for number in range(5):
         run(node, "put", f"a/{number}", "v", *options)
@@ -169,8 +169,8 @@ def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.Monke
         shown.append(total)
         yield shown.append
 
-    monkeypatch.setattr("raftkv.cli.data.kv.bar", bar)
-    monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
+    monkeypatch.setattr("raftkv.cli.data.kv.show_progress_bar", bar)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)
     node.service.machine.work_limit = OPERATION_COST + RANGE_COST + 29
     node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")

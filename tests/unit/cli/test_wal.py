@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
-from raftkv.cli.node import log_commands
+from raftkv.cli.node import wal_formatting
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     Entry,
@@ -181,10 +181,10 @@ def test_every_command_is_shown() -> None:
         ): "etcd txn if 0 comparisons then [etcd put a lease=7]",
         msgpack.packb([99, b"a"]): "unknown 9263c40161",
     }
-    name, shown = log_commands.batch(encode_batch(BatchId("n1", 1, 2, 1), list(commands)))
+    name, shown = wal_formatting.describe_batch(encode_batch(BatchId("n1", 1, 2, 1), list(commands)))
     assert name == "n1.1.2"
     assert shown is not None
-    assert [log_commands.in_words([command]) for command in shown] == list(commands.values())
+    assert [wal_formatting.format_commands([command]) for command in shown] == list(commands.values())
     compares = shown[list(commands).index(txn)]["compares"]
     assert compares == [{"key": "a", "target": "version", "relation": "equal", "operand": 3}]
     tags = {command[1] for command in commands}

@@ -41,7 +41,7 @@ def signals_of(
         return number != signal.SIGKILL and not obeys
 
     patch.setattr(watchdog, "select", SimpleNamespace(select=wait_for_input))
-    patch.setattr(watchdog, "since_boot_s", lambda: now_s)
+    patch.setattr(watchdog, "time_since_boot_s", lambda: now_s)
     patch.setattr(
         watchdog, "os", SimpleNamespace(read=lambda *_: inputs.pop(min(inputs)), write=lambda *_: 0)
     )
@@ -50,9 +50,9 @@ def signals_of(
         send(group, number)
         return not first_obeys
 
-    patch.setattr(watchdog, "send", send)
-    patch.setattr(watchdog, "send_first", send_first)
-    watchdog.watch(20, 3)
+    patch.setattr(watchdog, "signal_group", send)
+    patch.setattr(watchdog, "signal_group_leader", send_first)
+    watchdog.watch_process_group(20, 3)
     return sent
 
 
@@ -89,5 +89,5 @@ def test_a_watchdog_that_was_paused_acts_at_once(monkeypatch: pytest.MonkeyPatch
 def test_deadlines_are_in_the_time_that_includes_suspends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
     monkeypatch.setattr(time, "clock_gettime", {time.CLOCK_BOOTTIME: 700.0}.get)
-    assert watchdog.since_boot_s() == 700
-    assert child._until_line(130.0) == b"until 730.0\n"
+    assert watchdog.time_since_boot_s() == 700
+    assert child._encode_deadline(130.0) == b"until 730.0\n"

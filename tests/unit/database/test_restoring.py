@@ -439,7 +439,7 @@ async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> N
     for name in GROUPS:
         shards = store.services[name].machine.shards
         assert shards is not None
-        assert shards.held[shard_of_key(b"g2")].stage not in (ShardStage.STAGING, ShardStage.FROZEN)
+        assert shards.local_shards[shard_of_key(b"g2")].stage not in (ShardStage.STAGING, ShardStage.FROZEN)
 
 
 @pytest.mark.parametrize("replace", [True, False])

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.base.certificate_names import get_common_name, is_node_certificate
-from raftkv.cli.admin.certificates import Issued, TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority, CertificatePaths
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load_tls_contexts
 from raftkv.transport.tls.reloading import CertificateReloader
 from tests.support.certificates import DAY_S, HOST, Minimal, ca, files_of, install
@@ -22,9 +22,9 @@ from tests.support.waiting import until
 
 def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
     """By what is wrong with them, and the error."""
-    own, other = TrialCa(directory / "own"), TrialCa(directory / "other")
-    node, foreign = own.issue_node(["kv1"]), other.issue_node(["kv1"])
-    user = own.issue_user("alice")
+    own, other = CertificateAuthority(directory / "own"), CertificateAuthority(directory / "other")
+    node, foreign = own.issue_node_cert(["kv1"]), other.issue_node_cert(["kv1"])
+    user = own.issue_user_cert("alice")
     text = directory / "text"
     text.write_text("not a certificate\n")
     sound = files_of(node)
@@ -41,7 +41,7 @@ def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
             files_of(user),
             "can't be used: unsuitable certificate purpose. A node's needs .* clientAuth|isn't a node's",
         ),
-        "expired": (files_of(own.issue_node(["old"], -0.01)), "can't be used: certificate has expired"),
+        "expired": (files_of(own.issue_node_cert(["old"], -0.01)), "can't be used: certificate has expired"),
         "another host": (sound, "Hostname mismatch, certificate is not valid for 'kv2'"),
     }
 
@@ -55,7 +55,7 @@ def test_what_is_wrong_is_found_at_the_start(tmp_path: Path) -> None:
 
 def test_host_names_are_always_verified() -> None:
     for host in ("", HOST):
-        assert load_tls_contexts(files_of(ca().issue_node(["some"])), host).outgoing.check_hostname
+        assert load_tls_contexts(files_of(ca().issue_node_cert(["some"])), host).outgoing.check_hostname
 
 
 def test_nodes_and_users_are_told_apart() -> None:
@@ -66,14 +66,14 @@ def test_nodes_and_users_are_told_apart() -> None:
     assert not is_node_certificate(None)
 
 
-def replace(files: TlsFiles, issued: Issued) -> None:
+def replace(files: TlsFiles, issued: CertificatePaths) -> None:
     shutil.copy(issued.certificate, files.certificate)
     shutil.copy(issued.key, files.key)
 
 
 async def test_changed_files_are_loaded(tmp_path: Path) -> None:
     """Broken ones aren't, and the log says why."""
-    files = files_of(TrialCa(tmp_path).issue_node([HOST], days=30))
+    files = files_of(CertificateAuthority(tmp_path).issue_node_cert([HOST], days=30))
     found = CertificateReloader(files, HOST)
     first = found.current
     with capture_logs() as lines:
@@ -83,10 +83,10 @@ async def test_changed_files_are_loaded(tmp_path: Path) -> None:
             await until(lambda: any(line["event"].startswith(event) for line in lines))
             lines.clear()
 
-        replace(files, ca("another").issue_node([HOST]))  # signed by another CA
+        replace(files, ca("another").issue_node_cert([HOST]))  # signed by another CA
         await logged("Can't load the new certificates")
         assert found.current is first
-        replace(files, TrialCa(tmp_path / "new").issue_node([HOST]))
+        replace(files, CertificateAuthority(tmp_path / "new").issue_node_cert([HOST]))
         shutil.copy(tmp_path / "new" / "ca.crt", files.ca)
         await logged("Loaded the new certificates")
         assert found.current.expires_s > first.expires_s
@@ -94,7 +94,7 @@ async def test_changed_files_are_loaded(tmp_path: Path) -> None:
 
 
 async def test_they_are_loaded_when_asked_for() -> None:
-    found = CertificateReloader(files_of(ca().issue_node([HOST])), HOST)
+    found = CertificateReloader(files_of(ca().issue_node_cert([HOST])), HOST)
     first = found.current
     following = asyncio.create_task(found.watch_files())
     found.request_reload()
@@ -115,7 +115,7 @@ async def test_they_are_loaded_when_asked_for() -> None:
 async def test_a_warning_comes_in_time(
     lifetime_days: float, left_days: float, event: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = CertificateReloader(files_of(ca().issue_node(["old"], lifetime_days)), HOST)
+    found = CertificateReloader(files_of(ca().issue_node_cert(["old"], lifetime_days)), HOST)
     now_s = found.current.expires_s - left_days * 86_400
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", SimpleNamespace(time=lambda: now_s))
     with capture_logs() as lines:

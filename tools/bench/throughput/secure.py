@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 
-from raftkv.cli.admin.certificates import TrialCa
+from raftkv.cli.admin.certificates import CertificateAuthority
 from tools.bench.common.harness import Cluster, StandaloneNode, finish, make_directory, say, started
 from tools.bench.common.wrk import SCRIPT, require_tools
 
@@ -36,7 +36,7 @@ async def loaded(
     nodes = StandaloneNode.plan_cluster(root, 3)
     if is_secure:
         (root / "token").write_text(token := secrets.token_hex())
-        files = TrialCa(root / "tls").issue_node(["localhost"])
+        files = CertificateAuthority(root / "tls").issue_node_cert(["localhost"])
         context.load_verify_locations(files.ca)
         for node in nodes:
             node.tls = files.certificate, files.key, files.ca

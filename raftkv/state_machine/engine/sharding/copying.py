@@ -137,7 +137,7 @@ def read_metadata_page(
     read. ``after`` is the ``then`` of the previous page. Raises ``ShardNotFrozenError`` if anything may still change.
     """
     assert state.shards is not None
-    held = {shard: state.shards.held[shard] for shard in shards}
+    held = {shard: state.shards.local_shards[shard] for shard in shards}
     if any((each.stage, each.epoch) != (ShardStage.FROZEN, shards[shard]) for shard, each in held.items()):
         raise ShardNotFrozenError("the source still serves it, or takes part in another move")
     frozen = {shard: (each.frozen_revision, each.frozen_ms) for shard, each in held.items()}
@@ -233,5 +233,5 @@ def _export_lease(state: MachineState, lease: int) -> MovedLease:
     assert state.shards is not None
     expires_ms = row.expires_ms
     if expires_ms > MAX_TIME_MS:
-        expires_ms += state.shards.held[state.leases.shard_of_lease(lease)].frozen_ms - PAUSED_MS
+        expires_ms += state.shards.local_shards[state.leases.shard_of_lease(lease)].frozen_ms - PAUSED_MS
     return lease, row.ttl_ms, max(0, expires_ms), row.origin

@@ -183,7 +183,7 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
             revision,
             stage is not ShardStage.REFUSED or old.has_rows or old.last_chunk > 0,
         )
-        for old, epoch, stage in zip(shards.held, epochs, map(ShardStage, stages), strict=True)
+        for old, epoch, stage in zip(shards.local_shards, epochs, map(ShardStage, stages), strict=True)
     ]
     for shard, held in enumerate(confirmed):
         shards.set_shard(shard, held)
@@ -194,7 +194,7 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
 
 
 def _leave_store(state: MachineState, shards: GroupShardState) -> str:
-    if shards.is_member and any(held.is_complete for held in shards.held):
+    if shards.is_member and any(held.is_complete for held in shards.local_shards):
         return "the group has shards"
     # Drop the history: purges no longer reach this group, and it may be added again later.
     if shards.is_member:

@@ -78,7 +78,7 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
         return _sweep_leftovers(state, shards, step)
     shard = step.shard
     epoch = step.epoch
-    held = shards.held[step.shard]
+    held = shards.local_shards[step.shard]
     if isinstance(step, steps.Activate) and step.pieces != held.last_chunk:
         return _reject_step(
             state, f"shard {shard} has piece {held.last_chunk} as its last, not {step.pieces}"
@@ -111,7 +111,7 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
 def _import_chunk(state: MachineState, shards: GroupShardState, piece: steps.Import) -> Result:
     shard = piece.shard
     number = piece.number
-    held = shards.held[piece.shard]
+    held = shards.local_shards[piece.shard]
     is_next = number == held.last_chunk + 1 if held.last_chunk else number % _CHUNKS_PER_COPY == 1
     if held.stage is not ShardStage.STAGING or held.epoch != piece.epoch or held.has_rows or not is_next:
         return _reject_step(state, f"shard {shard} doesn't expect piece {number} of move {piece.epoch}")
@@ -153,7 +153,7 @@ def _check_chunk(shards: GroupShardState, piece: steps.Import) -> None:
 
 def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.Sweep) -> Result:
     shard = step.shard
-    held = shards.held[step.shard]
+    held = shards.local_shards[step.shard]
     if held.stage in (ShardStage.SERVING, ShardStage.FROZEN) or held.epoch != step.epoch or not held.has_rows:
         return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_row(key) != shard for key in step.keys):

@@ -48,7 +48,7 @@ def test_no_error_becomes_a_part_of_the_value(
         raise TimedOut("the other node has died")
 
     async def send_and_break_off(*arguments: Any) -> Any:
-        return (await send(*arguments))._replace(pieces=break_off())
+        return (await send(*arguments))._replace(chunks=break_off())
 
     monkeypatch.setattr(others, "send", send_and_break_off)
     with client:

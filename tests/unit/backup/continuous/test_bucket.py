@@ -12,8 +12,8 @@ from obstore.store import MemoryStore
 
 from raftkv.backup import BackupError
 from raftkv.backup.continuous import bucket as bucket_module
-from raftkv.backup.continuous.bucket import Bucket, Unusable
-from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
+from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
+from raftkv.backup.continuous.catalog import BackupChain, BackupSnapshot, LogSegment, group_into_chains
 
 A, B = "a" * 16, "b" * 16
 
@@ -24,36 +24,38 @@ def test_a_server_that_replaces_objects_is_refused() -> None:
             return super().put(path, file)
 
     with pytest.raises(BackupError, match="ignores If-None-Match"):
-        Bucket("there", Careless()).claim(A)
+        BackupBucket("there", Careless()).claim_ownership(A)
 
 
 def test_names_are_flat_and_of_one_width_and_are_sorted_here() -> None:
-    chain = Chain(A, B, [Segment(9, 10, 1, 2), Segment(10, 1 << 62, 3, 1 << 46)], [Snapshot(9, 5, 12)])
+    chain = BackupChain(
+        A, B, [LogSegment(9, 10, 1, 2), LogSegment(10, 1 << 62, 3, 1 << 46)], [BackupSnapshot(9, 5, 12)]
+    )
     names = list(map(chain.segment_name, chain.segments))
     assert len(set(map(len, names))) == 1
-    names += chain.piece_names(chain.snapshots[0])
+    names += chain.chunk_names(chain.snapshots[0])
     assert not any("/" in name for name in names)
-    (listed,) = chains_of(dict.fromkeys([*reversed(names), "notes.txt", f"x/{names[0]}"], 0)).values()
+    (listed,) = group_into_chains(dict.fromkeys([*reversed(names), "notes.txt", f"x/{names[0]}"], 0)).values()
     assert (listed.segments, listed.snapshots) == (chain.segments, chain.snapshots)
 
 
 def test_each_change_of_an_object_is_noticed() -> None:
     store = MemoryStore()
-    bucket = Bucket("there", store)
+    bucket = BackupBucket("there", store)
     bucket.create("one", b"content")
     data = bytes(store.get("one").bytes())
     store.put("renamed", data)
-    with pytest.raises(Unusable, match="damaged"):
+    with pytest.raises(UnreadableObjectError, match="damaged"):
         bucket.read("renamed")
     for at in range(len(data)):
         for changed in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
             store.put("one", changed)
-            with pytest.raises(Unusable, match="damaged"):
+            with pytest.raises(UnreadableObjectError, match="damaged"):
                 bucket.read("one")
 
 
 def test_a_later_format_is_not_called_damage(monkeypatch: pytest.MonkeyPatch) -> None:
-    bucket = Bucket("there", MemoryStore())
+    bucket = BackupBucket("there", MemoryStore())
     with monkeypatch.context() as later:
         later.setattr(bucket_module, "_VERSION", b"\x02")
         bucket.create("one", b"")
@@ -65,7 +67,7 @@ def test_a_directory_is_private_and_synced(tmp_path: Path, monkeypatch: pytest.M
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
     directory = tmp_path / "backup"
-    Bucket.at(str(directory), create=True).create("one", b"")
+    BackupBucket.from_url(str(directory), create=True).create("one", b"")
     found = [each.stat() for each in (*directory.iterdir(), directory)]
     assert synced == [each.st_ino for each in found]
     assert [each.st_mode & 0o777 for each in found] == [0o600, 0o700]
@@ -74,12 +76,16 @@ def test_a_directory_is_private_and_synced(tmp_path: Path, monkeypatch: pytest.M
 @pytest.mark.parametrize("is_mount_point", [False, True])
 def test_nothing_is_written_while_the_disk_is_away(tmp_path: Path, is_mount_point: bool) -> None:
     directory, away = tmp_path / "backup", tmp_path / "away"
-    bucket = Bucket.at(str(directory), create=True)
-    bucket.claim(A)
+    bucket = BackupBucket.from_url(str(directory), create=True)
+    bucket.claim_ownership(A)
     directory.rename(away)
     if is_mount_point:
         directory.mkdir()
-    for use in (bucket.sizes, lambda: bucket.create("one", b""), lambda: bucket.claim(A)):
+    for use in (
+        bucket.list_object_sizes,
+        lambda: bucket.create("one", b""),
+        lambda: bucket.claim_ownership(A),
+    ):
         with pytest.raises(BackupError, match="Mount the disk again"):
             use()
     assert (directory.exists(), list(directory.glob("*"))) == (is_mount_point, [])
@@ -88,7 +94,7 @@ def test_nothing_is_written_while_the_disk_is_away(tmp_path: Path, is_mount_poin
     shutil.copytree(away, directory, dirs_exist_ok=True)
     bucket.create("one", b"")
     (directory / "owner.raftkv").unlink()
-    assert bucket.claim(A), "the same directory may be emptied"
+    assert bucket.claim_ownership(A), "the same directory may be emptied"
 
 
 def test_a_disk_from_fstab_must_be_mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,11 +105,11 @@ def test_a_disk_from_fstab_must_be_mounted(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("raftkv.backup.continuous.directory._CONFIGURED_MOUNTS", fstab)
     monkeypatch.setattr("raftkv.backup.continuous.directory._MOUNTS", mounts)
     with pytest.raises(BackupError, match="my disk isn't mounted"):
-        Bucket.at(f"{point}/backup", create=True)
+        BackupBucket.from_url(f"{point}/backup", create=True)
     assert not list(point.iterdir())
-    Bucket.at(f"{tmp_path}/elsewhere", create=True)
+    BackupBucket.from_url(f"{tmp_path}/elsewhere", create=True)
     mounts.write_text(row)
-    Bucket.at(f"{point}/backup", create=True)
+    BackupBucket.from_url(f"{point}/backup", create=True)
 
 
 def test_mistakes_in_the_place_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,4 +123,4 @@ def test_mistakes_in_the_place_are_explained(tmp_path: Path, monkeypatch: pytest
     }
     for url, why in places.items():
         with pytest.raises(BackupError, match=why):
-            Bucket.at(url, create=True)
+            BackupBucket.from_url(url, create=True)

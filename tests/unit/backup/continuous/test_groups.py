@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.backup.continuous.copier import Copier
-from raftkv.backup.continuous.replay import restorable_periods
+from raftkv.backup.continuous.copier import ClusterCopier
+from raftkv.backup.continuous.replay import list_restore_windows
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.node import FakeService
@@ -28,7 +28,7 @@ class Store(World):
             self.groups.start(name, FakeService(machine=cluster, cluster_id=cluster.id))
         self.write(1)
 
-    async def begin(self) -> tuple[Copier, Copier]:
+    async def begin(self) -> tuple[ClusterCopier, ClusterCopier]:
         home = self.copier()
         await self.groups.begin()
         await self.groups.settle()
@@ -47,7 +47,9 @@ def store() -> Iterator[Store]:
 
 def having(parts: dict[str, KvMachine]) -> list[str]:
     """The groups that have all of the key's shard."""
-    found = [name for name, each in parts.items() if each.shards and each.shards.held[SHARD].is_complete]
+    found = [
+        name for name, each in parts.items() if each.shards and each.shards.local_shards[SHARD].is_complete
+    ]
     assert all(parts[name].store.get(b"k") for name in found)
     return found
 
@@ -106,9 +108,9 @@ async def test_the_listed_periods_are_those_that_all_groups_have(store: Store) -
     for copiers in ([home, other], [home, other], [home]):
         store.now_ms += 10_000
         copy(*copiers)
-    periods = restorable_periods(store.bucket, None)
-    assert periods[0].first_ms == store.chain().periods()[0].first_ms
-    assert periods[-1].last_ms == store.chain(store.other.id).periods()[-1].last_ms
+    periods = list_restore_windows(store.bucket, None)
+    assert periods[0].first_ms == store.chain().list_restore_windows()[0].first_ms
+    assert periods[-1].last_ms == store.chain(store.other.id).list_restore_windows()[-1].last_ms
     assert list(store.restored(periods[0].first_ms)) == [""]
     assert sorted(store.restored(periods[-1].last_ms)) == ["g1", "g2"]
     assert "ends before it" in refusal(store, periods[-1].last_ms + 1)

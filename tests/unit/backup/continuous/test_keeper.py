@@ -12,12 +12,12 @@ import pytest
 from obstore.store import MemoryStore
 
 from raftkv.backup.continuous import objects
-from raftkv.backup.continuous.bucket import Bucket
-from raftkv.backup.continuous.keeper import ROUND_S, Keeper
-from raftkv.backup.continuous.metrics import Metrics
-from raftkv.backup.continuous.notices import Notices
+from raftkv.backup.continuous.bucket import BackupBucket
+from raftkv.backup.continuous.maintenance import MAINTENANCE_INTERVAL_S, BackupMaintenance
+from raftkv.backup.continuous.metrics import BackupMetrics
 from raftkv.backup.continuous.retention import RetentionPolicy
-from raftkv.backup.errors import Full
+from raftkv.backup.continuous.warning_throttle import WarningThrottle
+from raftkv.backup.errors import DestinationFull
 from tests.support.backup.world import HOME_ID, HOUR_MS, World, copy, written
 
 DAY_S = 86_400
@@ -38,15 +38,15 @@ class Kept(World):
     def __init__(self) -> None:
         super().__init__()
         self.store = self.small = SmallStore()
-        self.bucket = Bucket("there", self.store)
-        self.metrics, self.ahead_ms = Metrics(), 0
+        self.bucket = BackupBucket("there", self.store)
+        self.metrics, self.ahead_ms = BackupMetrics(), 0
         self.messages: list[str] = []
 
     def start(self, retain_s: float | None = 1e6, *, copies: bool = True) -> None:
         retention = RetentionPolicy(self.bucket, self.messages.append, self.warnings.append)
-        retention.start(retain_s)
+        retention.initialize(retain_s)
         self.running = self.copier(copies=copies)
-        self.keeper = Keeper(
+        self.keeper = BackupMaintenance(
             self.bucket,
             lambda: {HOME_ID: self.running},
             self.metrics,
@@ -57,10 +57,10 @@ class Kept(World):
 
     def keep(self, rounds: int = 1) -> None:
         for _ in range(rounds):
-            self.now_ms += int(ROUND_S * 1000)
-            self.keeper.check()
-            self.keeper.tidy()
-            self.keeper.read_back()
+            self.now_ms += int(MAINTENANCE_INTERVAL_S * 1000)
+            self.keeper.detect_missing_objects()
+            self.keeper.prune_and_merge()
+            self.keeper.scrub_objects()
 
     def count(self, name: str) -> float:
         return self.metrics.registry.get_sample_value(f"raftkv_backup_{name}_total") or 0
@@ -73,7 +73,7 @@ class Kept(World):
 def world(monkeypatch: pytest.MonkeyPatch) -> Kept:
     world = Kept()
     monkeypatch.setattr(time, "time", lambda: (world.now_ms + world.ahead_ms) / 1000)
-    monkeypatch.setattr(objects, "PIECE_BYTES", 300)
+    monkeypatch.setattr(objects, "CHUNK_BYTES", 300)
     return world
 
 
@@ -84,7 +84,7 @@ def test_a_lost_object_raises_the_lag_until_a_new_snapshot(world: Kept, what: st
     world.start()
     world.keep()
     chain = world.chain()
-    first, *_, last = chain.piece_names(chain.snapshots[0])
+    first, *_, last = chain.chunk_names(chain.snapshots[0])
     name = {"segment": chain.segment_name(chain.segments[3]), "first piece": first, "last piece": last}[what]
     world.spoil(name, how)
     world.keep(4)
@@ -107,7 +107,7 @@ def test_a_lost_object_raises_the_lag_until_a_new_snapshot(world: Kept, what: st
 def test_an_emptied_bucket_gets_a_new_snapshot(world: Kept) -> None:
     written(world, 2)
     world.start()
-    world.bucket.delete(list(world.bucket.sizes()))
+    world.bucket.delete(list(world.bucket.list_object_sizes()))
     world.keep()
     assert (world.running.confirmed_s, world.count("losses")) == (None, 1)
     copy(world.running)
@@ -119,7 +119,9 @@ def test_the_loss_of_an_old_object_is_reported_but_needs_no_snapshot(world: Kept
     world.start()
     world.keep()
     chain = world.chain()
-    world.store.delete(name := chain.segment_name(next(each for each in chain.segments if each.last == 3)))
+    world.store.delete(
+        name := chain.segment_name(next(each for each in chain.segments if each.last_index == 3))
+    )
     world.keep()
     assert [name in each for each in world.warnings] == [True]
     assert world.running.is_restorable
@@ -130,22 +132,26 @@ def test_what_a_second_process_merges_or_deletes_is_no_loss(world: Kept) -> None
     written(world, 4)
     world.now_ms += HOUR_MS
     world.start(retain_s=7200)
-    first, before = world.keeper, world.bucket.sizes()
-    first.check()
+    first, before = world.keeper, world.bucket.list_object_sizes()
+    first.detect_missing_objects()
     world.start(retain_s=7200)
     world.keep()
-    first.read_back()
-    first.check(at_once=True)
-    assert before.keys() - world.bucket.sizes().keys()
+    first.scrub_objects()
+    first.detect_missing_objects(force=True)
+    assert before.keys() - world.bucket.list_object_sizes().keys()
     assert not world.warnings
 
 
 def test_reading_back_is_slow(world: Kept, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.backup.continuous.keeper._READ_BYTES_PER_S", 20)
+    monkeypatch.setattr("raftkv.backup.continuous.maintenance._READ_BYTES_PER_S", 20)
     written(world, 10)
     world.start()
     world.keep(2)
-    assert 0 < world.count("read_back_bytes") < 2 * ROUND_S * 20 + max(world.bucket.sizes().values())
+    assert (
+        0
+        < world.count("read_back_bytes")
+        < 2 * MAINTENANCE_INTERVAL_S * 20 + max(world.bucket.list_object_sizes().values())
+    )
 
 
 @pytest.mark.parametrize("wrong", ["follower", "cluster"])
@@ -158,7 +164,7 @@ def test_one_clock_that_is_ahead_deletes_nothing(world: Kept, wrong: str) -> Non
     world.ahead_ms = 1000 * HOUR_MS * (wrong == "follower")
     world.keep()
     assert [world.value_at(each) for each in times[2:]] == [2, 3, 4, 5]
-    assert world.chain().periods()[0].first_ms > times[0], "what has expired is deleted"
+    assert world.chain().list_restore_windows()[0].first_ms > times[0], "what has expired is deleted"
 
 
 def test_jump_of_all_clocks_expires_old_backups_but_keeps_the_newest_state(world: Kept) -> None:
@@ -167,7 +173,7 @@ def test_jump_of_all_clocks_expires_old_backups_but_keeps_the_newest_state(world
     world.ahead_ms = 1000 * HOUR_MS
     world.start(retain_s=10 * 3600)
     world.keep()
-    assert world.chain().periods()[0].first_ms > times[2]
+    assert world.chain().list_restore_windows()[0].first_ms > times[2]
     assert len(world.chain().snapshots) == 2
     assert world.value_at(None) == 5
 
@@ -179,19 +185,19 @@ def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
     written(world, 4, apart_ms=HOUR_MS, every_s=1)
     world.now_ms += 10_000
     world.start(retain_s=10 * 3600)
-    world.bucket.claim(HOME_ID)
+    world.bucket.claim_ownership(HOME_ID)
     chain = world.chain()
     if is_newest_damaged:
-        world.spoil(chain.piece_names(chain.snapshots[-1])[0], "damaged")
-    world.small.max_objects = len(world.bucket.sizes())
+        world.spoil(chain.chunk_names(chain.snapshots[-1])[0], "damaged")
+    world.small.max_objects = len(world.bucket.list_object_sizes())
     world.write(9)
-    with pytest.raises(Full, match="there is full"):
-        world.running.step()
-    assert world.bucket.claim(HOME_ID), "the command can start"
+    with pytest.raises(DestinationFull, match="there is full"):
+        world.running.copy_new_entries()
+    assert world.bucket.claim_ownership(HOME_ID), "the command can start"
 
     world.keeper.is_full = True
-    world.keeper.check()
-    world.keeper.tidy()
+    world.keeper.detect_missing_objects()
+    world.keeper.prune_and_merge()
     assert world.chain().snapshots == chain.snapshots, "nothing has expired yet"
     world.now_ms += 20 * HOUR_MS
     world.keeper.is_full = True
@@ -205,8 +211,8 @@ def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
 def test_a_full_bucket_without_a_sound_snapshot_makes_room_for_one(world: Kept) -> None:
     written(world, 20)
     world.start(retain_s=1)
-    world.small.max_objects = len(world.bucket.sizes())
-    world.spoil(next(iter(world.chain().pieces)), "missing")
+    world.small.max_objects = len(world.bucket.list_object_sizes())
+    world.spoil(next(iter(world.chain().chunks)), "missing")
     world.keeper.is_full = True
     world.keep()
     copy(world.running)
@@ -218,7 +224,7 @@ def test_a_full_bucket_keeps_the_log_for_a_snapshot_on_its_way(
 ) -> None:
     written(world, 5)
     world.start(retain_s=1)
-    world.spoil(next(iter(world.chain().pieces)), "missing")
+    world.spoil(next(iter(world.chain().chunks)), "missing")
     before = world.chain().segments
     monkeypatch.setattr(type(world.running), "is_taking_snapshot", True)
     world.keeper.is_full = True
@@ -235,18 +241,18 @@ def test_other_files_are_left_alone(world: Kept) -> None:
 
 def test_a_failed_snapshot_leaves_no_pieces(world: Kept) -> None:
     world.small.max_objects = 1
-    with pytest.raises(Full):
+    with pytest.raises(DestinationFull):
         world.copier()
-    assert not world.chain().pieces
+    assert not world.chain().chunks
 
 
 def test_a_new_cause_is_shown_at_once() -> None:
     shown, now_s = list[str](), 0.0
-    notices = Notices(shown.append, lambda: now_s)
+    notices = WarningThrottle(shown.append, lambda: now_s)
     for text in ("a-1.log: refused", "a-2.log: refused", "another cluster"):
         notices.warn("g1", text)
     notices.warn("g2", "a-3.log: refused")
-    notices.resolve("g1")
+    notices.reset_topic("g1")
     notices.warn("g1", "a-4.log: refused")
     now_s += 60
     notices.warn("g1", "a-5.log: refused")
@@ -260,7 +266,7 @@ def test_restart_uses_stored_retention(world: Kept, retain_s: int | None, days: 
     world.start(None)
     world.keep()
     assert f"{days} days (stored with the backup)" in world.messages[-1]
-    assert times[0] < world.chain().periods()[0].first_ms < times[-days]
+    assert times[0] < world.chain().list_restore_windows()[0].first_ms < times[-days]
 
 
 @pytest.mark.parametrize("is_full", [False, True])
@@ -280,16 +286,18 @@ def test_running_process_adopts_replaced_retention(world: Kept) -> None:
     first = world.keeper
     world.start(DAY_S)
     assert "1 day (--retain, previously 3 minutes)" in world.messages[-1]
-    first.check()
-    first.tidy()
+    first.detect_missing_objects()
+    first.prune_and_merge()
     assert world.value_at(times[0]) == 0
-    assert [name for name in world.bucket.sizes() if "retention" in name] == ["retention-2-86400000.raftkv"]
+    assert [name for name in world.bucket.list_object_sizes() if "retention" in name] == [
+        "retention-2-86400000.raftkv"
+    ]
 
 
 def test_shorter_retention_frees_full_bucket_and_is_then_stored(world: Kept) -> None:
     world.start(DAY_S)
     written(world, 5, apart_ms=HOUR_MS, every_s=1)
-    world.small.max_objects = len(world.bucket.sizes())
+    world.small.max_objects = len(world.bucket.list_object_sizes())
     world.start(60, copies=False)
     assert "isn't stored yet" in world.warnings[-1]
     world.keep()
@@ -299,7 +307,7 @@ def test_shorter_retention_frees_full_bucket_and_is_then_stored(world: Kept) -> 
 
 def test_retention_is_stored_again_in_emptied_bucket(world: Kept) -> None:
     world.start(DAY_S)
-    world.bucket.delete(list(world.bucket.sizes()))
+    world.bucket.delete(list(world.bucket.list_object_sizes()))
     world.keep()
     world.start(None)
     assert "1 day (stored" in world.messages[-1]

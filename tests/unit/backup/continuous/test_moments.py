@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv.backup import BackupError
+from raftkv.backup.continuous import compaction, objects, replay
 from raftkv.backup.continuous import copier as copier_module
-from raftkv.backup.continuous import objects, replay, upkeep
-from raftkv.backup.continuous.copier import Diverged
-from raftkv.backup.continuous.replay import moment_text, restorable_periods
+from raftkv.backup.continuous.copier import BackupDivergedError
+from raftkv.backup.continuous.replay import format_timestamp, list_restore_windows
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.errors import NoQuorum
@@ -28,16 +28,18 @@ def world() -> World:
 
 def keep_up(world: World, retain_ms: int) -> None:
     now_ms = world.now_ms
-    world.bucket.delete(upkeep.expired(world.chain(), now_ms - retain_ms, now_ms, is_followed=True))
-    assert not upkeep.merge(world.bucket, world.chain(), now_ms)
+    world.bucket.delete(
+        compaction.find_expired_objects(world.chain(), now_ms - retain_ms, now_ms, is_followed=True)
+    )
+    assert not compaction.merge_segments(world.bucket, world.chain(), now_ms)
 
 
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.deep)])
 def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two copiers write to one path, fall behind and restart, while segments are merged and expire."""
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 4)
-    monkeypatch.setattr(objects, "PIECE_BYTES", 700)
-    monkeypatch.setattr(upkeep, "_MERGED_BYTES", 2000)
+    monkeypatch.setattr(objects, "CHUNK_BYTES", 700)
+    monkeypatch.setattr(compaction, "_MAX_MERGED_BYTES", 2000)
     rng, states = random.Random(seed), {}
     copiers = [world.copier(every_s=3000) for _ in range(2)]
     for _ in range(200):
@@ -65,12 +67,12 @@ def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch:
 
 def test_the_listed_periods_end_at_a_missing_object(world: World) -> None:
     written(world, 5)
-    ((first_ms, last_ms),) = restorable_periods(world.bucket, None)
+    ((first_ms, last_ms),) = list_restore_windows(world.bucket, None)
     assert (world.value_at(first_ms), world.value_at(last_ms)) == (None, 4)
     chain = world.chain()
-    with_writes = [each for each in chain.segments if each.last > each.after]
+    with_writes = [each for each in chain.segments if each.last_index > each.after_index]
     world.bucket.delete([chain.segment_name(with_writes[-2])])
-    ((_, last_ms),) = restorable_periods(world.bucket, None)
+    ((_, last_ms),) = list_restore_windows(world.bucket, None)
     assert world.value_at(last_ms) == 2
 
 
@@ -100,9 +102,9 @@ def test_an_idle_cluster_costs_few_objects_and_has_no_lag(world: World) -> None:
     copier = world.copier(every_s=10)
     for _ in range(60):
         world.now_ms += 1000
-        copier.step()
+        copier.copy_new_entries()
     assert (len(world.chain().segments), len(world.chain().snapshots)) == (13, 1)
-    assert (copier.confirmed_s or 0) >= world.now_ms / 1000 - copier_module.IDLE_S
+    assert (copier.confirmed_s or 0) >= world.now_ms / 1000 - copier_module.IDLE_SEGMENT_INTERVAL_S
     assert world.value_at(world.now_ms - 6000) == 1
     message = refusal(world, world.now_ms + 1)
     assert "ends before it" in message
@@ -134,9 +136,9 @@ def test_a_failed_first_snapshot_is_repeated(world: World, monkeypatch: pytest.M
 
     copier = world.copier(copies=False)
     with monkeypatch.context() as broken:
-        broken.setattr(world.home, "snapshot", refuse)
+        broken.setattr(world.home, "open_snapshot", refuse)
         with pytest.raises(NoQuorum):
-            copier.step()
+            copier.copy_new_entries()
     world.write(1)
     copy(copier)
     assert world.value_at(None) == 1
@@ -157,8 +159,8 @@ def test_a_copier_that_is_too_far_behind_leaves_a_gap_and_says_so(world: World) 
     assert "no longer has the entries after 3" in world.warnings[0]
     message = refusal(world, lost)
     assert world.value_at(advised_ms(message)) == 1
-    assert f"continues at {moment_text(world.chain().periods()[1].first_ms)}" in message
-    assert world.value_at(world.chain().periods()[1].first_ms) == world.value_at(None) == 3
+    assert f"continues at {format_timestamp(world.chain().list_restore_windows()[1].first_ms)}" in message
+    assert world.value_at(world.chain().list_restore_windows()[1].first_ms) == world.value_at(None) == 3
 
 
 @pytest.mark.parametrize("how", ["missing", "damaged"])
@@ -186,7 +188,7 @@ def test_a_copier_begins_anew_after_a_missing_object(world: World) -> None:
     written(world, 3)
     chain = world.chain()
     world.store.delete(chain.segment_name(chain.segments[2]))
-    assert world.chain().route(chain.segments[-1].last) is None
+    assert world.chain().plan_restore(chain.segments[-1].last_index) is None
     world.copier()
     assert world.value_at(None) == 2
 
@@ -195,11 +197,11 @@ def test_a_copier_begins_anew_after_a_missing_object(world: World) -> None:
 def test_an_older_snapshot_replaces_a_bad_one(
     world: World, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(objects, "PIECE_BYTES", 300)
+    monkeypatch.setattr(objects, "CHUNK_BYTES", 300)
     written(world, 4, apart_ms=HOUR_MS, every_s=1)
     keep_up(world, 1)
     chain = world.chain()
-    older, newest = (chain.piece_names(each)[0] for each in chain.snapshots)
+    older, newest = (chain.chunk_names(each)[0] for each in chain.snapshots)
     world.store.delete(newest) if how == "missing" else world.store.put(newest, b"x")
     assert world.value_at(None) == 3
     world.store.delete(older)
@@ -220,19 +222,24 @@ def test_segments_may_be_merged_during_a_restore(world: World, monkeypatch: pyte
 def test_upkeep_reports_damage_and_keeps_the_rest(world: World) -> None:
     times, chain = written(world, 5), world.chain()
     world.store.put(name := chain.segment_name(chain.segments[3]), b"x")
-    assert [each.name for each in upkeep.merge(world.bucket, chain, world.now_ms + HOUR_MS)] == [name]
-    assert (chain.route(chain.segments[-1].last), world.value_at(times[1])) == (None, 1)
+    assert [each.name for each in compaction.merge_segments(world.bucket, chain, world.now_ms + HOUR_MS)] == [
+        name
+    ]
+    assert (chain.plan_restore(chain.segments[-1].last_index), world.value_at(times[1])) == (None, 1)
 
 
 def test_what_expires_without_a_later_snapshot(world: World) -> None:
     written(world, 3)
     chain, later_ms = world.chain(), world.now_ms + 100 * HOUR_MS
-    chain.pieces |= {"abandoned": (9, START_MS), "on its way": (9, later_ms)}
+    chain.chunks |= {"abandoned": (9, START_MS), "on its way": (9, later_ms)}
     first = chain.segment_name(chain.segments[0])  # it is empty
-    assert upkeep.expired(chain, later_ms, later_ms, is_followed=True) == ["abandoned", first]
-    assert upkeep.expired(chain, START_MS, START_MS, is_followed=False) == []
-    removed = upkeep.expired(chain, later_ms, later_ms, is_followed=False)
-    assert sorted(removed) == sorted(["abandoned", *world.bucket.sizes()])
+    assert compaction.find_expired_objects(chain, later_ms, later_ms, is_followed=True) == [
+        "abandoned",
+        first,
+    ]
+    assert compaction.find_expired_objects(chain, START_MS, START_MS, is_followed=False) == []
+    removed = compaction.find_expired_objects(chain, later_ms, later_ms, is_followed=False)
+    assert sorted(removed) == sorted(["abandoned", *world.bucket.list_object_sizes()])
 
 
 @pytest.mark.parametrize("skew_ms", [-1000 * HOUR_MS, 1000 * HOUR_MS])
@@ -250,7 +257,7 @@ def test_a_wrong_clock_spoils_no_other_moments(world: World, skew_ms: int) -> No
 def test_another_log_with_the_same_id_is_refused(world: World) -> None:
     written(world, 1)
     world.home.log = Log([Entry(Index(at), Term(2), EntryKind.NOOP, 0, b"") for at in (1, 2, 3)])
-    with pytest.raises(Diverged):
+    with pytest.raises(BackupDivergedError):
         world.copier()
     assert world.value_at(None) == 0
 

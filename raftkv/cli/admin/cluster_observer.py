@@ -14,7 +14,7 @@ MAX_EVENTS = 200
 
 
 @dataclass(frozen=True, slots=True)
-class NodeView:
+class ObservedNode:
     """The last response of an endpoint.
 
     ``node`` is the node's id, or None if no response has named it. ``report`` is its status. While it doesn't
@@ -25,7 +25,7 @@ class NodeView:
     endpoint: str
     node: str | None
     report: Mapping[str, Any] | None
-    lost: str | None
+    error: str | None
     since_s: float
 
     @property
@@ -36,7 +36,7 @@ class NodeView:
     def role(self) -> str:
         return str(self.report.get("role", "?")) if self.report is not None else "unreachable"
 
-    def number(self, field: str) -> int | None:
+    def get_int(self, field: str) -> int | None:
         value = self.report.get(field) if self.report is not None else None
         return value if isinstance(value, int) else None
 
@@ -51,7 +51,7 @@ class NodeView:
             for node, link in sorted(links.items())
         )
 
-    def lost_peer_at(self, endpoint: str) -> str | None:
+    def find_disconnected_peer(self, endpoint: str) -> str | None:
         """Return the peer that has advertised the URL ``endpoint``, if this node has lost its link to it."""
         links = self.report.get("links") if self.report is not None else None
         for node, link in links.items() if isinstance(links, Mapping) else ():
@@ -81,27 +81,27 @@ class ClusterEvent:
     text: str
 
 
-def leader_of(views: Sequence[NodeView]) -> NodeView | None:
+def find_leader(views: Sequence[ObservedNode]) -> ObservedNode | None:
     """Return the node that claims to be the leader in the highest term. A former leader may claim it, too."""
     claims = [view for view in views if view.role == "leader"]
-    best = max(claims, key=lambda view: view.number("term") or 0, default=None)
-    newest = max((view.number("term") or 0 for view in views), default=0)
-    return best if best is not None and (best.number("term") or 0) >= newest else None
+    best = max(claims, key=lambda view: view.get_int("term") or 0, default=None)
+    newest = max((view.get_int("term") or 0 for view in views), default=0)
+    return best if best is not None and (best.get_int("term") or 0) >= newest else None
 
 
-def leader_elsewhere(views: Sequence[NodeView]) -> str | None:
+def find_unpolled_leader(views: Sequence[ObservedNode]) -> str | None:
     """Return the leader that a node follows, if that leader wasn't asked for its status."""
     asked = {view.node for view in views}
     named = [view.report.get("leader") for view in views if view.report is not None]
     return next((str(name) for name in named if name and name not in asked), None)
 
 
-def lag(view: NodeView, leader: NodeView | None) -> int | None:
+def compute_apply_lag(view: ObservedNode, leader: ObservedNode | None) -> int | None:
     """Return the number of committed entries that a node hasn't applied yet, or None if unknown."""
     if leader is None:
         return None
-    commit = leader.number("commit_index")
-    applied = view.number("last_applied")
+    commit = leader.get_int("commit_index")
+    applied = view.get_int("last_applied")
     return None if commit is None or applied is None else max(0, commit - applied)
 
 
@@ -109,8 +109,8 @@ class ClusterObserver:
     """Collects responses, and finds the events between them. Times are in seconds, on one clock."""
 
     def __init__(self, endpoints: Sequence[str], now_s: float) -> None:
-        self._views = {name: NodeView(name, None, None, "no response yet", now_s) for name in endpoints}
-        self._asked: set[str] = set()
+        self._views = {name: ObservedNode(name, None, None, "no response yet", now_s) for name in endpoints}
+        self._polled_endpoints: set[str] = set()
 
         # A message for each other group of a sharded store that is down, by the group's name.
         self.group_outages: Mapping[str, str] = {}
@@ -123,27 +123,27 @@ class ClusterObserver:
         self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
 
     @property
-    def views(self) -> tuple[NodeView, ...]:
-        return tuple(map(self._named, self._views.values()))
+    def views(self) -> tuple[ObservedNode, ...]:
+        return tuple(map(self._fill_in_node_id, self._views.values()))
 
-    def _named(self, view: NodeView) -> NodeView:
+    def _fill_in_node_id(self, view: ObservedNode) -> ObservedNode:
         """Return ``view`` with the id that its peers know, if its node has never responded."""
-        peers = (each.lost_peer_at(view.endpoint) for each in self._views.values())
+        peers = (each.find_disconnected_peer(view.endpoint) for each in self._views.values())
         return view if view.node else replace(view, node=next(filter(None, peers), None))
 
     @property
-    def complete(self) -> bool:
+    def has_polled_all(self) -> bool:
         """Whether every endpoint was asked at least once."""
-        return len(self._asked) == len(self._views)
+        return len(self._polled_endpoints) == len(self._views)
 
-    def answered(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
+    def record_response(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
         before = self._views[endpoint]
-        first = endpoint not in self._asked
+        first = endpoint not in self._polled_endpoints
         node = str(report.get("node") or endpoint)
         since = now_s if before.report is None else before.since_s
-        after = NodeView(endpoint, node, report, None, since)
+        after = ObservedNode(endpoint, node, report, None, since)
         self._views[endpoint] = after
-        self._asked.add(endpoint)
+        self._polled_endpoints.add(endpoint)
         events = []
         if before.report is None and not first:
             events.append(
@@ -151,23 +151,23 @@ class ClusterObserver:
             )
         if after.role in ("candidate", "pre_candidate") and before.role != after.role:
             what = "started an election" if after.role == "candidate" else "started a pre-vote"
-            events.append(ClusterEvent(now_s, "election", f"{node} {what}, term {after.number('term')}"))
-        return self._remembered(events + self._leadership(now_s))
+            events.append(ClusterEvent(now_s, "election", f"{node} {what}, term {after.get_int('term')}"))
+        return self._record_events(events + self._detect_leader_change(now_s))
 
-    def lost(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
+    def record_unreachable(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
         before = self._views[endpoint]
-        first = endpoint not in self._asked
+        first = endpoint not in self._polled_endpoints
         since = before.since_s if before.report is None else now_s
-        self._views[endpoint] = NodeView(endpoint, before.node, None, reason, since)
-        self._asked.add(endpoint)
+        self._views[endpoint] = ObservedNode(endpoint, before.node, None, reason, since)
+        self._polled_endpoints.add(endpoint)
         events = []
         if before.report is not None or first:
             leads = self._leader is not None and (before.node, before.role) == (self._leader[0], "leader")
             was = ", the leader," if leads else ""
             events.append(ClusterEvent(now_s, "lost", f"{before.name}{was} doesn't respond: {reason}"))
-        return self._remembered(events + self._leadership(now_s))
+        return self._record_events(events + self._detect_leader_change(now_s))
 
-    def groups_checked(self, outages: Mapping[str, str] | None, now_s: float) -> list[ClusterEvent]:
+    def record_group_outages(self, outages: Mapping[str, str] | None, now_s: float) -> list[ClusterEvent]:
         """Update ``group_outages``, and return the changes. None means that the check failed."""
         if outages is None:
             return []
@@ -176,17 +176,17 @@ class ClusterObserver:
         events = [ClusterEvent(now_s, "lost", outages[name]) for name in outages if name not in before]
         for name in sorted(before.keys() - outages.keys()):
             events.append(ClusterEvent(now_s, "returned", f"group {name} is no longer down"))
-        return self._remembered(events)
+        return self._record_events(events)
 
-    def _leadership(self, now_s: float) -> list[ClusterEvent]:
-        leader = leader_of(self.views)
+    def _detect_leader_change(self, now_s: float) -> list[ClusterEvent]:
+        leader = find_leader(self.views)
         if leader is None:
-            if not self.complete or self._leaderless:
+            if not self.has_polled_all or self._leaderless:
                 return []
             self._leaderless = True
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
         old = self._leader
-        new = (leader.name, leader.number("term") or 0)
+        new = (leader.name, leader.get_int("term") or 0)
         gap_s = now_s - self._leader_seen_s
         self._leader, self._leader_seen_s = new, now_s
         was_leaderless, self._leaderless = self._leaderless, False
@@ -198,6 +198,6 @@ class ClusterObserver:
             text += f" ({old[0]} was last seen as leader {gap_s:.1f} s ago)"
         return [ClusterEvent(now_s, "leader", text)]
 
-    def _remembered(self, events: list[ClusterEvent]) -> list[ClusterEvent]:
+    def _record_events(self, events: list[ClusterEvent]) -> list[ClusterEvent]:
         self.events.extend(events)
         return events

@@ -7,10 +7,10 @@ import threading
 import time
 from collections.abc import Callable
 
-_REPEAT_S = 60.0
+_REPEAT_INTERVAL_S = 60.0
 
 
-class Notices:
+class WarningThrottle:
     """Shows warnings, but suppresses those whose cause was shown in the last minute. It is thread-safe."""
 
     def __init__(self, show: Callable[[str], None], clock: Callable[[], float] = time.monotonic) -> None:
@@ -24,13 +24,15 @@ class Notices:
         key = (topic, re.sub(r"[\w.-]*\d[\w.-]*", "", text))
         now_s = self._clock()
         with self._lock:
-            self._shown_s = {each: at_s for each, at_s in self._shown_s.items() if now_s - at_s < _REPEAT_S}
+            self._shown_s = {
+                each: at_s for each, at_s in self._shown_s.items() if now_s - at_s < _REPEAT_INTERVAL_S
+            }
             if key in self._shown_s:
                 return
             self._shown_s[key] = now_s
         self._show(text)
 
-    def resolve(self, topic: str) -> None:
+    def reset_topic(self, topic: str) -> None:
         """Show the next warning about ``topic`` at once, whatever its cause."""
         with self._lock:
             self._shown_s = {key: at_s for key, at_s in self._shown_s.items() if key[0] != topic}

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftkv.storage.files import ReadableFile
 
 
-class CopiedDownload:
+class TeeReader:
     """A ``ReadableFile`` whose bytes also go to ``write`` as they are read."""
 
     def __init__(self, download: ReadableFile, write: Callable[[bytes], object]) -> None:

@@ -13,24 +13,24 @@ import click
 from raftkv import Client, Put, RaftkvError
 from raftkv.base.text import format_count
 from raftkv.base.text_files import decode_text
-from raftkv.cli.options import with_client
-from raftkv.cli.output import Failure, printable, reported, show
-from raftkv.cli.progress import bar
+from raftkv.cli.options import pass_client
+from raftkv.cli.output import CliError, escape_bytes, print_result, translate_client_errors
+from raftkv.cli.progress import show_progress_bar
 from raftkv.client.requests import encode_json
 
 _BATCH_KEYS = 1_000
 _BATCH_BYTES = 512 << 10
 
-_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type"})
+_EXPORT_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type"})
 
 # A message names at most this many keys.
-_NAMED_KEYS = 5
+_MAX_SHOWN_KEYS = 5
 
 # Consul marks the keys of locks and of semaphores with these flags.
 _CONSUL_LOCK_FLAGS = (3304740253564472344, 16210313421097356768)
 
 
-class Entry(NamedTuple):
+class ExportEntry(NamedTuple):
     key: bytes
     value: bytes
     content_type: str | None = None
@@ -42,26 +42,26 @@ class Entry(NamedTuple):
 @click.command("keys")
 @click.argument("file", type=click.File("rb"))
 @click.option("--dry-run", is_flag=True, help="Only check the file.")
-@with_client("30s", "How long to try each step until a node responds.", writes=True)
+@pass_client("30s", "How long to try each step until a node responds.", writes=True)
 def import_keys(*, file: IO[bytes], dry_run: bool, client: Client, output: str) -> None:
     """Write the keys in FILE, from raftkv export or consul kv export.
 
     If FILE is "-", it is read from standard input. Existing keys are overwritten, and all others stay. The
     whole file is checked first. An interrupted import can be run again.
     """
-    entries = _read(file.read())
-    warnings = list(_warnings(entries))
+    entries = _parse_export(file.read())
+    warnings = list(_iter_flag_warnings(entries))
     for warning in warnings:
         click.echo(f"Warning: {warning}.", err=True)
     if not dry_run:
-        _write(client, entries, output)
+        _write_entries(client, entries, output)
     text = f"{'would import' if dry_run else 'imported'} {format_count(len(entries), 'key')}"
-    show({"keys": len(entries), "dry_run": dry_run, "warnings": warnings}, output, text)
+    print_result({"keys": len(entries), "dry_run": dry_run, "warnings": warnings}, output, text)
 
 
-def _read(data: bytes) -> list[Entry]:
-    """Parse and check an exported file. Raises ``Failure`` if it is invalid."""
-    entries: list[Entry] = []
+def _parse_export(data: bytes) -> list[ExportEntry]:
+    """Parse and check an exported file. Raises ``CliError`` if it is invalid."""
+    entries: list[ExportEntry] = []
     place = "the file"
     try:
         text = decode_text(data)
@@ -69,7 +69,7 @@ def _read(data: bytes) -> list[Entry]:
         text = None
     # JSON never contains a zero byte.
     if text is None or "\0" in text[:100]:
-        raise Failure(
+        raise CliError(
             "nothing was imported: the file isn't text in UTF-8. Save it as UTF-8. If it is a backup, "
             "use: raftkv export --backup FILE | raftkv import keys -"
         )
@@ -77,51 +77,53 @@ def _read(data: bytes) -> list[Entry]:
         if text.lstrip().startswith("["):
             for number, fields in enumerate(json.loads(text), 1):
                 place = f"entry {number}"
-                entries.append(_checked(_consul_entry(fields)))
+                entries.append(_validate_entry(_parse_consul_entry(fields)))
         else:
             for number, line in enumerate(text.split("\n"), 1):
                 place = f"line {number}"
-                entries += [_checked(_raftkv_entry(json.loads(line)))] if line.strip() else []
+                entries += [_validate_entry(_parse_raftkv_entry(json.loads(line)))] if line.strip() else []
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
-        raise Failure(f"nothing was imported: {place} is not from an export: {reason}") from None
+        raise CliError(f"nothing was imported: {place} is not from an export: {reason}") from None
     if repeated := [key for key, count in Counter(each.key for each in entries).items() if count > 1]:
-        raise Failure(
-            f"nothing was imported: the file has {_named(repeated)} more than once. If they are from several "
+        raise CliError(
+            f"nothing was imported: the file has {_format_key_list(repeated)} more than once. If they are from several "
             "namespaces or partitions of Consul, export each one by itself, and give its keys a prefix"
         )
     return entries
 
 
-def _consul_entry(fields: Any) -> Entry:
-    key = _text(fields, "key")
+def _parse_consul_entry(fields: Any) -> ExportEntry:
+    key = _encode_string_field(fields, "key")
     # Many words are valid base64, so only this field tells Consul's export from an array that has plain text.
     if "flags" not in fields:
         raise ValueError(
             "an array must be from consul kv export, whose entries have flags, and values in base64. For "
             'plain text, write one object on each line, without an array: {"key": "color", "value": "blue"}'
         )
-    value = b"" if fields["value"] is None else b64decode(_text(fields, "value"), validate=True)
-    return Entry(key, value, flags=int(fields["flags"]))
+    value = (
+        b"" if fields["value"] is None else b64decode(_encode_string_field(fields, "value"), validate=True)
+    )
+    return ExportEntry(key, value, flags=int(fields["flags"]))
 
 
-def _raftkv_entry(fields: Any) -> Entry:
+def _parse_raftkv_entry(fields: Any) -> ExportEntry:
     key, value = (
         b64decode(fields[f"{name}_base64"], validate=True)
         if f"{name}_base64" in fields
-        else _text(fields, name)
+        else _encode_string_field(fields, name)
         for name in ("key", "value")
     )
     # Such a line may be from Consul or etcd, whose values are in base64.
-    if unknown := sorted(fields.keys() - _FIELDS):
+    if unknown := sorted(fields.keys() - _EXPORT_FIELDS):
         raise ValueError(
             f"raftkv export writes no field {unknown[0]!r}. A line has key, value, and perhaps content_type. "
             "If the key or the value is in base64, name it key_base64 or value_base64"
         )
-    return Entry(key, value, fields.get("content_type"))
+    return ExportEntry(key, value, fields.get("content_type"))
 
 
-def _text(fields: Any, name: str) -> bytes:
+def _encode_string_field(fields: Any, name: str) -> bytes:
     if not isinstance(fields, dict):
         raise TypeError("it must be a JSON object")
     if not isinstance(text := fields[name], str):
@@ -129,7 +131,7 @@ def _text(fields: Any, name: str) -> bytes:
     return text.encode()
 
 
-def _checked(entry: Entry) -> Entry:
+def _validate_entry(entry: ExportEntry) -> ExportEntry:
     if not entry.key:
         raise ValueError("a key must not be empty")
     if not isinstance(entry.content_type, str | None):
@@ -137,23 +139,26 @@ def _checked(entry: Entry) -> Entry:
     return entry
 
 
-def _warnings(entries: Sequence[Entry]) -> Iterator[str]:
+def _iter_flag_warnings(entries: Sequence[ExportEntry]) -> Iterator[str]:
     if locks := [each.key for each in entries if each.flags in _CONSUL_LOCK_FLAGS]:
-        yield f"Consul's locks and semaphores become permanent keys, without their sessions: {_named(locks)}"
+        yield f"Consul's locks and semaphores become permanent keys, without their sessions: {_format_key_list(locks)}"
     if flagged := [each.key for each in entries if each.flags]:
-        yield f"raftkv has no flags, so those of {_named(flagged)} are dropped"
+        yield f"raftkv has no flags, so those of {_format_key_list(flagged)} are dropped"
 
 
-def _named(keys: Sequence[bytes]) -> str:
-    names = ", ".join(printable(key[:100]) for key in keys[:_NAMED_KEYS])
-    return f"{format_count(len(keys), 'key')} ({names}{', ...' if len(keys) > _NAMED_KEYS else ''})"
+def _format_key_list(keys: Sequence[bytes]) -> str:
+    names = ", ".join(escape_bytes(key[:100]) for key in keys[:_MAX_SHOWN_KEYS])
+    return f"{format_count(len(keys), 'key')} ({names}{', ...' if len(keys) > _MAX_SHOWN_KEYS else ''})"
 
 
-def _write(client: Client, entries: Sequence[Entry], output: str) -> None:
+def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) -> None:
     written = 0
     try:
-        with reported(client.endpoints, "Run the import again"), bar("keys", len(entries), output) as advance:
-            for puts in _batches(entries):
+        with (
+            translate_client_errors(client.endpoints, "Run the import again"),
+            show_progress_bar("keys", len(entries), output) as advance,
+        ):
+            for puts in _split_into_batches(entries):
                 # A single key is sent without JSON, in which a large value may exceed the size limit of a
                 # request.
                 if len(puts) == 1:
@@ -170,7 +175,7 @@ def _write(client: Client, entries: Sequence[Entry], output: str) -> None:
         raise
 
 
-def _batches(entries: Sequence[Entry]) -> Iterator[list[Put]]:
+def _split_into_batches(entries: Sequence[ExportEntry]) -> Iterator[list[Put]]:
     puts: list[Put] = []
     size_bytes = 0
     for key, value, content_type, _ in entries:

@@ -9,10 +9,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from raftkv.backup.errors import BackupError, BadArgument, start_errors_translated
-from raftkv.backup.parts import BackupPart, check_part, part_of
-from raftkv.backup.progress import Progress, step
-from raftkv.backup.source import opened_backup
+from raftkv.backup.errors import BackupError, BadArgument, translate_node_errors
+from raftkv.backup.parts import BackupPart, find_backup_part, verify_part
+from raftkv.backup.progress import Progress, track_progress
+from raftkv.backup.source import open_backup
 from raftkv.base.platforms import require_unix
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
@@ -63,20 +63,20 @@ def restore(
         BackupError: The backup is damaged, the directory isn't empty, or an argument is invalid.
     """
     require_unix("A restore")
-    with start_errors_translated():
-        config = bootstrap_config(node_id, Path(data_dir), cluster)
+    with translate_node_errors():
+        config = build_bootstrap_config(node_id, Path(data_dir), cluster)
         if config.data_dir.is_dir():
             check_directory_empty(OsFileSystem(), config.data_dir)
-    with opened_backup(source, moment, progress) as backup:
-        part = part_of(backup.path, backup.file, group)
-        checked = check_part(part, progress)
+    with open_backup(source, moment, progress) as backup:
+        part = find_backup_part(backup.path, backup.file, group)
+        checked = verify_part(part, progress)
         if group not in (None, checked.group):
             has = f"contains only group {checked.group}" if checked.group else "is not of a sharded store"
             raise BackupError(f"{source} has no group {group}: it {has}")
-        revision = first_revision(checked.survey.revision, bump_revision)
+        revision = choose_first_revision(checked.inventory.revision, bump_revision)
         checksum = None
         if not dry_run:
-            checksum = prepare_from_backup(
+            checksum = populate_data_dir(
                 config, part, checked.summary, progress, revision=revision, by_clock=bump_revision is None
             )
     return {
@@ -90,7 +90,7 @@ def restore(
     }
 
 
-def bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
+def build_bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
     """Return as much of a node's configuration as its data directory needs. Raises ``FatalNodeError``."""
     # ``Config`` requires addresses, but a restore doesn't use them.
     nowhere = Address("127.0.0.1", 1)
@@ -99,7 +99,7 @@ def bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
     return Config(NodeId(node_id), data_dir, nowhere, nowhere, members)
 
 
-def first_revision(known: int, bump_revision: int | None) -> int:
+def choose_first_revision(known: int, bump_revision: int | None) -> int:
     """Return the first revision of a new cluster whose data has revision ``known``.
 
     Raises ``BackupError``.
@@ -117,7 +117,7 @@ def first_revision(known: int, bump_revision: int | None) -> int:
 
 
 @contextmanager
-def locked(data_dir: Path) -> Iterator[None]:
+def hold_data_dir_lock(data_dir: Path) -> Iterator[None]:
     """Lock a data directory, so that no node can use it within the block. Raises ``FatalNodeError``."""
     lock = lock_data_dir(OsFileSystem(), data_dir)
     try:
@@ -126,7 +126,7 @@ def locked(data_dir: Path) -> Iterator[None]:
         lock.release()
 
 
-def prepare_from_backup(
+def populate_data_dir(
     config: Config,
     part: BackupPart,
     summary: BackupSummary,
@@ -141,7 +141,10 @@ def prepare_from_backup(
     The initial members agree on a revision when they create the cluster. Raises ``FatalNodeError``.
     """
     files = OsFileSystem()
-    with step(progress, "bytes written", summary.size_bytes) as advance, locked(config.data_dir):
+    with (
+        track_progress(progress, "bytes written", summary.size_bytes) as advance,
+        hold_data_dir_lock(config.data_dir),
+    ):
 
         def chunks() -> Iterator[bytes]:
             for chunk in read_backup_chunks(part.path, part.open(), summary.digest):

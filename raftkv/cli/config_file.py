@@ -18,39 +18,47 @@ from click.core import ParameterSource
 
 from raftkv.base.text import format_duration_in_words
 from raftkv.base.text_files import decode_text
-from raftkv.cli.ambient_options import is_ambient
+from raftkv.cli.ambient_options import is_ambient_option
 from raftkv.cli.units import lacks_unit, parse_duration
 
 CONFIG_META = "raftkv.config"
 """Key of the file's path in ``ctx.meta``, for a command that starts others."""
 
-_BY_PRECEDENCE = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT, ParameterSource.DEFAULT_MAP)
+_SOURCES_BY_PRECEDENCE = (
+    ParameterSource.COMMANDLINE,
+    ParameterSource.ENVIRONMENT,
+    ParameterSource.DEFAULT_MAP,
+)
 
 # A config file from 0.3.0 must still start a node, so it may give these in plain seconds.
 _NODE_RETENTIONS = ("history_retention", "archive_retention")
 
 
-class CommandLineOption(click.Option):
+class CommandLineOnlyOption(click.Option):
     """An option that not even its command's table can set, because it chooses the keys to act on."""
 
 
-def option_word(option: click.Option) -> str:
+def get_config_key(option: click.Option) -> str:
     """Return the name of an option in files and in the environment: ``data_dir`` for ``--data-dir``."""
     long_names = [name for name in option.opts if name.startswith("--")]
     return (long_names[0] if long_names else option.opts[0]).lstrip("-").replace("-", "_")
 
 
-def overrides(ctx: click.Context, one: str, other: str) -> bool:
+def takes_precedence(ctx: click.Context, one: str, other: str) -> bool:
     """Whether the parameter ``one`` was given in a place that takes precedence over that of ``other``."""
 
     def rank(name: str) -> int:
         source = ctx.get_parameter_source(name)
-        return _BY_PRECEDENCE.index(source) if source in _BY_PRECEDENCE else len(_BY_PRECEDENCE)
+        return (
+            _SOURCES_BY_PRECEDENCE.index(source)
+            if source in _SOURCES_BY_PRECEDENCE
+            else len(_SOURCES_BY_PRECEDENCE)
+        )
 
     return rank(one) < rank(other)
 
 
-def config_option(*, from_environment: bool) -> click.Option:
+def make_config_option(*, from_environment: bool) -> click.Option:
     """Return the option ``--config FILE``.
 
     Only the top-level option reads RAFTKV_CONFIG, so that a command's own ``--config`` takes precedence.
@@ -63,23 +71,23 @@ def config_option(*, from_environment: bool) -> click.Option:
         help="Read options from this TOML file.",
         expose_value=False,
         is_eager=True,
-        callback=_take_defaults,
+        callback=_load_defaults,
     )
 
 
-def _take_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | None) -> None:
+def _load_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | None) -> None:
     if path is None:
         return
     ctx.meta[CONFIG_META] = path
     root = ctx.find_root()
-    defaults = _Reader(path, root).defaults()
-    # ``defaults`` is nested by command. Descend to the command that was given this --config.
+    defaults = _ConfigFileReader(path, root).read_defaults()
+    # ``read_defaults`` is nested by command. Descend to the command that was given this --config.
     for name in ctx.command_path.removeprefix(root.command_path).split():
         defaults = defaults.get(name, {})
     ctx.default_map = defaults
 
 
-class _Reader:
+class _ConfigFileReader:
     """Reads a TOML file, and checks its keys against the options of all commands."""
 
     def __init__(self, path: Path, root: click.Context) -> None:
@@ -87,75 +95,77 @@ class _Reader:
         self._root = root
 
         # The keys at the top of the file.
-        self._shared: dict[str, Any] = {}
+        self._top_level: dict[str, Any] = {}
 
         # The top-level keys that some command has as an option, and those that some command reads there.
-        self._known: set[str] = set()
-        self._used: set[str] = set()
+        self._known_keys: set[str] = set()
+        self._used_keys: set[str] = set()
 
-    def defaults(self) -> dict[str, Any]:
+    def read_defaults(self) -> dict[str, Any]:
         """Return click's ``default_map`` for all commands. Raises ``click.UsageError``."""
         import tomllib  # noqa: PLC0415 - most runs read no file
 
         try:
             document = tomllib.loads(decode_text(self._path.read_bytes()))
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-            raise self._error(str(error)) from error
+            raise self._make_usage_error(str(error)) from error
         tables = {key: value for key, value in document.items() if isinstance(value, dict)}
-        self._shared = {_word(key): value for key, value in document.items() if key not in tables}
-        found = self._defaults_of(self._root.command, "", tables)
-        for key in sorted(self._shared.keys() - self._known):
-            raise self._error(f"no command has the option {key!r}")
+        self._top_level = {_normalize_key(key): value for key, value in document.items() if key not in tables}
+        found = self._build_command_defaults(self._root.command, "", tables)
+        for key in sorted(self._top_level.keys() - self._known_keys):
+            raise self._make_usage_error(f"no command has the option {key!r}")
         # 0.3.0 accepted these keys, so they must not prevent a node from starting.
         if not self._root.resilient_parsing:
-            for key in sorted(self._known - self._used):
+            for key in sorted(self._known_keys - self._used_keys):
                 advice = "Move it to the table of its command"
                 click.echo(f"Warning: {self._path}: {key!r} is ignored at the top level. {advice}", err=True)
         return found
 
-    def _defaults_of(self, command: click.Command | None, name: str, table: Any) -> dict[str, Any]:
+    def _build_command_defaults(self, command: click.Command | None, name: str, table: Any) -> dict[str, Any]:
         """Return the defaults of a command. ``table`` is the part of the file for this command."""
         if not isinstance(table, dict):
-            raise self._error(f"{name} must be a table")
+            raise self._make_usage_error(f"{name} must be a table")
         prefix = f"{name}." if name else ""
         if isinstance(command, click.Group):
             children = command.list_commands(self._root)
             for key in table.keys() - children:
-                raise self._error(f"there is no command for [{prefix}{key}]")
+                raise self._make_usage_error(f"there is no command for [{prefix}{key}]")
             return {
-                child: self._defaults_of(
+                child: self._build_command_defaults(
                     command.get_command(self._root, child), f"{prefix}{child}", table.get(child, {})
                 )
                 for child in children
             }
         options = {
-            option_word(option): option
+            get_config_key(option): option
             for option in (command.params if command else ())
             if isinstance(option, click.Option)
-            and not isinstance(option, CommandLineOption)
+            and not isinstance(option, CommandLineOnlyOption)
             and option.name != "config"
         }
-        own = {_word(key): value for key, value in table.items()}
+        own = {_normalize_key(key): value for key, value in table.items()}
         for key in own.keys() - options.keys():
-            raise self._error(f"[{name}] has no option {key!r} that a file can set")
-        known = self._shared.keys() & options.keys()
-        ambient = {key: self._shared[key] for key in known if is_ambient(name.replace(".", " "), key)}
-        self._known.update(known)
-        self._used.update(ambient)
+            raise self._make_usage_error(f"[{name}] has no option {key!r} that a file can set")
+        known = self._top_level.keys() & options.keys()
+        ambient = {
+            key: self._top_level[key] for key in known if is_ambient_option(name.replace(".", " "), key)
+        }
+        self._known_keys.update(known)
+        self._used_keys.update(ambient)
         given = ambient | own
         return {
-            str(option.name): self._default_for(option, given[word])
+            str(option.name): self._convert_value(option, given[word])
             for word, option in options.items()
             if word in given
         }
 
-    def _default_for(self, option: click.Option, value: Any) -> object:
+    def _convert_value(self, option: click.Option, value: Any) -> object:
         """Return ``value`` for click's ``default_map``, or a callable that rejects it for its wrong type.
 
         Click's converters expect text, and crash on some TOML types. Click only calls the callable if it
         needs the value, so a mistake in another command's table doesn't prevent a node from starting.
         """
-        if option_word(option) in _NODE_RETENTIONS and lacks_unit(value):
+        if get_config_key(option) in _NODE_RETENTIONS and lacks_unit(value):
             # Warn once, and only if the command uses the value.
             return cache(lambda: self._read_unitless_retention(option, value))
         if isinstance(value, str):
@@ -186,9 +196,9 @@ class _Reader:
             )
         return timedelta(seconds=retention_s)
 
-    def _error(self, what: str) -> click.UsageError:
+    def _make_usage_error(self, what: str) -> click.UsageError:
         return click.UsageError(f"{self._path}: {what}", self._root)
 
 
-def _word(key: str) -> str:
+def _normalize_key(key: str) -> str:
     return key.replace("-", "_")

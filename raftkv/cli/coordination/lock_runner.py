@@ -16,20 +16,20 @@ import click
 
 from raftkv import Client, LockHeld, LockLost, NoSuchLease, RaftkvError
 from raftkv.base.threads import run_in_daemon_thread
-from raftkv.cli.client_log import warn, warnings_shown
+from raftkv.cli.client_log import show_client_warnings, warn
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
+    CommandAborted,
     CommandNotStarted,
-    CommandPrevented,
-    StartFailed,
-    Supervision,
-    begin_supervising,
-    run_while_valid,
+    CommandSpawnFailed,
+    SupervisionLimits,
+    init_supervisor,
+    run_under_lease,
     supervision_options,
 )
-from raftkv.cli.options import combined, ttl_option, wait_time
-from raftkv.cli.output import Failure, print_json, print_rows, printable
-from raftkv.cli.signals import end_on_sigterm
+from raftkv.cli.options import combine_options, parse_wait_time, ttl_option
+from raftkv.cli.output import CliError, escape_bytes, print_json, print_rows
+from raftkv.cli.signals import exit_on_sigterm
 from raftkv.client.encoding import encode_key
 from raftkv.client.results import Holder, LockInfo
 from raftkv.client.retry_state import RetryState
@@ -37,9 +37,9 @@ from raftkv.client.sync.calls import Elections, Locks
 from raftkv.client.sync.locks import KeptLease
 
 # How often a waiting process checks its lease.
-_CHECK_S = 0.05
+_POLL_S = 0.05
 
-_RENEWED_LATE = (
+_LATE_RENEWAL_MESSAGE = (
     "the lease was not renewed in time. Check the cluster with 'raftkv status'. If it was only slow, "
     "use a longer --ttl"
 )
@@ -49,44 +49,44 @@ _RENEWED_LATE = (
 class LockTarget:
     """A lock or an election. Its text names what the holder holds, such as "the lock NAME".
 
-    ``what`` is "lock" or "leadership of". ``limit`` is the number of holders that a semaphore allows.
+    ``label`` is "lock" or "leadership of". ``limit`` is the number of holders that a semaphore allows.
     """
 
-    calls: Locks | Elections
-    what: str
+    api: Locks | Elections
+    label: str
     name: str
     limit: int | None = None
 
     def acquire(self, lease: int, value: bytes, wait_s: float) -> Holder:
         limit_s = None if wait_s == inf else wait_s
-        return self.calls.acquire(self.name, lease, value=value, wait=limit_s, limit=self.limit)
+        return self.api.acquire(self.name, lease, value=value, wait=limit_s, limit=self.limit)
 
     def __str__(self) -> str:
-        return f"the {self.what} {printable(encode_key(self.name))}"
+        return f"the {self.label} {escape_bytes(encode_key(self.name))}"
 
 
 def show_holder(target: LockTarget, found: LockInfo, title: str, output: str) -> None:
-    """Show the holder in a column named ``title``. Raises ``Failure`` if there is no holder."""
+    """Show the holder in a column named ``title``. Raises ``CliError`` if there is no holder."""
     if output == "json":
         print_json(found.document)
     elif found.holder is not None:
-        row = (*holder_cells(found.holder), str(found.waiters))
+        row = (*format_holder_cells(found.holder), str(found.waiters))
         print_rows((title, "fencing token", "lease", "waiting"), [row], styles={title: "green"})
         if found.holders > 1:
             click.echo(f"{found.holders} hold it together. This is the first of them.")
     if found.holder is None:
-        raise Failure(f"{target} is not held")
+        raise CliError(f"{target} is not held")
 
 
-def holder_cells(holder: Holder) -> tuple[str, str, str]:
+def format_holder_cells(holder: Holder) -> tuple[str, str, str]:
     """Return the holder's value, fencing token and lease as text."""
-    return printable(holder.value), str(holder.fencing_token), str(holder.lease)
+    return escape_bytes(holder.value), str(holder.fencing_token), str(holder.lease)
 
 
 # -- a command that runs while its process holds the lock ---------------------------------------------------
 
 
-holding_options = combined(
+lock_options = combine_options(
     ttl_option(
         "If this process dies, another one can take over after this time. COMMAND keeps running through "
         "outages of up to a quarter of this time."
@@ -94,7 +94,7 @@ holding_options = combined(
     click.option(
         "--wait",
         "wait_s",
-        callback=wait_time,
+        callback=parse_wait_time,
         metavar="DURATION",
         help="How long to wait for the lock or leadership. 0s: don't wait. Default: no limit.",
     ),
@@ -102,11 +102,11 @@ holding_options = combined(
 )
 
 
-def run_while_held(
+def run_under_lock(
     client: Client,
     target: LockTarget,
     command: tuple[str, ...],
-    supervision: Supervision,
+    supervision: SupervisionLimits,
     *,
     ttl_s: float,
     wait_s: float,
@@ -114,41 +114,41 @@ def run_while_held(
 ) -> int:
     """Wait for ``target``, run ``command`` once, and release ``target``.
 
-    Returns the exit code. Raises ``RaftkvError``, and ``Failure`` if ``target`` was lost.
+    Returns the exit code. Raises ``RaftkvError``, and ``CliError`` if ``target`` was lost.
     """
-    begin_supervising()
-    waiter = _Waiter(target, value, wait_s)
+    init_supervisor()
+    waiter = _LockWaiter(target, value, wait_s)
     while True:
         lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=target.name)
         was_lost = False
         try:
             lease.start()
-            with warnings_shown():
-                held = waiter.acquire_while_alive(lease)
+            with show_client_warnings():
+                held = waiter.acquire(lease)
             lease.track_lock(held.fencing_token)
 
             variables = {
                 "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
                 "RAFTKV_HELD_LEASE": str(lease.id),
             }
-            ended = run_while_valid(lease, command, variables, supervision, ttl_s=lease.ttl_s)
+            ended = run_under_lease(lease, command, variables, supervision, ttl_s=lease.ttl_s)
 
             # A client that is stopping waits only briefly for the release.
-            if ended.must_end:
+            if ended.stop_requested:
                 client.stop()
-            return ended.code or 0
+            return ended.exit_code or 0
         except (KeyboardInterrupt, SystemExit):
             client.stop()
             raise
-        except StartFailed as error:
-            raise Failure(str(error)) from None
+        except CommandSpawnFailed as error:
+            raise CliError(str(error)) from None
         except CommandNotStarted as prevented:
             failure: RaftkvError = LockLost(f"{target} was lost, so {prevented}: {lease.why_lost}")
-        except CommandPrevented as prevented:
+        except CommandAborted as prevented:
             was_lost = True
             client.stop()
-            why = lease.why_lost if lease.lost else _RENEWED_LATE
-            raise Failure(f"{target} was lost, so {prevented}: {why}") from None
+            why = lease.why_lost if lease.lost else _LATE_RENEWAL_MESSAGE
+            raise CliError(f"{target} was lost, so {prevented}: {why}") from None
         except RaftkvError as error:
             failure = error
         finally:
@@ -157,57 +157,57 @@ def run_while_held(
             except RaftkvError as error:
                 if not was_lost:
                     warn(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
-        waiter.pause_after(failure)
+        waiter.backoff_or_raise(failure)
 
 
-def wait_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
+def acquire_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
     """Wait for ``target``. ``lease`` outlives this process, so giving up includes leaving the queue."""
-    end_on_sigterm()
+    exit_on_sigterm()
     try:
-        with warnings_shown():
+        with show_client_warnings():
             return target.acquire(lease, value, wait_s)
     except (LockHeld, KeyboardInterrupt, SystemExit):
         try:
             if wait_s:
-                target.calls.release(target.name, lease)
+                target.api.release(target.name, lease)
         except RaftkvError as error:
             click.echo(f"Can't leave the queue ({error}). Lease {lease} may still get {target}", err=True)
         raise
 
 
-class _Waiter:
+class _LockWaiter:
     """Waits for a lock with one lease after the other, for as long as ``wait_s`` allows."""
 
     def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
         self._target = target
         self._value = value
         self._wait_s = wait_s
-        self._setbacks = RetryState(str(target), time.monotonic, {})
-        self._setbacks.deadline = time.monotonic() + wait_s
+        self._retry_state = RetryState(str(target), time.monotonic, {})
+        self._retry_state.deadline = time.monotonic() + wait_s
 
-    def acquire_while_alive(self, lease: KeptLease) -> Holder:
+    def acquire(self, lease: KeptLease) -> Holder:
         """Wait for the lock, and say so on a terminal. Raises ``LockLost`` as soon as the lease is lost."""
-        self._setbacks.retries_at_startup = True
+        self._retry_state.retries_at_startup = True
         if self._wait_s and sys.stderr.isatty():
             with suppress(LockHeld):
                 return self._target.acquire(lease.id, self._value, 0)
             limit = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
             warn(f"Waiting for {self._target}{limit}")
-        left_s = max(0.0, self._setbacks.deadline - time.monotonic())
+        left_s = max(0.0, self._retry_state.deadline - time.monotonic())
         waiting = run_in_daemon_thread(self._target.acquire, lease.id, self._value, left_s)
         while not (waiting.done() or lease.lost):
-            wait([waiting], _CHECK_S)
+            wait([waiting], _POLL_S)
 
         # Even a successful response doesn't count if the lease is lost, because the response may be old.
         if lease.lost and not (waiting.done() and waiting.exception()):
             raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
         return waiting.result()
 
-    def pause_after(self, error: RaftkvError) -> None:
+    def backoff_or_raise(self, error: RaftkvError) -> None:
         """Wait before the next attempt. Raises ``error`` if no further attempt should be made."""
         # Only a waiter that was accepted can lose its place.
         if isinstance(error, LockLost | NoSuchLease):
-            self._setbacks.has_started = True
-        with warnings_shown():
-            pause_s = self._setbacks.backoff_or_raise(error)
+            self._retry_state.has_started = True
+        with show_client_warnings():
+            pause_s = self._retry_state.backoff_or_raise(error)
         time.sleep(pause_s)

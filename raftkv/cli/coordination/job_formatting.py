@@ -1,0 +1,106 @@
+"""How the command line shows jobs, and how it recognizes the tasks of Django among them."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import asdict
+from datetime import datetime
+from urllib.parse import unquote
+
+from raftkv import DeadLetter, DeadLetterGroup, JobInfo
+from raftkv.cli.output import escape_bytes, format_columns
+from raftkv.client.encoding import encode_field
+
+JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
+DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
+GROUP_COLUMNS = ("jobs", "task", "error type", "example")
+_PREVIEW_CHARACTERS = 60
+_TASK_ID_PATTERN = re.compile(r"(.+)\.([0-9a-f]{24})", re.DOTALL)
+
+
+def list_candidate_ids(queue_name: str, given: str) -> list[str]:
+    """Return the ids to try, in order. Django's id of a task is its queue, a dot, and its job's id."""
+    match = _TASK_ID_PATTERN.fullmatch(given)
+    return [given, match[2]] if match and unquote(queue_name).endswith(f".{match[1]}") else [given]
+
+
+def job_to_json(job: JobInfo | DeadLetter) -> dict[str, object]:
+    """Return all fields of a job, for JSON."""
+    return {
+        name: each.isoformat() if isinstance(each, datetime) else each
+        for name, each in asdict(job).items()
+        if name != "value"
+    } | encode_field("value", job.value)
+
+
+def format_job_row(job: JobInfo) -> list[str]:
+    """Return the cells for ``JOB_COLUMNS``. The time of a running job is its start."""
+    time = _format_time(job.started if job.state == "running" else job.time)
+    numbers = str(job.priority), str(job.attempts)
+    return [
+        _escape_text(job.id),
+        job.state,
+        *numbers,
+        time,
+        _escape_text(job.worker),
+        _escape_text(job.error),
+        _format_preview(job),
+    ]
+
+
+def format_dead_letter_row(letter: DeadLetter) -> list[str]:
+    """Return the cells for ``DEAD_LETTER_COLUMNS``."""
+    return [
+        _escape_text(letter.id),
+        _format_time(letter.time),
+        str(letter.attempts),
+        _escape_text(letter.error),
+        _format_preview(letter),
+    ]
+
+
+def format_group_row(group: DeadLetterGroup) -> list[str]:
+    """Return the cells for ``GROUP_COLUMNS``."""
+    return [
+        str(group.count),
+        _escape_text(group.task),
+        _escape_text(group.error_type),
+        _escape_text(group.example_id),
+    ]
+
+
+def format_job_details(job: JobInfo) -> str:
+    """Return a line for each field, with the whole value, and then the traceback."""
+    fields = dict(zip(JOB_COLUMNS, format_job_row(job), strict=True))
+    fields |= {"time": _format_time(job.time), "value": escape_bytes(job.value)}
+    optional = {"started": _format_time(job.started), "task": _format_task_call(job)}
+    fields |= {name: text for name, text in optional.items() if text}
+    traceback = "\n".join(map(_escape_text, job.traceback.splitlines()))
+    return f"{format_columns(list(fields.items()))}\n\n{traceback}".rstrip()
+
+
+def _format_preview(job: JobInfo | DeadLetter) -> str:
+    return _format_task_call(job) or escape_bytes(job.value[:_PREVIEW_CHARACTERS])
+
+
+def _format_task_call(job: JobInfo | DeadLetter) -> str:
+    """Return a task's name and the start of its arguments, or "" if the job isn't a task."""
+    try:
+        value = json.loads(job.value)
+    except (ValueError, RecursionError):
+        return ""
+    match value:
+        case {"task": str(task), "args": list(args), "kwargs": dict(kwargs)}:
+            text = ", ".join([*map(repr, args), *(f"{name}={each!r}" for name, each in kwargs.items())])
+            rest = "..." if len(text) > _PREVIEW_CHARACTERS else ""
+            return _escape_text(f"{task}({text[:_PREVIEW_CHARACTERS]}{rest})")
+    return ""
+
+
+def _format_time(time: datetime | None) -> str:
+    return "" if time is None else time.isoformat(timespec="seconds")
+
+
+def _escape_text(text: str) -> str:
+    return escape_bytes(text.encode(errors="backslashreplace"))
