@@ -18,7 +18,7 @@ from raftkv import dashboard
 from raftkv.launcher import HOST
 from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, PlaygroundCluster, PlaygroundError
 from raftkv.playground.stories import STORIES, StorySteps
-from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
+from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play_scenario
 from raftkv.sim.world.story import Story, decode_stories, encode_stories
 
 _MAX_TRACE_BYTES = 256 << 20
@@ -68,7 +68,9 @@ class _PlaygroundServer:
         self._story: dict[str, Any] | None = None
         self._steps: StorySteps | None = None
         # Simulate these now, because later this event loop relays the nodes' heartbeats and must not block.
-        compared = [play(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS]
+        compared = [
+            play_scenario(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS
+        ]
         self._encoded_traces = encode_stories([*settings.traces, *compared])
         self.application = web.Application(middlewares=[self._check_origin], client_max_size=_MAX_TRACE_BYTES)
         self.application.add_routes(

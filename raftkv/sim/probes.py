@@ -1,4 +1,4 @@
-"""Names of rare events that must occur in a long run. ``missed`` lists those that didn't: what they stand for
+"""Names of rare events that must occur in a long run. ``find_missed_probes`` lists those that didn't: what they stand for
 was not tested.
 
 Nodes also log some of them. ``record_logs`` adds their log messages to the trace.
@@ -19,22 +19,22 @@ from raftkv.server.background import TASK_FAILED
 from raftkv.server.monitors.history import ARCHIVE_NAME
 from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
-    DAMAGED_SNAPSHOT,
+    CORRUPT_SNAPSHOT,
     DISK_REPLACEMENTS,
     GRAY_FAULTS,
-    LOST_LOG_ENDS,
+    LOG_TAIL_FAULTS,
     MEMBER_CHANGE,
     MINORITY_READS,
     SLOW_MEMBER,
     TRIALS,
 )
-from raftkv.sim.history.plan import HISTORY_FAULTS, PASSING_FAULTS
+from raftkv.sim.history.plan import HISTORY_FAULTS, TRANSIENT_FAULTS
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 
-LOGGED = frozenset(
+LOGGED_PROBES = frozenset(
     (
         "Cluster created",
         "Joined the new cluster",
@@ -51,7 +51,7 @@ LOGGED = frozenset(
 )
 
 HISTORY_PROBES = (
-    *(f"fault {kind}" for kind in (*HISTORY_FAULTS, *PASSING_FAULTS)),
+    *(f"fault {kind}" for kind in (*HISTORY_FAULTS, *TRANSIENT_FAULTS)),
     *(f"versions {how}" for how in ("whole", "cut off", "thinned", "purged")),
     *(f"rollback skipped a key: {reason}" for reason in ("changed", "gone")),
     *(f"data {fault} on a socket" for fault in ("lost", "late", "delayed")),
@@ -84,17 +84,17 @@ PROBES = (
             *FAULTS,
             *GRAY_FAULTS,
             *DISK_REPLACEMENTS,
-            *LOST_LOG_ENDS,
+            *LOG_TAIL_FAULTS,
             BOOTSTRAP_FAULT,
             MEMBER_CHANGE,
-            DAMAGED_SNAPSHOT,
+            CORRUPT_SNAPSHOT,
             MINORITY_READS,
         )
     ),
     *("fault compact", "fault stale_leader", "fault strike_in_slice", "fault tight_disk"),
     *("crash between slices", "snapshot requested between slices"),
     *(f"trial {kind}" for kind in (*TRIALS, SLOW_MEMBER)),
-    *sorted(LOGGED),
+    *sorted(LOGGED_PROBES),
     *(f"{request} answered" for request in ("change of members", "compaction", "snapshot", "transfer")),
     *(f"{request} refused" for request in ("change of members", "compaction", "snapshot", "transfer")),
     *(f"rejected: {reason}" for reason in ("lease_exists", "no_such_lease", "not_a_number", "too_costly")),
@@ -179,12 +179,12 @@ PROBES = (
 )
 
 
-def missed(probes: Mapping[str, int]) -> list[str]:
+def find_missed_probes(probes: Mapping[str, int]) -> list[str]:
     """Returns the names of the probes that never occurred."""
     return [name for name in PROBES if not probes.get(name)]
 
 
-def record_logs(world: World) -> AbstractContextManager[None]:
+def record_logs(world: SimWorld) -> AbstractContextManager[None]:
     """Returns a context manager in which log messages become lines of the trace, and go nowhere else."""
 
     def note(_logger: Any, method: str, values: EventDict) -> NoReturn:
@@ -196,8 +196,8 @@ def record_logs(world: World) -> AbstractContextManager[None]:
                 values["file"] = ARCHIVE_NAME
             loop = running_loop()
             name = loop.name if isinstance(loop, VirtualLoop) else "a thread"
-            world.note(" ".join([f"{name}: {event}", *(f"{key}={value}" for key, value in values.items())]))
-            if event in LOGGED:
+            world.trace(" ".join([f"{name}: {event}", *(f"{key}={value}" for key, value in values.items())]))
+            if event in LOGGED_PROBES:
                 world.probes[event] += 1
             if event == TASK_FAILED and (error := sys.exception()) is not None:
                 # A real node would continue, but a failed task is a bug.

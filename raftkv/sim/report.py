@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from multiprocessing import get_context
 
-from raftkv.sim.history.run import HistoryRun
+from raftkv.sim.history.run import HistorySimulation
 from raftkv.sim.probes import record_logs
 from raftkv.sim.run import Simulation
-from raftkv.sim.sharding.first_sharding import FirstShardingRun
-from raftkv.sim.sharding.groups import SimStore
+from raftkv.sim.sharding.first_sharding import InitialShardingSimulation
+from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 
@@ -25,11 +25,11 @@ HISTORY_EVERY = 8
 # One in this many seeds with two groups lists keys at lagging nodes during the first sharding.
 FIRST_SHARDING_EVERY = 4
 
-Run = Simulation | SimStore | HistoryRun
+AnySimulation = Simulation | ShardedSimulation | HistorySimulation
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class SimulationReport:
     """The result of one seed. ``failure`` is one line, or None."""
 
     seed: int
@@ -67,28 +67,30 @@ def play(
     consensus: str = "raft",
     groups: int = 1,
     history: bool | None = False,
-) -> Report:
+) -> SimulationReport:
     """Runs one seed with all its faults, or only with those whose numbers are in ``only``.
 
     ``consensus`` is raft, paxos or mixed. With several ``groups``, the store is sharded. With ``history``, it
     is a run with archives, which draws its own groups. If ``history`` is None, every eighth seed is such a
     run, unless there are several ``groups``.
     """
-    return report(_simulation(seed, only, consensus, groups, history))
+    return play_and_report(_create_simulation(seed, only, consensus, groups, history))
 
 
-def _simulation(
+def _create_simulation(
     seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None
-) -> Run:
+) -> AnySimulation:
     if history or (history is None and groups == 1 and seed % HISTORY_EVERY == HISTORY_EVERY - 1):
-        return HistoryRun(seed, only, consensus)
+        return HistorySimulation(seed, only, consensus)
     if groups == 2 and seed % FIRST_SHARDING_EVERY == FIRST_SHARDING_EVERY - 1:
-        return FirstShardingRun(seed, groups, only, consensus)
-    return Simulation(seed, only, consensus) if groups == 1 else SimStore(seed, groups, only, consensus)
+        return InitialShardingSimulation(seed, groups, only, consensus)
+    return (
+        Simulation(seed, only, consensus) if groups == 1 else ShardedSimulation(seed, groups, only, consensus)
+    )
 
 
-def report(sim: Run) -> Report:
-    """Plays ``sim``, and returns its report. Errors aren't raised but reported, as ``Report.failure``."""
+def play_and_report(sim: AnySimulation) -> SimulationReport:
+    """Plays ``sim``, and returns its report. Errors aren't raised but reported, as ``SimulationReport.failure``."""
     failure = None
     details = ""
     try:
@@ -101,7 +103,7 @@ def report(sim: Run) -> Report:
                     cluster.close()
     except Exception as error:
         failure, details = f"{type(error).__name__}: {error}", "\n\n" + traceback.format_exc().rstrip()
-    return Report(
+    return SimulationReport(
         seed=sim.seed,
         failure=failure,
         digest=sim.world.digest,
@@ -111,25 +113,25 @@ def report(sim: Run) -> Report:
         size=sum(cluster.plan.size for cluster in sim.groups),
         faults=tuple(fault for cluster in sim.groups for fault in cluster.faults.injected),
         probes=sim.world.probes,
-        trace=sim.world.end_of_trace + details,
+        trace=sim.world.trace_tail + details,
     )
 
 
-def record(
+def record_story(
     seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None = False
 ) -> Story:
     """Runs a seed as ``play`` does, and returns its story, with all messages between nodes but heartbeats."""
-    sim = _simulation(seed, only, consensus, groups, history)
+    sim = _create_simulation(seed, only, consensus, groups, history)
     world = sim.world
     world.has_details = True
-    failure = report(sim).failure or ""
+    failure = play_and_report(sim).failure or ""
     lanes = sorted({name for step in world.steps for name in (step.node, *step.others) if name})
     return Story(f"Seed {sim.seed}", lanes, world.steps, failure=failure, end_ms=round(world.now_ms))
 
 
-def play_all(
-    seeds: Sequence[int], play_one: Callable[[int], Report], jobs: int | None = None
-) -> Iterator[Report]:
+def play_seeds(
+    seeds: Sequence[int], play_one: Callable[[int], SimulationReport], jobs: int | None = None
+) -> Iterator[SimulationReport]:
     """Yields the reports of ``seeds`` in order, using ``jobs`` processes (default: one per core)."""
     jobs = min(jobs or os.cpu_count() or 1, len(seeds))
     if jobs <= 1:

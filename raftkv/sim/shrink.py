@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftkv.sim.report import Report, play
+from raftkv.sim.report import SimulationReport, play
 
 MAX_RUNS = 200
 
 
 def shrink(
-    report: Report, max_runs: int = MAX_RUNS, play_only: Callable[[int, frozenset[int]], Report] = play
-) -> Report:
+    report: SimulationReport,
+    max_runs: int = MAX_RUNS,
+    play_only: Callable[[int, frozenset[int]], SimulationReport] = play,
+) -> SimulationReport:
     """Returns the run with the fewest faults found that fails with the same type of exception.
 
     ``play_only`` runs a seed with only the given faults.
@@ -21,16 +23,16 @@ def shrink(
     def fails_with(faults: frozenset[int]) -> list[int] | None:
         nonlocal best
         tried = play_only(report.seed, faults)
-        if _kind(tried) != _kind(report) or len(tried.faults) >= len(best.faults):
+        if _get_failure_type(tried) != _get_failure_type(report) or len(tried.faults) >= len(best.faults):
             return None
         best = tried
         return [fault.number for fault in tried.faults]
 
-    fewest_faults([fault.number for fault in report.faults], fails_with, max_runs)
+    minimize_faults([fault.number for fault in report.faults], fails_with, max_runs)
     return best
 
 
-def fewest_faults(
+def minimize_faults(
     faults: list[int], fails_with: Callable[[frozenset[int]], list[int] | None], max_runs: int = MAX_RUNS
 ) -> list[int]:
     """Returns the faults that remain after leaving out ever smaller groups while the run still fails.
@@ -40,7 +42,7 @@ def fewest_faults(
     """
     size = max(1, len(faults) // 2)
     while faults and size:
-        for chosen in _without_each(faults, size)[:max_runs]:
+        for chosen in _build_complements(faults, size)[:max_runs]:
             max_runs -= 1
             if (fewer := fails_with(frozenset(chosen))) is not None:
                 faults = fewer
@@ -51,12 +53,12 @@ def fewest_faults(
     return faults
 
 
-def _without_each(faults: Sequence[int], size: int) -> list[list[int]]:
+def _build_complements(faults: Sequence[int], size: int) -> list[list[int]]:
     """Returns ``faults`` without each group of ``size``. Late faults go first, as they matter least."""
     starts = range(0, len(faults), size)
     return [[*faults[:start], *faults[start + size :]] for start in reversed(starts)]
 
 
-def _kind(report: Report) -> str | None:
+def _get_failure_type(report: SimulationReport) -> str | None:
     """Returns the type of the run's exception. Its text would vary, as it has indexes and names."""
     return None if report.failure is None else report.failure.partition(":")[0]

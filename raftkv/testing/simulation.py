@@ -19,15 +19,15 @@ from rich.console import Console
 
 from raftkv.base.durations import Duration, to_seconds
 from raftkv.base.signatures import get_signature
-from raftkv.sim.explain.diagram import as_text
-from raftkv.sim.programs.calls import observed
+from raftkv.sim.explain.diagram import render_story
+from raftkv.sim.programs.calls import observe_client_calls
 from raftkv.sim.programs.host import NotSimulated
 from raftkv.sim.programs.run import ProgramRun
-from raftkv.sim.programs.sandbox import is_users, sandbox
+from raftkv.sim.programs.sandbox import is_user_file, sandbox
 from raftkv.sim.programs.services import ServiceError
-from raftkv.sim.programs.sim import Sim, Test
+from raftkv.sim.programs.sim import Sim, SimTestFunction
 from raftkv.sim.report import gc_disabled
-from raftkv.sim.shrink import fewest_faults
+from raftkv.sim.shrink import minimize_faults
 from raftkv.sim.world.story import Story, StoryStep, encode_stories
 from raftkv.testing import options
 from raftkv.testing.options import PYTHON_VERSION, ReplaySpec
@@ -145,7 +145,7 @@ def _extract_sim_parameter(function: AsyncTestFunction) -> tuple[str, inspect.Si
 
 
 class _SeedRunner:
-    def __init__(self, test: Test, duration_ms: float | None) -> None:
+    def __init__(self, test: SimTestFunction, duration_ms: float | None) -> None:
         self._test = test
         self._duration_ms = duration_ms
 
@@ -153,7 +153,7 @@ class _SeedRunner:
         self, seeds: int | ReplaySpec, record: str | os.PathLike[str] | None, title: str
     ) -> SimulationFailed | None:
         __tracebackhide__ = True
-        with sandbox(), observed():
+        with sandbox(), observe_client_calls():
             if isinstance(seeds, ReplaySpec):
                 found = run = self._run_seed(seeds.seed, seeds.faults, show_variables=True)
             else:
@@ -205,7 +205,7 @@ class _SeedRunner:
         if _get_failure_kind(found) == "busy":
             return found
         return self._run_seed(
-            found.seed, frozenset(fewest_faults(_get_fault_numbers(found), fails_with)), show_variables=True
+            found.seed, frozenset(minimize_faults(_get_fault_numbers(found), fails_with)), show_variables=True
         )
 
 
@@ -223,10 +223,10 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
     replay = ReplaySpec(run.seed, frozenset(_get_fault_numbers(run)))
     faults = {0: "without any fault", 1: "with 1 fault"}.get(count, f"with {count} faults")
     console = Console(width=_REPORT_WIDTH, color_system=None, force_jupyter=False, highlight=False)
-    parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", as_text(_abridge_story(run), console)]
+    parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", render_story(_abridge_story(run), console)]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
-        error.stack[:] = [frame for frame in error.stack if is_users(frame.filename)] or error.stack
+        error.stack[:] = [frame for frame in error.stack if is_user_file(frame.filename)] or error.stack
         parts.append("".join(error.format()).rstrip())
         parts += [hint for text, hint in _HINTS.items() if text in str(cause)]
     if not is_repeatable:
@@ -246,7 +246,7 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
 
 def _abridge_story(run: ProgramRun) -> Story:
     """Returns the story of a run. A long story keeps only its end and the steps around the faults."""
-    story = replace(run.story(""), failure="The test fails.")
+    story = replace(run.build_story(""), failure="The test fails.")
     steps = story.steps
     if len(steps) <= _MAX_STEPS:
         return story
@@ -266,10 +266,10 @@ def _abridge_story(run: ProgramRun) -> Story:
 
 def _save_run(run: ProgramRun, directory: Path, title: str) -> None:
     name = re.sub(r"\W+", "-", title).strip("-")
-    story = run.story(f"{title}, seed {run.seed}")
+    story = run.build_story(f"{title}, seed {run.seed}")
     directory.mkdir(parents=True, exist_ok=True)
     (directory / f"{name}.trace.json").write_text(encode_stories([story]), encoding="utf-8")
-    history = "".join(write_history(run.history.operations()))
+    history = "".join(write_history(run.history.to_operations()))
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 
 

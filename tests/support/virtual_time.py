@@ -20,10 +20,10 @@ from typing import Any, Generic, TypeVar, cast
 from weakref import WeakSet
 
 from raftkv.sim.world.internals import running_loop, set_running_loop
-from raftkv.sim.world.loop import PASS_MS, VirtualLoop
-from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.loop import ITERATION_MS, VirtualLoop
+from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.transport import SimulatedTransport
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.transport.tls.listener import TlsListener
 from raftkv.transport.tls.reloading import CertificateReloader
 
@@ -39,9 +39,9 @@ _READ_DEADLINE_S = 60.0
 _MAX_EVENTS = 5_000_000
 
 
-class _Loopback(Sockets):
-    def delay_ms(self, one: str, other: str) -> float:
-        return PASS_MS + self.slow_ms.get(one, 0.0) + self.slow_ms.get(other, 0.0)
+class _Loopback(SocketNetwork):
+    def draw_delay_ms(self, one: str, other: str) -> float:
+        return ITERATION_MS + self.slow_ms.get(one, 0.0) + self.slow_ms.get(other, 0.0)
 
 
 class MemoryLoop(VirtualLoop):
@@ -50,7 +50,7 @@ class MemoryLoop(VirtualLoop):
     """
 
     def __init__(self) -> None:
-        self.world = World(seed=0)
+        self.world = SimWorld(seed=0)
         super().__init__(self.world, "127.0.0.1", waited_s=self._tick_executor_clock)
         # A call in an executor runs on the loop's own thread. Its result arrives this much later.
         self.executor_call_s = 0.0
@@ -128,7 +128,7 @@ class MemoryLoop(VirtualLoop):
 
     def finish(self) -> None:
         """End all tasks and connections, after the test and its fixtures."""
-        self.sockets.reset_all(self)
+        self.sockets.reset_connections(self)
         while tasks := [task for task in self._tasks if not task.done()]:
             for task in tasks:
                 task.cancel()
@@ -155,7 +155,7 @@ class MemoryLoop(VirtualLoop):
         return SimulatedTransport()
 
     def get_exception_handler(self) -> Any:
-        return self._handler
+        return self._exception_handler
 
     def set_debug(self, enabled: bool) -> None:
         """Debug mode would only report callbacks that are slow in real time."""
@@ -197,7 +197,7 @@ class Pending(Generic[T]):
 class Listener:
     """A port that accepts connections in memory. It resembles ``TcpAcceptor``."""
 
-    def __init__(self, sockets: Sockets, port: int) -> None:
+    def __init__(self, sockets: SocketNetwork, port: int) -> None:
         self.port = port
         self._listeners = sockets.listeners
 
@@ -208,7 +208,7 @@ class Listener:
 class Server:
     """What ``asyncio.start_server`` returns. It is also its own only socket."""
 
-    def __init__(self, sockets: Sockets, port: int) -> None:
+    def __init__(self, sockets: SocketNetwork, port: int) -> None:
         self.port = port
         self.sockets = [self]
         self._listeners = sockets.listeners

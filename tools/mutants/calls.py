@@ -61,11 +61,13 @@ def _credentials_checked_once() -> Patch:
     original = AdmissionController.admit
 
     async def admit(self: Any, credentials: Any, connection: Any, *rest: Any, **options: Any) -> Any:
-        if connection.is_websocket and hasattr(connection, "admitted"):
-            return connection.admitted
+        if connection.is_websocket and hasattr(connection, "check_admission"):
+            return connection.check_admission
         found = await original(self, credentials, connection, *rest, **options)
         if isinstance(found, UserDatabase):
-            connection.admitted = UserDatabase(self._database, replace(found.session, _validate=lambda: True))
+            connection.check_admission = UserDatabase(
+                self._database, replace(found.session, _validate=lambda: True)
+            )
         return found
 
     return AdmissionController, "admit", admit

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 
 from raftkv.database import NodeDatabase
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.node.checked_node import CheckedNode, Watched
+from raftkv.sim.node.checked_node import CheckedNode, CheckedServer
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.report import Report, report
+from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.plan import Plan
 from raftkv.state_machine.commands.operations import Put
@@ -28,7 +28,7 @@ Request = Callable[[NodeDatabase, float], Awaitable[T]]
 """Called with the deadline."""
 
 Script = Callable[["ScriptedCluster"], None]
-Scenario = Callable[[int], Report]
+Scenario = Callable[[int], SimulationReport]
 """Plays a script with a seed."""
 
 PLAN = Plan(latest_start_ms=1.0)  # the nodes create the cluster themselves
@@ -36,22 +36,24 @@ PLAN = Plan(latest_start_ms=1.0)  # the nodes create the cluster themselves
 
 def scenario(**changes: Any) -> Callable[[Script], Scenario]:
     """Decorate a script. ``changes``: of ``PLAN``."""
-    return lambda script: lambda seed: report(ScriptedCluster(seed, replace(PLAN, **changes), script))
+    return lambda script: (
+        lambda seed: play_and_report(ScriptedCluster(seed, replace(PLAN, **changes), script))
+    )
 
 
 def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
     """Like ``scenario``, with the simulator's checks. Seeds take turns with Raft, Paxos, and both."""
 
-    def play(script: Script, seed: int) -> Report:
+    def play(script: Script, seed: int) -> SimulationReport:
         consensus = ("raft", "paxos", "mixed")[seed % 3]
-        return report(CheckedCluster(seed, replace(PLAN, **changes), script, consensus))
+        return play_and_report(CheckedCluster(seed, replace(PLAN, **changes), script, consensus))
 
     return lambda script: partial(play, script)
 
 
 def bootstrap_scenario(script: Script) -> Scenario:
     """Decorate a script that starts the nodes itself, from empty disks. The simulator's checks are on."""
-    return lambda seed: report(_UnstartedCluster(seed, PLAN, script))
+    return lambda seed: play_and_report(_UnstartedCluster(seed, PLAN, script))
 
 
 class _UncheckedNode(CheckedNode):
@@ -59,7 +61,7 @@ class _UncheckedNode(CheckedNode):
     _on_envelopes = NodeRuntime._on_envelopes
     _on_fatal = NodeRuntime._on_fatal
 
-    def watch(self, server: Watched) -> None:
+    def attach_checks(self, server: CheckedServer) -> None:
         self.replica = self._replica
 
 
@@ -79,27 +81,27 @@ class ScriptedCluster(Simulation):
 
     def start(self) -> None:
         """Start the nodes that are down, and wait until all have the same leader and data."""
-        self.heal(self.nodes)
+        self.heal_servers(self.nodes)
         self.wait_until(lambda: self.has_converged(self.nodes), "the nodes don't agree")
 
     @property
     def leader(self) -> SimServer:
-        return next(each for each in self.nodes if each.leads)
+        return next(each for each in self.nodes if each.is_leader)
 
     @property
     def follower(self) -> SimServer:
-        return next(each for each in self.nodes if not each.leads)
+        return next(each for each in self.nodes if not each.is_leader)
 
     def wait(self, duration_ms: float) -> None:
         self.world.run(self.world.now_ms + duration_ms)
 
     def wait_until(self, done: Callable[[], bool], error: str) -> None:
-        self.until(self.recovery_ms, done, list(self.servers.values()), error)
+        self.run_until(self.recovery_timeout_ms, done, list(self.servers.values()), error)
 
     def send(self, server: SimServer, request: Request[T]) -> asyncio.Future[T]:
         """Send a request, without waiting for the response."""
         assert server.node is not None
-        database, deadline = server.node.database, server.loop.time() + self.recovery_ms / 2000
+        database, deadline = server.node.database, server.loop.time() + self.recovery_timeout_ms / 2000
 
         async def run() -> T:
             return await request(database, deadline)

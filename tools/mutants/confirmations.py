@@ -32,14 +32,14 @@ def member_misses_the_commit(cluster: ScriptedCluster) -> None:
     assert behind.replica is not None
     log = behind.replica.node.log
     last_index = log.last_index
-    leader.fsyncs.hang()
-    asking.fsyncs.hang()
+    leader.fsync_gate.hang()
+    asking.fsync_gate.hang()
     leader.put(b"k", b"new", 5_000)
     cluster.wait(20)
     assert log.last_index > last_index, f"{behind.name} doesn't get the entry"
-    cluster.network.cut([(leader.name, behind.name)])
-    leader.fsyncs.resume()
-    asking.fsyncs.resume()
+    cluster.network.cut_links([(leader.name, behind.name)])
+    leader.fsync_gate.resume()
+    asking.fsync_gate.resume()
     cluster.wait_until(lambda: asking.machine.store.get(b"k") is not None, "the entry isn't committed")
     assert _unconfirmed(cluster, asking) == [behind.name], f"{behind.name} confirms what it can't read"
     cluster.network.heal_all()
@@ -51,13 +51,13 @@ def member_has_a_hung_disk(cluster: ScriptedCluster) -> None:
     """A follower applies an entry that isn't on its disk. It would forget the entry in a power cut."""
     cluster.wait(SETTLE_MS)
     leader, follower = cluster.leader, cluster.follower
-    follower.fsyncs.hang()
+    follower.fsync_gate.hang()
     cluster.put(leader, b"first")
     cluster.put(leader, b"second")
     cluster.wait(20)
     assert follower.machine.store.get(b"k") is not None, f"{follower.name} applies nothing"
     assert _unconfirmed(cluster, leader) == [follower.name], f"{follower.name} confirms what it may forget"
-    follower.fsyncs.resume()
+    follower.fsync_gate.resume()
     assert not _unconfirmed(cluster, leader)
 
 
@@ -70,10 +70,10 @@ def old_heartbeat_after_a_restart(cluster: ScriptedCluster) -> None:
     term, committed = leader.replica.node.current_term, leader.replica.node.commit_index
     cluster.put(leader, b"new")
     assert not _unconfirmed(cluster, leader)
-    cluster.network.cut(cluster.network.links_of(follower.name))
+    cluster.network.cut_links(cluster.network.node_links(follower.name))
     follower.kill()
     follower.start()
-    cluster.wait_until(lambda: follower.takes_requests, f"{follower.name} doesn't start")
+    cluster.wait_until(lambda: follower.accepts_requests, f"{follower.name} doesn't start")
     assert follower.replica is not None
     follower.replica.step(Envelope(leader.name, follower.name, term, Heartbeat(committed, committed, 0)))
     cluster.wait(cluster.plan.timing.election_timeout_max_ms * 2)
@@ -107,7 +107,7 @@ def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
     assert _serves_stale_reads(cluster, follower, _MINUTE_MS)
     change_members(Remove(name))
     cluster.wait(50)
-    cluster.network.cut(cluster.network.links_of(name))
+    cluster.network.cut_links(cluster.network.node_links(name))
     cluster.put(leader, b"new")
     assert not _unconfirmed(cluster, leader)
     change_members(AddLearner(name, f"{name}:1"))

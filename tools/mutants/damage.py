@@ -13,7 +13,7 @@ from raftkv.server.bootstrap import startup
 from raftkv.server.monitors.corruption import CorruptionMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.files import SECTOR_BYTES, Tear
+from raftkv.sim.world.files import SECTOR_BYTES, TornWriteMode
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.operations import Put
 from raftkv.storage import manifest, wal
@@ -45,7 +45,7 @@ def write(cluster: ScriptedCluster, numbers: range) -> None:
 
 def damage(server: SimServer, number: int, suffix: str = ".log") -> None:
     """Flip a bit in a value that was written, in all files with ``suffix``."""
-    found = {path: data.rfind(value(number)) for path, data in server.files.copy().items()}
+    found = {path: data.rfind(value(number)) for path, data in server.files.copy_durable_files().items()}
     places = [(path, at) for path, at in found.items() if at >= 0 and path.suffix == suffix]
     assert places, f"{server.name} doesn't have value {number}"
     for path, at in places:
@@ -59,7 +59,7 @@ def take_snapshots(cluster: ScriptedCluster, servers: Sequence[SimServer]) -> No
 
 def stop(cluster: ScriptedCluster, *servers: SimServer) -> None:
     for server in servers:
-        server.power_cut(Tear.LOST)
+        server.cut_power(TornWriteMode.LOST)
         for other in cluster.nodes:
             if other is not server:
                 cluster.network.disconnect(server.name, other.name, notified=[other.name])
@@ -71,20 +71,20 @@ def is_repairing(server: SimServer) -> bool:
 
 
 def expect_all_data(cluster: ScriptedCluster, servers: Sequence[SimServer], last: int) -> None:
-    cluster.heal(servers)
+    cluster.heal_servers(servers)
     cluster.wait_until(lambda: cluster.has_converged(servers), "the nodes don't agree")
     for server in servers:
         item = cluster.call(server, lambda db, until: db.get(b"k", deadline=until))
         assert item is not None
         assert item.value == value(last), f"{server.name} has {item.value!r}"
         assert not is_repairing(server)
-        assert not server.files.has_damage
+        assert not server.files.has_corruption
 
 
 def expect_no_leader(cluster: ScriptedCluster) -> None:
-    elections = cluster.checks.elections
+    elections = cluster.checks.election_count
     cluster.wait(ELECTIONS_MS)
-    assert cluster.checks.elections == elections, "a node without all committed entries was elected"
+    assert cluster.checks.election_count == elections, "a node without all committed entries was elected"
 
 
 @checked_scenario(repairs=True)
@@ -104,13 +104,13 @@ def only_intact_copy_is_down(cluster: ScriptedCluster) -> None:
     """Two nodes have committed entries. One of them loses these, and meets the third, which never had them.
     Also after restarts, they must wait for the other one.
     """
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
     write(cluster, range(2))
     stop(cluster, lagging)
     write(cluster, range(2, 6))
     stop(cluster, intact, damaged)
     damage(damaged, cluster.world.random.choice((1, 3, 5)))
-    cluster.heal([lagging, damaged])
+    cluster.heal_servers([lagging, damaged])
     expect_no_leader(cluster)
     assert is_repairing(damaged)
     stop(cluster, damaged)
@@ -122,12 +122,12 @@ def only_intact_copy_is_down(cluster: ScriptedCluster) -> None:
 @checked_scenario(repairs=True)
 def damaged_node_is_ahead(cluster: ScriptedCluster) -> None:
     """What is left of its log is more than the other running node has, which would vote for it."""
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
     stop(cluster, lagging)
     write(cluster, range(6))
     stop(cluster, intact, damaged)
     damage(damaged, 3)
-    cluster.heal([lagging, damaged])
+    cluster.heal_servers([lagging, damaged])
     expect_no_leader(cluster)
     expect_all_data(cluster, cluster.nodes, 5)
 
@@ -169,7 +169,7 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     together they are a majority of the membership that both know.
     """
     leader, new = cluster.leader, cluster.servers[cluster.plan.names[-1]]
-    damaged, replaced = (each for each in cluster.nodes if not each.leads)
+    damaged, replaced = (each for each in cluster.nodes if not each.is_leader)
     write(cluster, range(2))
     stop(cluster, replaced)
     write(cluster, range(2, 4))
@@ -183,7 +183,7 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     cluster.nodes.append(new)
     stop(cluster, *members)
     damage(damaged, 2)
-    cluster.heal([damaged, replaced])
+    cluster.heal_servers([damaged, replaced])
     expect_no_leader(cluster)
     stop(cluster, replaced)
     expect_all_data(cluster, members, 5)
@@ -196,7 +196,9 @@ def damage_while_all_run(cluster: ScriptedCluster) -> None:
     for suffix in (".log", ".snap"):
         for server in cluster.nodes:
             damage(server, 5, suffix)
-        cluster.wait_until(lambda: not any(each.files.has_damage for each in cluster.nodes), "damage stays")
+        cluster.wait_until(
+            lambda: not any(each.files.has_corruption for each in cluster.nodes), "damage stays"
+        )
         cluster.wait(100)
     stop(cluster, *cluster.nodes)
     expect_all_data(cluster, cluster.nodes, 5)
@@ -212,19 +214,19 @@ def lose_from(server: SimServer, number: int, *, leaves_zeros: bool = False) -> 
     """Lose the end of the last segment, from the sector with a value that was written."""
     path, _ = server.files.last_segment
     at = server.files.read(path).rindex(value(number))
-    server.files.lose_end(path, at - at % SECTOR_BYTES, leaves_zeros=leaves_zeros)
+    server.files.lose_file_tail(path, at - at % SECTOR_BYTES, leaves_zeros=leaves_zeros)
 
 
 def meet_lagging_node(
     cluster: ScriptedCluster, end: Callable[..., None], lose: Callable[[SimServer], None]
 ) -> None:
     """Two nodes commit entries and ``end``. One loses them, and meets the third, which never had them."""
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
     stop(cluster, lagging)
     write(cluster, range(12))
     end(cluster, damaged, intact)
     lose(damaged)
-    cluster.heal([lagging, damaged])
+    cluster.heal_servers([lagging, damaged])
     expect_no_leader(cluster)
     assert is_repairing(damaged)
     expect_all_data(cluster, cluster.nodes, 11)
@@ -258,7 +260,7 @@ def votes_are_lost(cluster: ScriptedCluster) -> None:
 
 
 def expect_stop(cluster: ScriptedCluster, server: SimServer) -> None:
-    cluster.until(NOTICE_MS, lambda: not server.is_up, [server], f"{server.name} runs without its log")
+    cluster.run_until(NOTICE_MS, lambda: not server.is_up, [server], f"{server.name} runs without its log")
 
 
 @checked_scenario(repairs=True)
@@ -283,14 +285,14 @@ def directory_replaced_while_running(cluster: ScriptedCluster) -> None:
 @checked_scenario(repairs=True)
 def log_replaced_while_running(cluster: ScriptedCluster) -> None:
     """Two nodes commit entries. One gets an older copy of its log, and meets the third, which lags."""
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
     stop(cluster, lagging)
-    copy = damaged.files.copy()
+    copy = damaged.files.copy_durable_files()
     write(cluster, range(4))
     damaged.files.lose_open_segment(copy)
     expect_stop(cluster, damaged)
     stop(cluster, intact)
-    cluster.heal([lagging, damaged])
+    cluster.heal_servers([lagging, damaged])
     expect_no_leader(cluster)
     expect_all_data(cluster, cluster.nodes, 3)
 

@@ -125,7 +125,7 @@ def stale_reads_on_an_idle_follower(cluster: ScriptedCluster) -> None:
 def stale_read_without_the_leader(cluster: ScriptedCluster) -> None:
     """The entries that were held back can't arrive. The read must be served all the same."""
     spare = _Writer(cluster).spare()
-    cluster.network.cut(cluster.network.links_of(spare.name))
+    cluster.network.cut_links(cluster.network.node_links(spare.name))
     took_ms = _duration_ms(cluster, spare, lambda db, until: db.wait_until_fresh(Consistency("stale"), until))
     assert took_ms < _PROMPT_MS + 1, f"a stale read waits {took_ms:.0f} ms for the leader"
 
@@ -136,7 +136,7 @@ def idle_follower_must_confirm(cluster: ScriptedCluster) -> None:
     writer = _Writer(cluster)
     for is_leader in (True, False):
         spare = writer.spare()
-        asking = next(each for each in cluster.nodes if each.leads == is_leader and each is not spare)
+        asking = next(each for each in cluster.nodes if each.is_leader == is_leader and each is not spare)
         took_ms = _duration_ms(cluster, asking, lambda db, until: db.service.wait_for_members_to_apply(until))
         assert took_ms < _TIMING.pace_ms, f"{spare.name} confirms a write after {took_ms:.0f} ms"
         cluster.wait(2 * _TIMING.idle_after_ms)
@@ -161,8 +161,8 @@ def needed_follower_hangs(cluster: ScriptedCluster) -> None:
     """The idle follower must take its place in the majority within the usual pace."""
     writer = _Writer(cluster)
     spare = writer.spare()
-    needed = next(each for each in cluster.nodes if not each.leads and each is not spare)
-    cluster.network.clog(cluster.network.links_of(needed.name), cluster.world.now_ms + 200)
+    needed = next(each for each in cluster.nodes if not each.is_leader and each is not spare)
+    cluster.network.clog_links(cluster.network.node_links(needed.name), cluster.world.now_ms + 200)
     put = Put(b"k", b"meanwhile")
     took_ms = _duration_ms(cluster, cluster.leader, lambda db, until: db.execute(put, deadline=until))
     assert took_ms < _TIMING.pace_ms + 1, f"a write waits {took_ms:.0f} ms for {spare.name}"

@@ -70,7 +70,7 @@ def _new_checksum(compacted: int, checksum: int) -> ChangeHistory:
 
 
 def _apply_by_own_clock(self: CheckedMachine, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
-    self.current = time_ms, data, False
+    self.current_batch = time_ms, data, False
     server = self._on_applied.__self__  # type: ignore[attr-defined]
     applied = yield from KvMachine.apply_in_slices(self, int(server.clock_ms), data)
     self._on_applied(time_ms, data, applied)

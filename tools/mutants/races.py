@@ -19,26 +19,26 @@ SETTLE_MS = 2_000
 
 
 def _leader_first(cluster: ScriptedCluster) -> list[SimServer]:
-    return sorted(cluster.nodes, key=lambda each: not each.leads)
+    return sorted(cluster.nodes, key=lambda each: not each.is_leader)
 
 
 def _transfer_to(cluster: ScriptedCluster, target: SimServer) -> None:
-    cluster.leader.transfer(target.name, 1_000)
-    cluster.wait_until(lambda: target.leads, f"{target.name} doesn't take over")
+    cluster.leader.transfer_leadership(target.name, 1_000)
+    cluster.wait_until(lambda: target.is_leader, f"{target.name} doesn't take over")
 
 
 @checked_scenario()
 def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
     """Two nodes without a link are told to stand in one term. Only one may get the third node's vote."""
     leader, one, other = _leader_first(cluster)
-    network, elections = cluster.network, cluster.checks.elections
-    network.cut([(one.name, other.name), (other.name, one.name)])
-    network.clog(network.outgoing(leader.name), cluster.world.now_ms + 50)
+    network, elections = cluster.network, cluster.checks.election_count
+    network.cut_links([(one.name, other.name), (other.name, one.name)])
+    network.clog_links(network.outgoing_links(leader.name), cluster.world.now_ms + 50)
     for target in (one, other):
-        leader.transfer(target.name, 1_000)
+        leader.transfer_leadership(target.name, 1_000)
         cluster.wait(10)
     cluster.wait(200)
-    assert cluster.checks.elections > elections, "no target has taken over"
+    assert cluster.checks.election_count > elections, "no target has taken over"
     network.heal_all()
     cluster.start()
 
@@ -50,13 +50,13 @@ def target_takes_over_late(cluster: ScriptedCluster) -> None:
     network, late_ms = cluster.network, cluster.plan.timing.election_timeout_min_ms + 100
     cluster.put(leader, b"old")
     cluster.wait(SETTLE_MS)
-    network.clog([(leader.name, target.name)], cluster.world.now_ms + late_ms)
-    leader.transfer(target.name, 1_000)
+    network.clog_links([(leader.name, target.name)], cluster.world.now_ms + late_ms)
+    leader.transfer_leadership(target.name, 1_000)
     cluster.wait(late_ms - 1)
-    network.cut([*network.incoming(leader.name), (leader.name, other.name)])
-    cluster.wait_until(lambda: target.leads, f"{target.name} doesn't take over")
+    network.cut_links([*network.incoming_links(leader.name), (leader.name, other.name)])
+    cluster.wait_until(lambda: target.is_leader, f"{target.name} doesn't take over")
     cluster.put(target, b"new")
-    assert leader.leads, f"{leader.name} already knows that it was replaced"
+    assert leader.is_leader, f"{leader.name} already knows that it was replaced"
     read = cluster.send(
         leader, lambda db, until: db.get(b"k", deadline=until, consistency=Consistency("lease"))
     )
@@ -74,11 +74,11 @@ def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
     leader, target, voter = _leader_first(cluster)
     network, term = cluster.network, voter.durable.hard_state.current_term
     cluster.wait(SETTLE_MS)
-    network.cut([*network.incoming(leader.name), (voter.name, target.name)])
-    leader.transfer(target.name, 1_000)
+    network.cut_links([*network.incoming_links(leader.name), (voter.name, target.name)])
+    leader.transfer_leadership(target.name, 1_000)
     cluster.wait(2 * cluster.plan.timing.heartbeat_ms)
     assert voter.durable.hard_state.current_term > term, f"{voter.name} is still in the leader's term"
-    assert leader.leads, f"{leader.name} has heard of the later term"
+    assert leader.is_leader, f"{leader.name} has heard of the later term"
     network.heal_all()
     cluster.start()
 
@@ -88,7 +88,7 @@ def deposed_leader_returns(cluster: ScriptedCluster) -> None:
     """A leader that is cut off counts more time than its successor. If it leads again, that time is void."""
     leader, *others = _leader_first(cluster)
     cluster.wait(SETTLE_MS)
-    cluster.network.cut(cluster.network.links_of(leader.name))
+    cluster.network.cut_links(cluster.network.node_links(leader.name))
     cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
     cluster.network.heal_all()
     cluster.start()
@@ -103,20 +103,20 @@ def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
     network, replies = cluster.network, [(other.name, leader.name)]
     cluster.put(leader, b"old")
     cluster.wait(SETTLE_MS)
-    cut, began_ms = network.cut([(leader.name, lagging.name)]), cluster.world.now_ms
+    cut, began_ms = network.cut_links([(leader.name, lagging.name)]), cluster.world.now_ms
 
     # The reply to the entry is sent before the round begins, and arrives long before the reply to the round.
-    network.clog(replies, began_ms + 150)
+    network.clog_links(replies, began_ms + 150)
     written = cluster.send(leader, lambda db, until: db.execute(Put(b"k", b"new"), deadline=until))
     cluster.wait(140)
-    network.clog(replies, began_ms + 200)
+    network.clog_links(replies, began_ms + 200)
     earlier = cluster.send(leader, lambda db, until: db.get(b"k", deadline=until))
     cluster.wait_until(written.done, "the write isn't acknowledged")
     written.result()
     read = cluster.send(lagging, lambda db, until: db.get(b"k", deadline=until))
     cluster.wait(began_ms + 199 - cluster.world.now_ms)
     assert not earlier.done(), "the round has ended too early to show anything"
-    network.heal(cut)
+    network.heal_links(cut)
     cluster.wait_until(read.done, "the read doesn't end")
     item = read.result()
     assert item is not None
@@ -127,7 +127,7 @@ def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
 def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
     """A follower applies what it has missed, one entry per turn. Meanwhile, it must admit its data's age."""
     leader, follower = cluster.leader, cluster.follower
-    cluster.network.cut(cluster.network.links_of(follower.name))
+    cluster.network.cut_links(cluster.network.node_links(follower.name))
     first, *_, last = [cluster.put(leader, b"missed") for _ in range(20)]
     written_ms = cluster.world.now_ms
     cluster.wait(1_000)
@@ -150,16 +150,16 @@ def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
     arrives first, the followers refuse it, and entries are sent twice over links that are slow already.
     """
     leader, network = cluster.leader, cluster.network
-    store, refused = leader.machine.store, network.refusals.total()
+    store, refused = leader.machine.store, network.append_rejections.total()
     revision = store.revision
-    network.narrow(network.links, bytes_per_ms=50.0)
+    network.limit_bandwidth(network.links, bytes_per_ms=50.0)
     for size in (1_100, 700):
         leader.put(b"k", bytes(size), 5_000)
         cluster.wait(1)
     cluster.wait_until(lambda: store.revision > revision, "the large entry isn't committed")
     leader.put(b"k", b"small", 5_000)
     cluster.wait(500)
-    assert network.refusals.total() == refused, "entries overtook earlier ones on a slow link"
+    assert network.append_rejections.total() == refused, "entries overtook earlier ones on a slow link"
     assert store.revision == revision + 3
 
 
@@ -168,14 +168,14 @@ def bulk_entry_behind_an_urgent_one(cluster: ScriptedCluster) -> None:
     """A second entry no longer fits beside the heartbeats. In bulk, it would arrive before the first."""
     leader, network = cluster.leader, cluster.network
     cluster.wait(SETTLE_MS)
-    store, refused = leader.machine.store, network.refusals.total()
+    store, refused = leader.machine.store, network.append_rejections.total()
     revision = store.revision
-    network.narrow(network.links, bytes_per_ms=10.0)
+    network.limit_bandwidth(network.links, bytes_per_ms=10.0)
     for size in (700, 350):
         leader.put(b"k", bytes(size), 5_000)
         cluster.wait(5)
     cluster.wait(500)
-    assert network.refusals.total() == refused, "entries overtook earlier ones on a slow link"
+    assert network.append_rejections.total() == refused, "entries overtook earlier ones on a slow link"
     assert store.revision == revision + 2
 
 
@@ -183,7 +183,7 @@ def bulk_entry_behind_an_urgent_one(cluster: ScriptedCluster) -> None:
 def one_disk_is_full(cluster: ScriptedCluster) -> None:
     """A majority has space, so even the node with the full disk must accept writes."""
     full = cluster.follower
-    full.files.fill(1_000)
+    full.files.fill_disk(1_000)
     cluster.wait(SETTLE_MS)
     cluster.put(full, b"new")
 
@@ -195,7 +195,7 @@ def membership_change_is_cut(cluster: ScriptedCluster) -> None:
     node, spare = leader.consensus, cluster.plan.names[-1]
     assert node is not None
     cluster.wait(SETTLE_MS)
-    cluster.network.cut(cluster.network.links_of(leader.name))
+    cluster.network.cut_links(cluster.network.node_links(leader.name))
     leader.change_members(AddLearner(spare, f"{spare}:1", promote=False), force=False, timeout_ms=100)
     cluster.wait_until(lambda: spare in node.membership.members, f"{leader.name} doesn't add {spare}")
     cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
@@ -222,7 +222,7 @@ def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
     stop(cluster, leader, spare)
     lagging.start()
     expect_no_leader(cluster)
-    expect_all_data(cluster, cluster.members(), 0)
+    expect_all_data(cluster, cluster.member_servers(), 0)
 
 
 @checked_scenario(size=5)
@@ -238,8 +238,8 @@ def best_log_arrives_second(cluster: ScriptedCluster) -> None:
     stop(cluster, leader, other)
 
     # Only the candidate reaches a majority, and a slow disk delays the better promise.
-    cluster.network.cut([(up_to_date.name, lagging.name), (lagging.name, up_to_date.name)])
-    up_to_date.slow_ms = 20.0
+    cluster.network.cut_links([(up_to_date.name, lagging.name), (lagging.name, up_to_date.name)])
+    up_to_date.fsync_delay_ms = 20.0
     lagging.start()
     candidate.start()
     cluster.wait(SETTLE_MS)
@@ -257,7 +257,7 @@ def replaced_member_leads(cluster: ScriptedCluster) -> None:
     cluster.wait_until(lambda: operator.replacing is None, f"{replaced.name} isn't replaced")
     _transfer_to(cluster, replaced)
     cluster.start()
-    assert replaced.leads, f"{away.name} has needed another leader"
+    assert replaced.is_leader, f"{away.name} has needed another leader"
 
 
 @checked_scenario()
@@ -285,17 +285,17 @@ def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
     link = network.links[creator.name, emptied.name]
 
     def delay_first_entries() -> None:
-        network.clog(network.outgoing(creator.name), cluster.world.now_ms + 100)
+        network.clog_links(network.outgoing_links(creator.name), cluster.world.now_ms + 100)
 
     with patch.object(cluster.faults.replacements, "on_log_created", delay_first_entries):
-        cluster.heal(cluster.nodes)
+        cluster.heal_servers(cluster.nodes)
         cluster.wait_until(lambda: link.clogged_until_ms > 0, "the cluster isn't created")
     assert emptied.durable.is_blank, f"{emptied.name} has already joined"
     emptied.kill()
     emptied.replace_disk(None, is_foreign=True)
     emptied.start()
     cluster.wait_until(lambda: not emptied.is_up, f"{emptied.name} isn't rejected")
-    cluster.converge([creator, other])
+    cluster.run_until_converged([creator, other])
 
 
 @checked_scenario()
@@ -306,8 +306,8 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
     change = Remove(leader.name)
     cluster.call(others[0], lambda db, until: db.service.change_members(change, force=False, deadline=until))
     cluster.wait(cluster.plan.timing.election_timeout_min_ms / 2)
-    assert not leader.leads, f"{leader.name} is removed, but still leads"
-    assert any(each.leads for each in others), f"no member has taken over from {leader.name}"
+    assert not leader.is_leader, f"{leader.name} is removed, but still leads"
+    assert any(each.is_leader for each in others), f"no member has taken over from {leader.name}"
     expect_all_data(cluster, others, 1)
 
 
@@ -315,8 +315,8 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
 def leader_can_only_send(cluster: ScriptedCluster) -> None:
     """The heartbeats of a leader that receives nothing would keep the others from electing a new one."""
     leader, *others = _leader_first(cluster)
-    cluster.network.cut(cluster.network.incoming(leader.name))
-    cluster.wait_until(lambda: any(each.leads for each in others), f"no member replaces {leader.name}")
+    cluster.network.cut_links(cluster.network.incoming_links(leader.name))
+    cluster.wait_until(lambda: any(each.is_leader for each in others), f"no member replaces {leader.name}")
     cluster.put(others[0], b"new")
 
 
@@ -331,13 +331,13 @@ def newest_snapshot_is_damaged(cluster: ScriptedCluster) -> None:
     damage(follower, 3, ".snap")
     follower.start()
     cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), f"{follower.name} doesn't catch up")
-    assert not follower.installed, f"{follower.name} has needed the leader's snapshot"
+    assert not follower.installed_snapshots, f"{follower.name} has needed the leader's snapshot"
 
 
 def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
     """The leader loses its connection to ``follower``, and compacts its log. Then the network heals."""
     leader, network = cluster.leader, cluster.network
-    network.cut(network.links_of(follower.name))
+    network.cut_links(network.node_links(follower.name))
     network.disconnect(leader.name, follower.name, notified=[leader.name])
     cluster.wait(20)
     take_snapshots(cluster, [leader])
@@ -362,17 +362,17 @@ def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
     with patch.object(network, "deliver", delay_entries):
         write(cluster, range(3))
         _leave_behind(cluster, follower)
-        follower.slow_ms = 100.0
+        follower.fsync_delay_ms = 100.0
         peers = follower.peers
         assert peers is not None
         cluster.wait_until(lambda: bool(peers._incoming), f"{follower.name} is offered no snapshot")
     deliver(follower.name, late)
-    follower.slow_ms = 0.0
+    follower.fsync_delay_ms = 0.0
     cluster.wait(1_000)
-    assert not follower.installed, "the first snapshot was needed"
+    assert not follower.installed_snapshots, "the first snapshot was needed"
     assert not probes["snapshot not needed"] + probes["snapshot matched the log"], "it wasn't received"
-    network.cut(network.links_of(follower.name))
+    network.cut_links(network.node_links(follower.name))
     write(cluster, range(3, 6))
     _leave_behind(cluster, follower)
     expect_all_data(cluster, cluster.nodes, 5)
-    assert follower.installed, "the second snapshot wasn't needed"
+    assert follower.installed_snapshots, "the second snapshot wasn't needed"

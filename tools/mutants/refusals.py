@@ -15,7 +15,7 @@ from typing import NoReturn
 from raftkv import AsyncClient, PermissionDenied, RaftkvError, Unauthenticated
 from raftkv.client import retry_state
 from raftkv.client.retry_state import RetryState, is_transient
-from raftkv.sim.report import Report
+from raftkv.sim.report import SimulationReport
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tools.mutants.mutant import Mutant, Patch
 
@@ -104,7 +104,7 @@ async def everything_that_lasts(sim: Sim) -> None:
     sim.eventually(lambda: not idle)
 
 
-def all_are_refused(seed: int) -> Report:
+def all_are_refused(seed: int) -> SimulationReport:
     """Each process is refused for a while, after it has started. There are no other faults."""
 
     @simulate(replay=f"{seed}:none", duration=10)
@@ -117,8 +117,8 @@ def all_are_refused(seed: int) -> Report:
     try:
         test()
     except SimulationFailed as failed:
-        return Report(seed, str(failed).splitlines()[1].strip(), "", 0, 0.0, {}, 3)
-    return Report(seed, None, "", 0, 0.0, {}, 3)
+        return SimulationReport(seed, str(failed).splitlines()[1].strip(), "", 0, 0.0, {}, 3)
+    return SimulationReport(seed, None, "", 0, 0.0, {}, 3)
 
 
 # -- the mutants ---------------------------------------------------------------------------------------------

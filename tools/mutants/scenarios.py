@@ -12,10 +12,10 @@ from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooManyIdempotencyKeys, WorkBudgetExceeded
 from raftkv.server.environment import Intervals
-from raftkv.sim.node.bootstrap import DIRECTORY
+from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import DurableState
-from raftkv.sim.world.files import SimFiles
+from raftkv.sim.world.files import SimFileSystem
 from raftkv.state_machine.commands.commands import Grant, Revoke
 from raftkv.state_machine.commands.cost import SHORT_WORK, max_keys_per_lease
 from raftkv.state_machine.commands.operations import Put, Txn
@@ -31,11 +31,13 @@ MINUTE_MS = 60_000
 def slow_follower(cluster: ScriptedCluster) -> None:
     """For a while, clients write more than a follower's link carries. It must catch up from the log."""
     leader, follower = cluster.leader, cluster.follower
-    cluster.network.narrow(cluster.network.links_of(follower.name), bytes_per_ms=10.0)
+    cluster.network.limit_bandwidth(cluster.network.node_links(follower.name), bytes_per_ms=10.0)
     for _ in range(50):
         cluster.put(leader, bytes(200))
     cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), f"{follower.name} doesn't catch up")
-    assert not follower.durable.has_installed, f"{follower.name} made progress, but needed a snapshot"
+    assert not follower.durable.has_installed_snapshot, (
+        f"{follower.name} made progress, but needed a snapshot"
+    )
 
 
 @scenario(snapshots=replace(PLAN.snapshots, log_bytes=300, stream_ms=300.0))
@@ -51,7 +53,7 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
         revision = cluster.put(leader, b"more")
         cluster.wait(50)
         if follower.machine.store.revision == revision:
-            assert follower.durable.has_installed, "the follower needed no snapshot"
+            assert follower.durable.has_installed_snapshot, "the follower needed no snapshot"
             return
     raise AssertionError(f"{follower.name} never catches up")
 
@@ -74,7 +76,7 @@ def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
 def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
     """The transfer must be rejected, and must not delay writes."""
     leader, target, timing = cluster.leader, cluster.follower.name, cluster.plan.timing
-    cluster.network.cut(cluster.network.links_of(target))
+    cluster.network.cut_links(cluster.network.node_links(target))
     cluster.wait(timing.election_timeout_max_ms)
     began_ms = cluster.world.now_ms
     transfer = cluster.send(leader, lambda db, deadline: db.service.transfer_leadership(target, deadline))
@@ -131,7 +133,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
     member, name = cluster.follower, cluster.follower.name
     member.kill()
     copy = SimServer(name, member.context, member.setup, member.servers, DurableState([]))
-    copy.files.replace(member.files.copy())
+    copy.files.replace_all_files(member.files.copy_durable_files())
     cluster.start()
     cluster.wait(1_000)  # the start is registered
     member.pause()
@@ -162,11 +164,11 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
     write = partial(write_seed_data, last=last, cluster_ids=(leader.node.service.cluster_id,))
 
     def restore(server: SimServer) -> None:
-        disk = SimFiles(cluster.world.random)
-        write(disk, DIRECTORY, server.name, chunks=chunks)
+        disk = SimFileSystem(cluster.world.random)
+        write(disk, DATA_DIRECTORY, server.name, chunks=chunks)
         server.kill()
-        server.files.replace(disk.copy())
-        server.durable.replace_by(DurableState([]))
+        server.files.replace_all_files(disk.copy_durable_files())
+        server.durable.replace_with(DurableState([]))
 
     return restore
 
@@ -181,7 +183,7 @@ def restore_of_different_backups(cluster: ScriptedCluster) -> None:
     odd = cluster.world.random.choice(cluster.nodes)
     for server in cluster.nodes:
         (restore_older if server is odd else restore_newer)(server)
-    cluster.heal(cluster.nodes)
+    cluster.heal_servers(cluster.nodes)
     for _ in range(500):
         cluster.wait(10)
         assert not any(each.is_open for each in cluster.nodes), "a cluster is created from different backups"

@@ -17,11 +17,11 @@ from raftkv.server.monitors import self_add
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.rest import RestFrontEnd
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.report import Report, report
+from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.plan import Plan
-from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.sockets import SocketNetwork
 from tools.mutants.cluster import PLAN, CheckedCluster, Scenario, Script, ScriptedCluster
 from tools.mutants.mutant import Mutant
 
@@ -32,12 +32,12 @@ _ENOUGH_MS = 20_000.0
 class _RestCluster(ScriptedCluster):
     def __init__(self, seed: int, plan: Plan, script: Script, consensus: str) -> None:
         super().__init__(seed, plan, script, consensus)
-        self._sockets = Sockets(self.world)
+        self._sockets = SocketNetwork(self.world)
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         return NetworkLoop(self._sockets, name, rate, waited_s)  # type: ignore[abstract]
 
-    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
+    def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         return RestFrontEnd(server, self._sockets, config, database)
 
 
@@ -46,15 +46,15 @@ class _CheckedRestCluster(_RestCluster, CheckedCluster):
 
 
 def _scenario(kind: type[_RestCluster], plan: Plan) -> Callable[[Script], Scenario]:
-    def play(script: Script, seed: int) -> Report:
-        return report(kind(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
+    def play(script: Script, seed: int) -> SimulationReport:
+        return play_and_report(kind(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
 
     return lambda script: partial(play, script)
 
 
 def _start_at_a_new_address(server: SimServer) -> None:
     server.joins = True
-    server.adds_itself_at = Address(server.name, 3)
+    server.add_self_address = Address(server.name, 3)
     server.start()
 
 
@@ -64,7 +64,9 @@ def _until_voter(cluster: ScriptedCluster, server: SimServer) -> None:
         return node is not None and server.name in node.membership.voters and not node.membership.is_joint
 
     everyone = list(cluster.servers.values())
-    cluster.until(_ENOUGH_MS, lambda: is_voter() and cluster.has_converged(everyone), everyone, "no voter")
+    cluster.run_until(
+        _ENOUGH_MS, lambda: is_voter() and cluster.has_converged(everyone), everyone, "no voter"
+    )
 
 
 @_scenario(_CheckedRestCluster, PLAN)
@@ -75,7 +77,7 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     other.kill()
     lost.kill()
     lost.replace_disk(None, is_foreign=False)
-    cluster.checks.forget_votes(lost.name)
+    cluster.checks.discard_votes(lost.name)
     _start_at_a_new_address(lost)
     cluster.wait(_ENOUGH_MS)
     assert survivor.consensus is not None
@@ -98,9 +100,9 @@ def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
     for server in cluster.nodes:
         server.kill()
         server.replace_disk(None, is_foreign=False)
-    cluster.heal(cluster.nodes)
+    cluster.heal_servers(cluster.nodes)
     _until_voter(cluster, new)
-    assert new.process == 1, "the node was restarted"
+    assert new.process_number == 1, "the node was restarted"
 
 
 ALL = (

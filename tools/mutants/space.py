@@ -10,7 +10,7 @@ from raftkv.server.monitors import disk_space as disk_space_module
 from raftkv.server.monitors.disk_space import DiskSpaceMonitor
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.files import Tear
+from raftkv.sim.world.files import TornWriteMode
 from raftkv.state_machine.commands.commands import UserCommand
 from raftkv.state_machine.commands.operations import DeleteRange, Put
 from raftkv.storage.discard_marker import DiscardMarker
@@ -44,9 +44,9 @@ def overfill(cluster: ScriptedCluster) -> SimServer:
     """Give a follower a small disk, and write more keys than it holds. Returns that follower."""
     small = cluster.follower
     small.kill()
-    small.files.shrink(DISK_BYTES)
+    small.files.shrink_disk(DISK_BYTES)
     small.start()
-    cluster.converge(cluster.nodes)
+    cluster.run_until_converged(cluster.nodes)
     for number in range(DISK_BYTES // VALUE_BYTES + 10):
         _put(cluster, number)
         cluster.wait(50)
@@ -59,7 +59,7 @@ def overfill(cluster: ScriptedCluster) -> SimServer:
 def overfill_while_needed(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
     """Let a follower's log take all that it may, while the other follower is down. Returns both, in order."""
     small = overfill(cluster)
-    [other] = (each for each in cluster.nodes if each is not small and not each.leads)
+    [other] = (each for each in cluster.nodes if each is not small and not each.is_leader)
     other.kill()
     cluster.wait(5_000)
     assert small.files.free_bytes < 4 * VALUE_BYTES, f"{small.name} is needed, but leaves its disk half empty"
@@ -73,14 +73,16 @@ def _delete(cluster: ScriptedCluster, kept_keys: int) -> None:
 
 def _recover(cluster: ScriptedCluster) -> None:
     cluster.wait(_PATIENCE_MS)
-    cluster.until_healthy(lambda: cluster.nodes)
+    cluster.run_until_healthy(lambda: cluster.nodes)
 
 
 def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
     """Like ``overfill_while_needed``. Then delete keys, and wait until the follower discards its log."""
     small, other = overfill_while_needed(cluster)
     _delete(cluster, _MANY_KEYS)
-    cluster.until(_PATIENCE_MS, lambda: small.durable.lacks_snapshot, cluster.nodes, "no log is discarded")
+    cluster.run_until(
+        _PATIENCE_MS, lambda: small.durable.lacks_snapshot, cluster.nodes, "no log is discarded"
+    )
     return small, other
 
 
@@ -94,7 +96,7 @@ def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
         cluster.wait(1_000)
     _delete(cluster, kept_keys=10)
     _recover(cluster)
-    assert not small.durable.discarded, f"{small.name} has discarded its log needlessly"
+    assert not small.durable.discarded_index, f"{small.name} has discarded its log needlessly"
 
 
 @checked_scenario(limits=_WINDOW, repairs=True)
@@ -116,15 +118,15 @@ def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
     small = cluster.follower
     for number in range(3 * _MANY_KEYS):
         _put(cluster, number)
-    cluster.converge(cluster.nodes)
-    small.files.shrink(VALUE_BYTES // 2)
+    cluster.run_until_converged(cluster.nodes)
+    small.files.shrink_disk(VALUE_BYTES // 2)
     cluster.wait(500)
     _put(cluster, 3 * _MANY_KEYS)
     _delete(cluster, _MANY_KEYS)
     for number in range(_PATIENCE_MS // 200):
         cluster.leader.put(b"-", b"%d" % number, 1_000)
         cluster.wait(200)
-    assert small.durable.discarded, f"{small.name} still has its log"
+    assert small.durable.discarded_index, f"{small.name} still has its log"
     _recover(cluster)
 
 
@@ -133,7 +135,7 @@ def power_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
     """The member must start again, with its promises, and recover."""
     small, _ = _until_discarded(cluster)
     cluster.wait(cluster.world.random.uniform(300, 3_000))
-    small.power_cut(cluster.world.random.choice(list(Tear)))
+    small.cut_power(cluster.world.random.choice(list(TornWriteMode)))
     small.start()
     _recover(cluster)
     _recover(cluster)
@@ -150,7 +152,7 @@ def _restart_behind_the_leaders_log(cluster: ScriptedCluster, small: SimServer) 
         # A start forgets which entries the other members need.
         each.kill()
         each.start()
-        cluster.converge(others)
+        cluster.run_until_converged(others)
     leader = cluster.leader.consensus
     assert leader is not None
     assert leader.log.boundary.index > len(small.durable.entries), "the leader still has the entries"
@@ -183,7 +185,7 @@ def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
     """Most of the segments are still there, and of no use. The member must recover, and report no damage."""
     small, _ = _until_discarded(cluster)
     small.files.calls_until_power_cut = cluster.world.random.randint(2, 8)
-    cluster.until(_PATIENCE_MS, lambda: not small.is_up, cluster.nodes, "the power doesn't fail")
+    cluster.run_until(_PATIENCE_MS, lambda: not small.is_up, cluster.nodes, "the power doesn't fail")
     _restart_behind_the_leaders_log(cluster, small)
     _recover(cluster)
     assert small.node is not None
@@ -208,7 +210,7 @@ def too_many_keys_remain(cluster: ScriptedCluster) -> None:
     small, _ = overfill_while_needed(cluster)
     _delete(cluster, kept_keys=2 * _MANY_KEYS)
     cluster.wait(_PATIENCE_MS)
-    assert not small.durable.discarded, f"{small.name} has discarded its log in vain"
+    assert not small.durable.discarded_index, f"{small.name} has discarded its log in vain"
     assert cluster.leader.machine.store.history.size_bytes > DISK_BYTES, "the history was trimmed in vain"
 
 
@@ -221,10 +223,10 @@ def majority_counts_on_a_full_member(cluster: ScriptedCluster) -> None:
     small, other = (each for each in cluster.nodes if each is not leader)
     for number in range(2 * _MANY_KEYS):
         _put(cluster, number)
-    cluster.converge(cluster.nodes)
-    other.fsyncs.hang()
+    cluster.run_until_converged(cluster.nodes)
+    other.fsync_gate.hang()
     _delete(cluster, kept_keys=5)
-    small.files.shrink(VALUE_BYTES // 2)
+    small.files.shrink_disk(VALUE_BYTES // 2)
     cluster.wait(500)
     leader.put(b"waits", bytes(VALUE_BYTES), _PATIENCE_MS)
     cluster.wait(_PATIENCE_MS)
@@ -236,10 +238,10 @@ def majority_counts_on_a_full_member(cluster: ScriptedCluster) -> None:
 def disk_is_full_for_a_moment(cluster: ScriptedCluster) -> None:
     """Another program fills the leader's disk, and frees it again."""
     full = cluster.leader
-    full.files.fill(0)
-    cluster.wait_until(lambda: not full.leads, f"{full.name} leads with a full disk")
-    full.files.empty()
-    cluster.until_healthy(lambda: cluster.nodes)
+    full.files.fill_disk(0)
+    cluster.wait_until(lambda: not full.is_leader, f"{full.name} leads with a full disk")
+    full.files.restore_free_space()
+    cluster.run_until_healthy(lambda: cluster.nodes)
 
 
 def _no_room_left(self: DiskSpaceMonitor, space: DiskUsage, reserve_bytes: int) -> int:

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from raftkv import AsyncQueue
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import Report, report
+from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.state_machine.store.history import Change
 from tools.shared_client.queue_model import LONGEST_DELAY_S, Job, QueueModel
 from tools.shared_client.queue_users import Producer
@@ -21,9 +21,9 @@ _TIMEOUT_S, _TTL_S = 1.0, 6 * LONGEST_DELAY_S
 _PATIENCE_S = 30.0
 
 
-def lose_a_delivery(seed: int) -> Report:
+def lose_a_delivery(seed: int) -> SimulationReport:
     """Runs one seed."""
-    return report(_LossRun(seed))
+    return play_and_report(_LossRun(seed))
 
 
 class _LossRun(StoreRun):
@@ -34,7 +34,7 @@ class _LossRun(StoreRun):
         self._queues = QueueModel(self.world)
         self._observe(self._queues.note_changes)
 
-    async def story(self) -> None:
+    async def run_scenario(self) -> None:
         model = self._queues
         token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
         async with self._connect(token, timeout=_TIMEOUT_S) as client:

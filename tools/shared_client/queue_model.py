@@ -14,7 +14,7 @@ from math import inf
 from raftkv import AsyncJob
 from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.node.server import EPOCH_MS
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import unpack_item
 from tools.shared_client.store import PREFIX
@@ -88,7 +88,7 @@ class Job:
 class QueueModel:
     """All methods raise ``InvariantBroken``."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimWorld) -> None:
         self.jobs: dict[str, Job] = {}
         self.paused: set[str] = set()
         self._world = world
@@ -153,7 +153,7 @@ class QueueModel:
 
     def _note_claim(self, job: Job, token: int) -> None:
         now_s, last = self.now_s, job.deliveries[-1].token if job.deliveries else 0
-        self._world.note(f"the job {job.id} of {job.queue} is claimed at revision {token}")
+        self._world.trace(f"the job {job.id} of {job.queue} is claimed at revision {token}")
         job.require(job.running is None, "is delivered while it runs")
         job.require(job.queue not in self.paused, "is delivered during a pause")
         job.require(token > last, f"has the fencing token {token} after {last}")

@@ -19,9 +19,9 @@ from raftkv import AsyncClient
 from raftkv.client.recipes import lifecycle
 from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import Report, report
+from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.world.internals import discard_coroutines
-from raftkv.sim.world.sockets import Proxy, SocketFaults
+from raftkv.sim.world.sockets import IdleTimeoutProxy, SocketFaults
 from tools.shared_client.queue_model import LONGEST_DELAY_S, QueueModel
 from tools.shared_client.queue_users import QUEUES, Producer, WorkerProcess
 from tools.shared_client.store import PREFIX, StoreRun
@@ -70,9 +70,9 @@ _RACES, _RACE_S = 6, 0.01
 _SETTLING_S = 5.0
 
 
-def play(seed: int) -> Report:
+def play(seed: int) -> SimulationReport:
     """Runs one seed."""
-    return report(QueueRun(seed))
+    return play_and_report(QueueRun(seed))
 
 
 class QueueRun(StoreRun):
@@ -103,14 +103,14 @@ class QueueRun(StoreRun):
                     worker.loop.kill()
                 discard_coroutines()
 
-    async def story(self) -> None:
+    async def run_scenario(self) -> None:
         if self.plan.joins:
-            await self.operators.join()
+            await self.operators.add_second_group()
         token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
 
         # In one of five seeds, the workers have no WebSocketPool.
         if self.seed % 5 == 4:
-            self.clusters.sockets.proxy = Proxy(_WORKERS, 60_000.0, "closes", passes_upgrade=False)
+            self.clusters.sockets.proxy = IdleTimeoutProxy(_WORKERS, 60_000.0, "closes", passes_upgrade=False)
         connect = partial(self._connect, token)
         for name, (queues, concurrency) in _WORKERS.items():
             worker = WorkerProcess(
@@ -121,7 +121,7 @@ class QueueRun(StoreRun):
         client = connect()
         producer = Producer(client, self._queues, self.clusters)
         await self._work_with_faults(producer)
-        self._heal()
+        self._heal_clusters()
         await self._drain(client)
         await self._race_with_pauses(producer)
         await self._hang_a_node(producer, client)
@@ -154,7 +154,7 @@ class QueueRun(StoreRun):
         random, draw = self.world.random, self.world.random.random()
         worker, for_ms = random.choice(self._workers), random.uniform(0, _LONGEST_PAUSE_MS)
         if draw < 0.15:
-            self.world.after(0.0, worker.kill)
+            self.world.call_later(0.0, worker.kill)
         elif draw < 0.4:
             worker.deploy()
         elif draw < 0.6:
@@ -162,7 +162,7 @@ class QueueRun(StoreRun):
         elif draw < 0.8 and (servers := list(self._calls_at_nodes())):
             server = random.choice(servers)
             server.pause()
-            self.world.after(for_ms, server.resume)
+            self.world.call_later(for_ms, server.resume)
 
     # -- after the faults ----------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from raftkv import AsyncQueue
 from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import Report, report
+from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.state_machine.commands.operations import CLAIM_SUFFIX
 from raftkv.state_machine.store.history import Change
 from tools.shared_client.store import ROOT_TOKEN, StoreRun
@@ -24,16 +24,16 @@ _IDLE_S, _PATIENCE_S = 0.3, 30.0
 _JOBS_PER_PUT = 20
 
 
-def stream_jobs(seed: int) -> Report:
+def stream_jobs(seed: int) -> SimulationReport:
     """Runs one seed."""
-    return report(_StreamRun(seed))
+    return play_and_report(_StreamRun(seed))
 
 
 class _StreamRun(StoreRun):
     def __init__(self, seed: int) -> None:
         super().__init__(seed, HistoryPlan(archives=(0, 0, 0)))
 
-    async def story(self) -> None:
+    async def run_scenario(self) -> None:
         token, queues = ROOT_TOKEN if self.is_secured else "", list[AsyncQueue]()
         async with AsyncExitStack() as stack:
             for url in self.groups[0].urls:
@@ -48,7 +48,7 @@ class _StreamRun(StoreRun):
         adding, claiming = set[int](), set[int]()
 
         def note_entry(changes: list[Change]) -> None:
-            entry = max(server._position for server in self.groups[0].servers.values())
+            entry = max(server._applied_batches for server in self.groups[0].servers.values())
             keys = [key for _, key, _, row in changes if row is not None]
             adding.update(entry for key in keys if b"/ids/" in key)
             claiming.update(entry for key in keys if key.endswith(CLAIM_SUFFIX))

@@ -13,7 +13,7 @@ from unittest.mock import patch
 from raftkv import AsyncJob
 from raftkv.client.recipes import lifecycle
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import Report, report
+from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.state_machine.store.ring import shard_of_key
 from tools.shared_client.queue_model import QueueModel
 from tools.shared_client.queue_users import Producer
@@ -23,11 +23,11 @@ _BACKLOG, _WORK_S = 30, 0.3
 _PATIENCE_S = 30.0
 
 
-def take_turns(seed: int) -> Report:
+def take_turns(seed: int) -> SimulationReport:
     """Runs one seed."""
     # The worker must not handle the signals of the real process.
     with patch.object(lifecycle, "stop_on_sigterm", lambda *_: nullcontext()):
-        return report(_TurnsRun(seed))
+        return play_and_report(_TurnsRun(seed))
 
 
 class _TurnsRun(StoreRun):
@@ -38,7 +38,7 @@ class _TurnsRun(StoreRun):
         self._queues = QueueModel(self.world)
         self._observe(self._queues.note_changes)
 
-    async def story(self) -> None:
+    async def run_scenario(self) -> None:
         if self.plan.joins:
             await self._separate_queues()
         token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
@@ -55,10 +55,10 @@ class _TurnsRun(StoreRun):
         await working
 
     async def _separate_queues(self) -> None:
-        await self.operators.join()
+        await self.operators.add_second_group()
         home = self._group_of(b"{mail}")
         mover = self.clusters.start_task(self._move_shards([b"{images}"], 2.0))
-        while home.serving[shard_of_key(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
+        while home.served_shards[shard_of_key(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
             await asyncio.sleep(_WORK_S)
         mover.cancel()
 

@@ -13,7 +13,7 @@ from typing import Any
 from raftkv import AsyncClient, AsyncJob, AsyncQueue, Increment, NotANumber, Put, absent, exists
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import ConditionFailed, JobLost, NoSuchLease, Outcome, RaftkvError
-from raftkv.sim.history.groups import HistoryClusters
+from raftkv.sim.history.groups import HistoryClusterRegistry
 from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from tools.shared_client.queue_model import MAX_ATTEMPTS, Delivery, Job, QueueModel
@@ -36,7 +36,7 @@ _RESTART_MS = 1_000.0
 class Producer:
     """Puts and cancels jobs, and pauses queues."""
 
-    def __init__(self, client: AsyncClient, model: QueueModel, clusters: HistoryClusters) -> None:
+    def __init__(self, client: AsyncClient, model: QueueModel, clusters: HistoryClusterRegistry) -> None:
         self._client, self._model = client, model
         self._random, self._probes = clusters.world.random, clusters.world.probes
 
@@ -106,8 +106,8 @@ class Producer:
 class _ProcessLoop(NetworkLoop):
     def kill(self) -> None:
         """Ends the process. Its coroutines aren't closed, because that would run their ``finally`` blocks."""
-        self._closed = self._pass_due = True
-        self.sockets.reset_all(self)
+        self._closed = self._iteration_pending = True
+        self.sockets.reset_connections(self)
 
 
 class WorkerProcess:
@@ -121,7 +121,7 @@ class WorkerProcess:
         name: str,
         connect: Callable[..., AsyncClient],
         model: QueueModel,
-        clusters: HistoryClusters,
+        clusters: HistoryClusterRegistry,
         *,
         queues: tuple[str, ...],
         concurrency: int,
@@ -144,34 +144,34 @@ class WorkerProcess:
         return self._loops[-1]
 
     def start(self) -> None:
-        self._world.tell(self.name, "starts")
+        self._world.record_step(self.name, "starts")
         self._loops.append(_ProcessLoop(self._sockets, self.name))  # type: ignore[abstract]
         self._client, self._busy_slots, self._asked_s = None, 0, self._model.now_s
         self.loop.create_task(self._main()).add_done_callback(self._note_exit)
 
     def kill(self, how: str = "is killed") -> None:
         if not self.loop.is_closed():
-            self._world.tell(self.name, how)
+            self._world.record_step(self.name, how)
             self._world.probes["worker killed with a job"] += self._busy_slots > 0
             self.loop.kill()
-            self._world.after(self._random.uniform(0, _RESTART_MS), self.start)
+            self._world.call_later(self._random.uniform(0, _RESTART_MS), self.start)
 
     def deploy(self) -> None:
         """Stops the process in an orderly way, as SIGTERM does."""
         if self._client is not None:
-            self._world.tell(self.name, "is told to stop")
+            self._world.record_step(self.name, "is told to stop")
             self._world.probes["worker stopped with a job"] += self._busy_slots > 0
-            self.loop.post(self._client.stop)
+            self.loop.post_callback(self._client.stop)
 
     def pause(self, for_ms: float) -> None:
-        self._world.tell(self.name, f"is paused for {for_ms:.0f} ms")
+        self._world.record_step(self.name, f"is paused for {for_ms:.0f} ms")
         self.loop.pause()
-        self._world.after(for_ms, self.loop.resume)
+        self._world.call_later(for_ms, self.loop.resume)
 
     def _note_exit(self, main: asyncio.Task[None]) -> None:
         if (error := main.exception()) is not None:
             self._world.fail(error)
-        self._world.after(0.0, partial(self.kill, "exits"))
+        self._world.call_later(0.0, partial(self.kill, "exits"))
 
     async def _main(self) -> None:
         random = self._random
@@ -208,7 +208,7 @@ class WorkerProcess:
         self._busy_slots += 1
         try:
             if job.value == _KILLS:
-                self._world.after(0.0, partial(self.kill, f"is killed by the job {job.id}"))
+                self._world.call_later(0.0, partial(self.kill, f"is killed by the job {job.id}"))
                 await asyncio.Event().wait()
             await asyncio.sleep(self._random.choice(_WORK_S))
         finally:

@@ -31,7 +31,7 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
 
     Without SCENARIO, list the scenarios. No cluster is needed.
     """
-    from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play  # noqa: PLC0415 - not for other commands
+    from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play_scenario  # noqa: PLC0415 - not for other commands
 
     if name is None and record is not None:
         raise click.UsageError(f"--record needs a scenario: choose one of {', '.join(SCENARIOS)}")
@@ -41,7 +41,7 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
         return
     if name not in SCENARIOS:
         raise click.BadParameter(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
-    recordings = {algorithm: play(SCENARIOS[name], algorithm) for algorithm in ALGORITHMS}
+    recordings = {algorithm: play_scenario(SCENARIOS[name], algorithm) for algorithm in ALGORITHMS}
     if record is not None:
         write_trace(record, recordings.values())
     if output == "json":

@@ -10,9 +10,9 @@ from rich.constrain import Constrain
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.sim.explain.compare import Scenario
+from raftkv.sim.explain.compare import ComparisonScenario
 from raftkv.sim.explain.diagram import SequenceDiagram
-from raftkv.sim.explain.recording import Recording
+from raftkv.sim.explain.recording import ProtocolRecording
 
 MAX_LINE = 100  # characters in a line of prose
 
@@ -31,7 +31,7 @@ LEGEND = (
     ("term", "the numbered period of one leader; in Paxos: a ballot"),
     ("PreVote", "a poll: only a node that would win asks for votes (in Paxos: WouldPromise)"),
 )
-STAT_FORMATTERS: Mapping[str, Callable[[Recording], str]] = {
+STAT_FORMATTERS: Mapping[str, Callable[[ProtocolRecording], str]] = {
     "leader": lambda recording: recording.leader or "none",
     "ms without a leader": lambda recording: f"{recording.leaderless_ms:,}",
     "messages": lambda recording: f"{recording.messages:,}",
@@ -40,7 +40,9 @@ STAT_FORMATTERS: Mapping[str, Callable[[Recording], str]] = {
 }
 
 
-def render_comparison(scenario: Scenario, recordings: Mapping[str, Recording], width: int) -> RenderableType:
+def render_comparison(
+    scenario: ComparisonScenario, recordings: Mapping[str, ProtocolRecording], width: int
+) -> RenderableType:
     """Return the whole output for a terminal of ``width`` characters."""
     parts = (
         Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_LINE),
@@ -59,13 +61,13 @@ def _render_legend() -> Table:
     return grid
 
 
-def _render_diagrams(recordings: Mapping[str, Recording], width: int) -> RenderableType:
+def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) -> RenderableType:
     """Draw the diagrams side by side if there is room, otherwise one below the other."""
     is_wide = width >= MIN_WIDTH
     table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
     heads = [Text.assemble((name.upper(), "bold"), f"  {ELECTION_RULES[name]}") for name in recordings]
     diagrams = [
-        SequenceDiagram(recording, (width - 3) // 2 if is_wide else width).drawn()
+        SequenceDiagram(recording, (width - 3) // 2 if is_wide else width).render()
         for recording in recordings.values()
     ]
     if is_wide:
@@ -80,7 +82,7 @@ def _render_diagrams(recordings: Mapping[str, Recording], width: int) -> Rendera
     return table
 
 
-def _render_stats(recordings: Mapping[str, Recording]) -> Table:
+def _render_stats(recordings: Mapping[str, ProtocolRecording]) -> Table:
     table = Table("", box=None, pad_edge=False, header_style="bold")
     for name in recordings:
         table.add_column(name.upper(), justify="right")

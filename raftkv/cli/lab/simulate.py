@@ -17,7 +17,7 @@ from raftkv.cli.lab.trace import record_option, write_trace
 from raftkv.cli.output import CliError, is_stdout_terminal
 
 if TYPE_CHECKING:
-    from raftkv.sim.report import Report
+    from raftkv.sim.report import SimulationReport
 
 SHOWN_FAILURES = 5
 
@@ -67,8 +67,8 @@ def simulate(
     a failed run can be repeated: raftkv simulate --seeds 1 --from SEED. The same code, seeds and Python
     version always print the same hash. Exits with 1 if a run failed.
     """
-    from raftkv.sim.probes import PROBES, missed  # noqa: PLC0415 - no other command needs the simulator
-    from raftkv.sim.report import record as record_story  # noqa: PLC0415
+    from raftkv.sim.probes import PROBES, find_missed_probes  # noqa: PLC0415 - no other command needs the simulator
+    from raftkv.sim.report import record_story as record_story  # noqa: PLC0415
 
     chosen = _parse_fault_numbers(only)
     if chosen is not None and seeds != 1:
@@ -94,7 +94,7 @@ def simulate(
     if probes:
         for name in PROBES:
             click.echo(f"{total.probe_hits[name]:>10}  {name}")
-        if never := missed(total.probe_hits):
+        if never := find_missed_probes(total.probe_hits):
             raise CliError("rare cases that never occurred: " + ", ".join(never))
     if total.failed_seeds:
         shown = ", ".join(map(str, total.failed_seeds[:20])) + (
@@ -122,7 +122,7 @@ class _SimulationTotals:
     # This combines the hashes of all runs.
     digest: blake2b = field(default_factory=partial(blake2b, digest_size=8))
 
-    def add(self, report: Report) -> None:
+    def add(self, report: SimulationReport) -> None:
         self.events += report.events
         self.virtual_ms += report.virtual_ms
         self.probe_hits.update(report.probes)
@@ -144,7 +144,7 @@ def _simulate_seeds(
 ) -> _SimulationTotals:
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
-    from raftkv.sim.report import play, play_all  # noqa: PLC0415
+    from raftkv.sim.report import play, play_seeds  # noqa: PLC0415
     from raftkv.sim.shrink import shrink  # noqa: PLC0415
 
     play_one = partial(play, consensus=consensus, groups=groups, history=history)
@@ -156,7 +156,7 @@ def _simulate_seeds(
     with Progress(*columns, disable=not is_stdout_terminal(), transient=True) as progress:
         say = partial(progress.console.print, markup=False, highlight=False, soft_wrap=True)
         task = progress.add_task("simulating", total=seeds)
-        for report in play_all(range(first, first + seeds), partial(play_one, only=only), jobs):
+        for report in play_seeds(range(first, first + seeds), partial(play_one, only=only), jobs):
             progress.advance(task)
             total.add(report)
             if report.failure is not None:
@@ -171,7 +171,9 @@ def _simulate_seeds(
     return total
 
 
-def _show_minimized_failure(report: Report, before: int, options: str, say: Callable[[str], None]) -> None:
+def _show_minimized_failure(
+    report: SimulationReport, before: int, options: str, say: Callable[[str], None]
+) -> None:
     """Show the first failed run, reduced from ``before`` faults to as few as necessary.
 
     ``options`` are the command-line options that are needed to repeat the run.

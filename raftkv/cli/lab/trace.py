@@ -28,11 +28,11 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
 
     FILE is from raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.
     """
-    from raftkv.sim.explain.diagram import as_text  # noqa: PLC0415
+    from raftkv.sim.explain.diagram import render_story  # noqa: PLC0415
 
     for story in read_trace(file, "FILE"):
         story.steps = [step for step in story.steps if messages or not step.message]
-        click.echo(f"{story.title}\n\n{as_text(story, make_console())}\n")
+        click.echo(f"{story.title}\n\n{render_story(story, make_console())}\n")
 
 
 def read_trace(file: BinaryIO, parameter: str) -> list[Story]:

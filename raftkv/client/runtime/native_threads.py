@@ -72,7 +72,7 @@ def _run_with_event_loop(run: Callable[[], object]) -> None:
         try:
             # gevent doesn't close the files of an event loop by itself.
             if get_gevent_monkey().is_anything_patched():
-                sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+                sys.modules["gevent"].get_hub().destroy_group(destroy_loop=True)
         finally:
             _exiting_threads.discard(name)
 

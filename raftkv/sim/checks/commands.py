@@ -10,7 +10,7 @@ from typing import Any
 
 from raftkv.client.http.idempotency import IdempotencyKeyGenerator
 from raftkv.sim.world.plan import Plan
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import (
     Batch,
     BatchableCommand,
@@ -44,7 +44,7 @@ REUSED_LEASE = 77
 
 # At most this many retries wait to be sent.
 _MAX_RETRIES = 8
-_WEIGHTS = {
+_COMMAND_WEIGHTS = {
     "txn": 6,
     "batch": 2,
     "once": 5,
@@ -57,28 +57,28 @@ _WEIGHTS = {
     "costly": 4,
 }
 
-_COSTLY_KEYS = tuple(b"r%02d" % number for number in range(30))
-_COSTLY_END = b"s"
+_EXPENSIVE_KEYS = tuple(b"r%02d" % number for number in range(30))
+_EXPENSIVE_RANGE_END = b"s"
 
 
 @dataclass(slots=True)
-class Command:
+class GeneratedCommand:
     """A client's command, with what is needed to retry it and to check its response."""
 
     data: UserCommand | Once | OnceForClient
 
     # This was the highest acknowledged revision when the command was first sent.
-    floor: int
+    min_revision: int
 
     # The command was first sent at this time.
-    began_ms: float
+    started_ms: float
 
     # This unique value is written if and only if the command is applied.
     value: bytes | None = None
     idempotency_key: str | None = None
 
     # For an automatic idempotency key, this declares that the client won't retry the command.
-    release: Callable[[], object] | None = None
+    release_key: Callable[[], object] | None = None
 
     # A late command is a copy that arrives after its idempotency key was released.
     is_late: bool = False
@@ -90,30 +90,30 @@ class Command:
 
 
 class CommandGenerator:
-    def __init__(self, world: World, plan: Plan) -> None:
+    def __init__(self, world: SimWorld, plan: Plan) -> None:
         self._world = world
         self._random = world.random
         self._plan = plan
 
         # These leases were granted most recently.
-        self.leases = deque([REUSED_LEASE], maxlen=8)
+        self.recent_leases = deque([REUSED_LEASE], maxlen=8)
 
         # This is the first result for each idempotency key.
-        self.results: dict[str, Any] = {}
-        self._retries: deque[Command] = deque()
-        self._released: deque[Command] = deque(maxlen=20)
+        self.first_results: dict[str, Any] = {}
+        self._retries: deque[GeneratedCommand] = deque()
+        self._released: deque[GeneratedCommand] = deque(maxlen=20)
         # There are two client programs, each with several writes at a time.
-        self._programs = [self._new_program() for _ in range(2)]
+        self._key_generators = [self._new_key_generator() for _ in range(2)]
 
         # This counter makes values and keys unique.
         self._count = 0
 
-    def _new_program(self) -> IdempotencyKeyGenerator:
+    def _new_key_generator(self) -> IdempotencyKeyGenerator:
         """Returns the keys of a program that keeps its id, and skips no numbers."""
         client = self._world.random.randbytes(16).hex()
         return IdempotencyKeyGenerator(lambda: client, draw_gap=lambda: 0, now_s=lambda: 0.0)
 
-    def draw(self, floor: int, known: dict[bytes, int]) -> Command:
+    def draw_command(self, floor: int, known: dict[bytes, int]) -> GeneratedCommand:
         """Returns a new command, a retry or a late copy.
 
         ``floor`` is the highest acknowledged revision. ``known`` has the latest mod_revision of each key.
@@ -123,18 +123,18 @@ class CommandGenerator:
             command = self._retries.popleft()
             self._world.probes["idempotency key repeated"] += 1
         elif self._released and random.random() < 0.1:
-            command = replace(random.choice(self._released), release=None, is_late=True)
+            command = replace(random.choice(self._released), release_key=None, is_late=True)
         else:
-            kind = random.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
-            command = Command(Tick(), floor, self._world.now_ms)
+            kind = random.choices(list(_COMMAND_WEIGHTS), list(_COMMAND_WEIGHTS.values()))[0]
+            command = GeneratedCommand(Tick(), floor, self._world.now_ms)
             if kind == "once":
-                self._draw_once(command, known)
+                self._draw_idempotent_command(command, known)
             else:
-                command.data = self._draw(kind, known, command)
+                command.data = self._draw_single_or_batch(kind, known, command)
         command.attempts += 1
         return command
 
-    def ended(self, command: Command, outcome: str) -> None:
+    def on_attempt_finished(self, command: GeneratedCommand, outcome: str) -> None:
         """Sometimes queues a retry of a command with an idempotency key, whatever its outcome."""
         if command.idempotency_key is None or command.is_late:
             return
@@ -144,26 +144,26 @@ class CommandGenerator:
             if len(self._retries) <= _MAX_RETRIES:
                 return
             command = self._retries.popleft()
-        if command.release is not None:
-            command.release()
+        if command.release_key is not None:
+            command.release_key()
             self._released.append(command)
 
-    def _draw_once(self, command: Command, known: dict[bytes, int]) -> None:
+    def _draw_idempotent_command(self, command: GeneratedCommand, known: dict[bytes, int]) -> None:
         random = self._random
         kind = random.choice(("txn", "batch", "put", "increment", "increment", "costly"))
-        inner = self._draw(kind, known, command)
+        inner = self._draw_single_or_batch(kind, known, command)
 
         # Even if this attempt fails, a retry may write the value.
         command.value = None
-        users = [key for key in self.results if not key.startswith("client:")]
+        users = [key for key in self.first_results if not key.startswith("client:")]
         if random.random() < 0.6:
-            at = random.randrange(len(self._programs))
+            at = random.randrange(len(self._key_generators))
             if random.random() < 0.05:
                 # The program acts as if it had ended, and another program had begun.
-                self._programs[at] = self._new_program()
-            write = self._programs[at].allocate_key()
+                self._key_generators[at] = self._new_key_generator()
+            write = self._key_generators[at].allocate_key()
             key = command.idempotency_key = write.__enter__()
-            command.release = partial(write.__exit__, None, None, None)
+            command.release_key = partial(write.__exit__, None, None, None)
         elif users and random.random() < 0.2:
             # This key belongs to another request, so the command must be rejected.
             key = random.choice(users)
@@ -172,7 +172,9 @@ class CommandGenerator:
         self._count += 1
         command.data = make_idempotent(key, b"%d" % self._count, inner)
 
-    def _draw(self, kind: str, known: dict[bytes, int], command: Command) -> BatchableCommand | Batch:
+    def _draw_single_or_batch(
+        self, kind: str, known: dict[bytes, int], command: GeneratedCommand
+    ) -> BatchableCommand | Batch:
         if kind != "batch":
             return self._draw_single(kind, known, command)
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "costly"), k=2)
@@ -180,21 +182,21 @@ class CommandGenerator:
         command.value = None
         return Batch([*parts, Delete(self.draw_key())])
 
-    def _draw_single(self, kind: str, known: dict[bytes, int], command: Command) -> BatchableCommand:
+    def _draw_single(self, kind: str, known: dict[bytes, int], command: GeneratedCommand) -> BatchableCommand:
         random = self._random
         match kind:
             case "txn":
-                compares = [self._compare(known) for _ in range(random.choice((0, 1, 1, 2)))]
-                then = [self._operation(depth=1) for _ in range(random.randint(1, 4))]
-                otherwise = [self._operation(depth=1) for _ in range(random.randint(0, 4))]
+                compares = [self._draw_compare(known) for _ in range(random.choice((0, 1, 1, 2)))]
+                then = [self._draw_operation(depth=1) for _ in range(random.randint(1, 4))]
+                otherwise = [self._draw_operation(depth=1) for _ in range(random.randint(0, 4))]
                 return Txn(compares, then, otherwise)
             case "put":
-                command.value = self._value()
-                return self._put(command.value)
+                command.value = self._draw_unique_value()
+                return self._draw_put(command.value)
             case "increment":
-                return self._increment()
+                return self._draw_increment()
             case "delete_range":
-                return self._delete_range()
+                return self._draw_delete_range()
             case "grant":
                 self._count += 1
                 # The state machine assigns lease ids above the highest id so far. The gap keeps those ids
@@ -202,21 +204,21 @@ class CommandGenerator:
                 lease = random.choice((0, 0, 0, 1000 * self._count, REUSED_LEASE))
                 return Grant(lease, random.choice(self._plan.features.ttl_ms))
             case "costly":
-                return self._costly()
+                return self._draw_expensive_operation()
             case "keep_alive":
-                return KeepAlive(random.choice(self.leases))
+                return KeepAlive(random.choice(self.recent_leases))
             case _:
-                return Revoke(random.choice(self.leases))
+                return Revoke(random.choice(self.recent_leases))
 
-    def _operation(self, depth: int) -> Operation:
+    def _draw_operation(self, depth: int) -> Operation:
         """Returns a random operation for a transaction."""
         random = self._random
         match random.randrange(10):
             case 0 | 1 | 2:
-                return self._put(self._value())
+                return self._draw_put(self._draw_unique_value())
             case 3:
                 condition = random.choice((None, None, None, Condition(ConditionKind.EXISTS)))
-                return Put(self.draw_key(), self._value(), None, condition)
+                return Put(self.draw_key(), self._draw_unique_value(), None, condition)
             case 4:
                 return Delete(self.draw_key())
             case 5:
@@ -226,34 +228,34 @@ class CommandGenerator:
                 flags = {"reverse": random.random() < 0.5, "keys_only": random.random() < 0.3}
                 return GetRange(self.draw_key(), random.choice((None, b"l", b"k3")), limit, **flags)
             case 7 if depth < 3:
-                inner = [self._operation(depth + 1) for _ in range(random.randint(0, 2))]
+                inner = [self._draw_operation(depth + 1) for _ in range(random.randint(0, 2))]
                 exists = Compare(self.draw_key(), CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
                 return Txn([exists], inner, inner[:1])
             case 8 if random.random() < 0.3:
-                return self._delete_range()
+                return self._draw_delete_range()
             case _:
-                return self._increment()
+                return self._draw_increment()
 
-    def _put(self, value: bytes) -> Operation:
+    def _draw_put(self, value: bytes) -> Operation:
         key = self.draw_key()
         match self._random.randrange(3):
             case 0:
                 return Put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_ms))
             case 1:
-                return Put(key, value, lease=self._random.choice(self.leases))
+                return Put(key, value, lease=self._random.choice(self.recent_leases))
             case _:
                 return Put(key, value)
 
-    def _increment(self) -> Operation:
+    def _draw_increment(self) -> Operation:
         """Returns an increment, in most cases of a key that only ever holds numbers."""
         is_number = self._random.random() < 0.85
         return Increment(b"n%d" % self._random.randrange(2) if is_number else self.draw_key(), 3)
 
-    def _delete_range(self) -> Operation:
+    def _draw_delete_range(self) -> Operation:
         start = self.draw_key()
         return DeleteRange(start, self._random.choice((start + b"\xff", b"k3", b"l", None)))
 
-    def _compare(self, known: dict[bytes, int]) -> Compare:
+    def _draw_compare(self, known: dict[bytes, int]) -> Compare:
         random = self._random
         key = self.draw_key()
         target = random.choice(list(CompareTarget))
@@ -269,45 +271,45 @@ class CommandGenerator:
     def draw_key(self) -> bytes:
         return b"k%d" % self._random.randrange(self._plan.keys)
 
-    def _value(self) -> bytes:
+    def _draw_unique_value(self) -> bytes:
         self._count += 1
         return b"v%d:" % self._count + bytes(self._random.randint(0, min(20, self._plan.value_bytes)))
 
-    def _costly(self) -> Operation:
+    def _draw_expensive_operation(self) -> Operation:
         """Returns an operation that costs about as much as the work limit allows."""
         random = self._random
-        lease = self._random.choice(self.leases)
+        lease = self._random.choice(self.recent_leases)
         match random.randrange(5):
             case 0 | 1:
-                return Txn([], self._costly_puts(lease), [])
+                return Txn([], self._draw_expensive_puts(lease), [])
             case 2:
-                start = random.choice(_COSTLY_KEYS)
+                start = random.choice(_EXPENSIVE_KEYS)
                 limit = random.choice((0, 3, 10))
-                return DeleteRange(start, _COSTLY_END, limit)
+                return DeleteRange(start, _EXPENSIVE_RANGE_END, limit)
             case 3:
-                compares = [self._costly_compare() for _ in range(random.randint(1, 4))]
-                put = Put(_COSTLY_KEYS[0], self._value())
-                return Txn(compares, [put], [Get(_COSTLY_KEYS[1])])
+                compares = [self._draw_expensive_compare() for _ in range(random.randint(1, 4))]
+                put = Put(_EXPENSIVE_KEYS[0], self._draw_unique_value())
+                return Txn(compares, [put], [Get(_EXPENSIVE_KEYS[1])])
             # The puts must be undone if the other operations cost too much.
             case _:
                 rest: list[Operation] = [
-                    DeleteRange(random.choice(_COSTLY_KEYS), _COSTLY_END),
-                    GetRange(_COSTLY_KEYS[0], _COSTLY_END, random.choice((5, 100))),
+                    DeleteRange(random.choice(_EXPENSIVE_KEYS), _EXPENSIVE_RANGE_END),
+                    GetRange(_EXPENSIVE_KEYS[0], _EXPENSIVE_RANGE_END, random.choice((5, 100))),
                     Increment(b"n0", 3),
                 ]
-                return Txn([], [*self._costly_puts(lease)[:3], *random.sample(rest, 2)], [])
+                return Txn([], [*self._draw_expensive_puts(lease)[:3], *random.sample(rest, 2)], [])
 
-    def _costly_puts(self, lease: int) -> list[Operation]:
-        chosen = self._random.sample(_COSTLY_KEYS, self._random.randint(1, 12))
+    def _draw_expensive_puts(self, lease: int) -> list[Operation]:
+        chosen = self._random.sample(_EXPENSIVE_KEYS, self._random.randint(1, 12))
         shared = self._random.choice((0, lease))
-        return [Put(key, self._value(), lease=shared) for key in chosen]
+        return [Put(key, self._draw_unique_value(), lease=shared) for key in chosen]
 
-    def _costly_compare(self) -> Compare:
+    def _draw_expensive_compare(self) -> Compare:
         """Returns a comparison of a range that holds for all keys in the range."""
         random = self._random
         targets = (CompareTarget.VERSION, 0), (CompareTarget.CREATE_REVISION, 0), (CompareTarget.VALUE, b"")
         target, operand = random.choice(targets)
         relation = CompareOperator.NOT_EQUAL if target is CompareTarget.VALUE else CompareOperator.GREATER
-        key = random.choice(_COSTLY_KEYS)
-        end = random.choice((_COSTLY_END, b""))
+        key = random.choice(_EXPENSIVE_KEYS)
+        end = random.choice((_EXPENSIVE_RANGE_END, b""))
         return Compare(key, target, relation, operand, end)

@@ -13,16 +13,16 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.checks.model_state import (
     ABSENT,
     RELEASED,
-    ROW,
-    Budget,
+    ROW_COST,
     ClientResults,
+    IdempotencyModel,
     KeyHistory,
     KeyVersion,
-    KnownResults,
-    OverBudget,
-    is_free,
-    steps_to_read,
-    steps_to_write,
+    ModelBudgetExceeded,
+    ModelWorkBudget,
+    compute_read_cost,
+    compute_write_cost,
+    is_budget_exempt,
 )
 from raftkv.state_machine.commands.commands import (
     AsUser,
@@ -89,7 +89,7 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-_UNLIMITED = Budget(float("inf"))
+_UNLIMITED = ModelWorkBudget(float("inf"))
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
     CompareOperator.EQUAL: operator.eq,
     CompareOperator.NOT_EQUAL: operator.ne,
@@ -103,7 +103,7 @@ class ModelLease(NamedTuple):
     expires_ms: int
 
     # ``own`` is true for a lease that a put with a TTL has created. Such a lease ends with its key.
-    own: bool
+    is_implicit: bool
     user: str
 
 
@@ -123,7 +123,7 @@ class ModelSummary(NamedTuple):
     clients: Mapping[str, ClientResults] = {}
 
 
-class _Undone(Exception):
+class _CommandAborted(Exception):
     """Aborts a command, so that none of its changes take effect."""
 
     def __init__(self, result: Result) -> None:
@@ -136,10 +136,10 @@ class StoreModel:
 
     def __init__(self) -> None:
         self.keys = KeyHistory()
-        self.known = KnownResults()
+        self.idempotency = IdempotencyModel()
 
-        # ``on_lease_end`` is called with the id of each lease that has expired.
-        self.on_lease_end: Callable[[int], None] = lambda lease: None
+        # ``on_lease_expired`` is called with the id of each lease that has expired.
+        self.on_lease_expired: Callable[[int], None] = lambda lease: None
         self._level = 1
         self._time_ms = 0
         self._log_ms = 0
@@ -149,17 +149,17 @@ class StoreModel:
         # NB: Summaries share this dict, so it is copied before each change.
         self._leases: dict[int, ModelLease] = {}
 
-        # ``_values`` has all values that were ever put, to detect a put that is applied twice.
-        self._values: set[bytes] = set()
+        # ``_written_values`` has all values that were ever put, to detect a put that is applied twice.
+        self._written_values: set[bytes] = set()
         # The remaining fields describe the current entry and command.
-        self._limit = 0  # steps per command
-        self._worked = 0  # steps used by the entry
+        self._work_limit = 0  # steps per command
+        self._work_used = 0  # steps used by the entry
         self._budget = _UNLIMITED
         self._user = ""
         self._pending: dict[bytes, KeyVersion] = {}
-        self._written: list[bytes] = []
+        self._pending_values: list[bytes] = []
 
-    def summary(self) -> ModelSummary:
+    def summarize(self) -> ModelSummary:
         return ModelSummary(
             revision=self.keys.revision,
             level=self._level,
@@ -168,53 +168,53 @@ class StoreModel:
             checksum=self.keys.checksum,
             next_lease=self._next_lease,
             leases=self._leases,
-            idempotency_keys=len(self.known.idempotency_keys),
-            clients=self.known.clients,
+            idempotency_keys=len(self.idempotency.idempotency_keys),
+            clients=self.idempotency.clients,
         )
 
-    def wrote(self, value: bytes) -> bool:
+    def has_written(self, value: bytes) -> bool:
         """Whether ``value`` was ever put. Simulated clients never put the same value twice.
 
         The numbers that increments write can repeat, and aren't recorded.
         """
-        return value in self._values
+        return value in self._written_values
 
     def begin_entry(self, time_ms: int, work_limit: int) -> None:
         """Begins an entry that was created at ``time_ms``, and ends expired leases."""
         if time_ms < self._log_ms:
             raise InvariantBroken(f"cluster time goes back from {self._log_ms} to {time_ms}")
         self._log_ms = time_ms
-        self._limit = work_limit
-        self._worked = 0
+        self._work_limit = work_limit
+        self._work_used = 0
         self._time_ms = time_ms
         due = [(each.expires_ms, lease) for lease, each in self._leases.items() if each.expires_ms <= time_ms]
         for _, lease in sorted(due):
-            if self._worked >= min(work_limit, SHORT_WORK) // 8:
+            if self._work_used >= min(work_limit, SHORT_WORK) // 8:
                 break
-            self._worked += OPERATION_COST
-            self._end_lease(lease)
-            self.on_lease_end(lease)
+            self._work_used += OPERATION_COST
+            self._revoke_lease(lease)
+            self.on_lease_expired(lease)
 
-    def _end_lease(self, lease: int) -> int:
+    def _revoke_lease(self, lease: int) -> int:
         self._leases = {each: row for each, row in self._leases.items() if each != lease}
         keys = sorted(key for key, version in self.keys.current.items() if version.lease == lease)
         self._pending = dict.fromkeys(keys, ABSENT)
         self._commit()
-        self._worked += ROW * len(keys)
+        self._work_used += ROW_COST * len(keys)
         return len(keys)
 
     def execute(self, command: Command) -> Result:
         """Executes the next command of the entry."""
-        if is_free(command):
-            return self._all_or_nothing(command, _UNLIMITED)
-        if self._worked > min(self._limit, SHORT_WORK) // 4 and not isinstance(command, KeepAlive):
+        if is_budget_exempt(command):
+            return self._execute_atomically(command, _UNLIMITED)
+        if self._work_used > min(self._work_limit, SHORT_WORK) // 4 and not isinstance(command, KeepAlive):
             return PostponedResult(command)
-        budget = Budget(self._limit)
+        budget = ModelWorkBudget(self._work_limit)
         result = self._execute(command, budget)
-        self._worked += int(self._limit - budget.left)
+        self._work_used += int(self._work_limit - budget.remaining)
         return result
 
-    def _execute(self, command: Command, budget: Budget) -> Result:
+    def _execute(self, command: Command, budget: ModelWorkBudget) -> Result:
         revision = self.keys.revision
         match command:
             case Level(level):
@@ -223,13 +223,13 @@ class StoreModel:
             case Tick():
                 return EmptyResult(revision)
             case Batch(commands):
-                if budget.left < PLAIN_COST * len(commands):
-                    return self._rejected(RejectionCode.TOO_COSTLY)
+                if budget.remaining < PLAIN_COST * len(commands):
+                    return self._make_rejection(RejectionCode.TOO_COSTLY)
                 budget.spend(PLAIN_COST * len(commands))
                 results = tuple([self._execute_in_batch(each, budget) for each in commands])
                 return BatchResult(results, self.keys.revision)
             case Once() | OnceForClient():
-                return self._execute_once(command)
+                return self._execute_idempotent(command)
             case AsUser(user, inner):
                 self._user = user
                 result = self.execute(inner)
@@ -237,187 +237,201 @@ class StoreModel:
                 return result
             case Purge():
                 self._compacted = self.keys.revision
-                self.keys.change({})
+                self.keys.apply_changes({})
                 return EmptyResult(self.keys.revision)
             case Compact(upto) | Trim(upto):
                 if upto > revision:
-                    return self._rejected(RejectionCode.FUTURE_REVISION)
+                    return self._make_rejection(RejectionCode.FUTURE_REVISION)
                 self._compacted = max(self._compacted, upto)
                 return CompactResult(self._compacted, revision)
             case KeepAlive(lease) | Revoke(lease) if lease not in self._leases:
-                return self._rejected(RejectionCode.NO_SUCH_LEASE)
+                return self._make_rejection(RejectionCode.NO_SUCH_LEASE)
             case KeepAlive(lease):
                 ttl_ms = self._leases[lease].ttl_ms
                 renewed = self._leases[lease]._replace(expires_ms=self._time_ms + ttl_ms)
                 self._leases = {**self._leases, lease: renewed}
                 return LeaseResult(lease, ttl_ms, renewed.expires_ms)
             case Revoke(lease):
-                return RevokeResult(self._end_lease(lease), self.keys.revision)
+                return RevokeResult(self._revoke_lease(lease), self.keys.revision)
             case Etcd() | FromHome() | Custom():
                 raise InvariantBroken(f"the model doesn't cover this command: {command!r}")
             case _:
-                return self._all_or_nothing(command, budget)
+                return self._execute_atomically(command, budget)
 
-    def _execute_in_batch(self, command: Command, budget: Budget) -> Result:
-        if is_free(command):
-            return self._all_or_nothing(command, _UNLIMITED)
-        if isinstance(command, Get) and not steps_to_read([self._current(command.key)]):
-            return self._all_or_nothing(command, _UNLIMITED)
+    def _execute_in_batch(self, command: Command, budget: ModelWorkBudget) -> Result:
+        if is_budget_exempt(command):
+            return self._execute_atomically(command, _UNLIMITED)
+        if isinstance(command, Get) and not compute_read_cost([self._get_current_version(command.key)]):
+            return self._execute_atomically(command, _UNLIMITED)
         return self._execute(command, budget)
 
-    def _execute_once(self, command: Once | OnceForClient) -> Result:
-        name = self.known.name_of(command, self._user)
-        known = self.known.look_up(name, command, self._time_ms)
+    def _execute_idempotent(self, command: Once | OnceForClient) -> Result:
+        name = self.idempotency.resolve_scoped_key(command, self._user)
+        known = self.idempotency.lookup_result(name, command, self._time_ms)
         if known is RELEASED:
-            return self._rejected(RejectionCode.KEY_RELEASED)
+            return self._make_rejection(RejectionCode.KEY_RELEASED)
         if known is not None:
             known_fingerprint, result = known
             if known_fingerprint != command.fingerprint:
-                return self._rejected(RejectionCode.KEY_REUSED)
+                return self._make_rejection(RejectionCode.KEY_REUSED)
             return cast(Result, result)
         result = self.execute(command.command)
-        self.known.add(name, command, self._time_ms, result)
+        self.idempotency.store_result(name, command, self._time_ms, result)
         return result
 
-    def _all_or_nothing(self, command: Operation | Grant, budget: Budget) -> Result:
+    def _execute_atomically(self, command: Operation | Grant, budget: ModelWorkBudget) -> Result:
         leases = self._leases
         next_lease = self._next_lease
         self._budget = budget
         try:
-            result: Result = self._operate(command)
-        except (_Undone, OverBudget) as undone:
+            result: Result = self._execute_operation(command)
+        except (_CommandAborted, ModelBudgetExceeded) as undone:
             self._leases = leases
             self._next_lease = next_lease
             self._pending = {}
-            self._written = []
-            return undone.result if isinstance(undone, _Undone) else self._rejected(RejectionCode.TOO_COSTLY)
+            self._pending_values = []
+            return (
+                undone.result
+                if isinstance(undone, _CommandAborted)
+                else self._make_rejection(RejectionCode.TOO_COSTLY)
+            )
         self._commit()
         return result
 
     def _commit(self) -> None:
         pending, self._pending = self._pending, {}
-        written, self._written = self._written, []
+        written, self._pending_values = self._pending_values, []
         for value in written:
-            if value in self._values:
+            if value in self._written_values:
                 raise InvariantBroken(f"exactly once: {value[:20]!r} is written twice")
-            self._values.add(value)
+            self._written_values.add(value)
         if pending:
-            self.keys.change(pending)
+            self.keys.apply_changes(pending)
         # A lease that a put with a TTL has created ends as soon as no key uses it.
-        if any(row.own for row in self._leases.values()):
+        if any(row.is_implicit for row in self._leases.values()):
             used = {each.lease for each in self.keys.current.values()}
-            self._leases = {lease: row for lease, row in self._leases.items() if lease in used or not row.own}
+            self._leases = {
+                lease: row for lease, row in self._leases.items() if lease in used or not row.is_implicit
+            }
 
     # -- operations, which take one revision together ------------------------------------------------------
 
-    def _operate(self, command: Operation | Grant) -> Any:
+    def _execute_operation(self, command: Operation | Grant) -> Any:
         match command:
             case Put(key, value, _, condition, lease, ttl_ms):
                 self._budget.spend(
                     OPERATION_COST
                     + CHANGE_COST
-                    + WRITE_KIB_COST * steps_to_write(value)
+                    + WRITE_KIB_COST * compute_write_cost(value)
                     + GRANT_COST * bool(ttl_ms)
                 )
                 return self._put(key, value, condition, lease, ttl_ms)
             case Delete(key, condition):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
-                self._check(key, condition)
-                existed = self._current(key).value is not None
+                self._check_condition(key, condition)
+                existed = self._get_current_version(key).value is not None
                 if existed:
-                    self._remove(key)
-                return DeleteResult(int(existed), self._revision_now)
+                    self._remove_key(key)
+                return DeleteResult(int(existed), self._current_revision)
             case Get(key):
                 self._budget.spend(OPERATION_COST)
-                found = self._current(key)
-                self._budget.spend(steps_to_read([found]))
-                return GetResult(None if found.value is None else _item(found), self._revision_now)
+                found = self._get_current_version(key)
+                self._budget.spend(compute_read_cost([found]))
+                return GetResult(None if found.value is None else _to_item(found), self._current_revision)
             case GetRange(start, end, limit, reverse, keys_only):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
-                rows = [(key, _item(version)) for key, version in self._range(start, end)]
-                self._budget.spend_on_rows(ROW * min(limit, len(rows)))
+                rows = [(key, _to_item(version)) for key, version in self._read_range(start, end)]
+                self._budget.spend_on_rows(ROW_COST * min(limit, len(rows)))
                 if reverse:
                     rows.reverse()
                 if keys_only:
                     rows = [(key, item._replace(value=b"")) for key, item in rows]
-                return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._revision_now)
+                return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._current_revision)
             case DeleteRange(start, end, limit):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
-                in_range = self._range(start, end)
+                in_range = self._read_range(start, end)
                 leases = [item.lease for _, item in in_range[: limit or None]]
                 removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
                 for key, _ in in_range[:removed]:
-                    self._remove(key)
-                return DeleteResult(removed, self._revision_now, removed < len(in_range))
+                    self._remove_key(key)
+                return DeleteResult(removed, self._current_revision, removed < len(in_range))
             case Increment(key, by):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
                 return self._increment(key, by)
             case Claim(start, end, lease, waiter):
                 self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
                 self._budget.spend(RANGE_COST + CHANGE_COST if waiter or not lease else 0)
-                return self._claim(start, end, lease, waiter) if lease else self._hand_over(start, end)
+                return (
+                    self._claim_job(start, end, lease, waiter)
+                    if lease
+                    else self._assign_job_to_waiter(start, end)
+                )
             case Grant(lease, ttl_ms):
                 self._budget.spend(GRANT_COST)
                 if lease in self._leases:
-                    raise self._undone(RejectionCode.LEASE_EXISTS)
-                granted = self._grant(lease, ttl_ms, own=False)
+                    raise self._make_abort_error(RejectionCode.LEASE_EXISTS)
+                granted = self._grant_lease(lease, ttl_ms, own=False)
                 return LeaseResult(granted, ttl_ms, self._time_ms + ttl_ms)
             case Txn(compares, then, otherwise):
                 self._budget.spend(OPERATION_COST + OPERATION_COST * len(compares))
-                succeeded = all(self._compare(each) for each in compares)
-                results = tuple([self._operate(each) for each in (then if succeeded else otherwise)])
-                return TxnResult(succeeded, results, self._revision_now)
+                succeeded = all(self._evaluate_compare(each) for each in compares)
+                results = tuple(
+                    [self._execute_operation(each) for each in (then if succeeded else otherwise)]
+                )
+                return TxnResult(succeeded, results, self._current_revision)
             case _:
                 assert_never(command)
 
     def _put(
         self, key: bytes, value: bytes, condition: Condition | None, lease: int, ttl_ms: int
     ) -> PutResult:
-        self._check(key, condition)
+        self._check_condition(key, condition)
         if ttl_ms:
-            lease = self._grant(0, ttl_ms, own=True)
+            lease = self._grant_lease(0, ttl_ms, own=True)
         elif lease and lease not in self._leases:
-            raise self._undone(RejectionCode.NO_SUCH_LEASE)
-        self._written.append(value)
-        return PutResult(self.keys.revision + 1, self._set(key, value, lease), lease)
+            raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
+        self._pending_values.append(value)
+        return PutResult(self.keys.revision + 1, self._set_key(key, value, lease), lease)
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
-        current = self._current(key)
-        self._budget.spend(steps_to_read([current]))
+        current = self._get_current_version(key)
+        self._budget.spend(compute_read_cost([current]))
         digits = b"0" if current.value is None else current.value
         if len(digits) > 20 or not digits.removeprefix(b"-").isdigit():
-            raise self._undone(RejectionCode.NOT_A_NUMBER)
+            raise self._make_abort_error(RejectionCode.NOT_A_NUMBER)
         value = int(digits) + by
         if abs(value) >= 1 << 63:
-            raise self._undone(RejectionCode.NUMBER_TOO_LARGE)
-        return IncrementResult(value, self.keys.revision + 1, self._set(key, b"%d" % value, current.lease))
+            raise self._make_abort_error(RejectionCode.NUMBER_TOO_LARGE)
+        return IncrementResult(
+            value, self.keys.revision + 1, self._set_key(key, b"%d" % value, current.lease)
+        )
 
-    def _claim(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
+    def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
         if lease not in self._leases:
-            raise self._undone(RejectionCode.NO_SUCH_LEASE)
-        if (key := self._unclaimed(start, end)) is None:
+            raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
+        if (key := self._find_unclaimed_job(start, end)) is None:
             if waiter:
-                self._set(start + b"waiting/" + waiter, b"", lease)
-            return ClaimResult(None, self._revision_now)
-        if waiter and self._current(start + b"waiting/" + waiter).value is not None:
-            self._remove(start + b"waiting/" + waiter)
-        return ClaimResult((key, self._set_claim(key, lease)), self._revision_now)
+                self._set_key(start + b"waiting/" + waiter, b"", lease)
+            return ClaimResult(None, self._current_revision)
+        if waiter and self._get_current_version(start + b"waiting/" + waiter).value is not None:
+            self._remove_key(start + b"waiting/" + waiter)
+        return ClaimResult((key, self._set_claim(key, lease)), self._current_revision)
 
-    def _hand_over(self, start: bytes, end: bytes | None) -> ClaimResult:
-        waiters = self._range(start + b"waiting/", start + b"waiting0")
-        key = self._unclaimed(start, end) if waiters and waiters[0][1].lease else None
-        if key is None or self._current(key).version > 1:
-            return ClaimResult(None, self._revision_now)
-        self._remove(waiters[0][0])
+    def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
+        waiters = self._read_range(start + b"waiting/", start + b"waiting0")
+        key = self._find_unclaimed_job(start, end) if waiters and waiters[0][1].lease else None
+        if key is None or self._get_current_version(key).version > 1:
+            return ClaimResult(None, self._current_revision)
+        self._remove_key(waiters[0][0])
         item = self._set_claim(key, lease := waiters[0][1].lease)
         receipt = b"%d:" % len(key) + key + item.value if len(key + item.value) <= 2048 else b""
-        self._set(start + b"handed/%d" % lease, receipt, lease)
-        return ClaimResult((key, item._replace(value=b"")), self._revision_now)
+        self._set_key(start + b"handed/%d" % lease, receipt, lease)
+        return ClaimResult((key, item._replace(value=b"")), self._current_revision)
 
-    def _unclaimed(self, start: bytes, end: bytes | None) -> bytes | None:
-        rows = dict(self._range(start, end))
+    def _find_unclaimed_job(self, start: bytes, end: bytes | None) -> bytes | None:
+        rows = dict(self._read_range(start, end))
         for key in rows:
-            self._budget.spend(ROW)
+            self._budget.spend(ROW_COST)
             claim = key + b"/claim"
             is_job = not (
                 key.endswith(b"/claim") or key.startswith((start + b"waiting/", start + b"handed/"))
@@ -427,32 +441,32 @@ class StoreModel:
         return None
 
     def _set_claim(self, key: bytes, lease: int) -> Item:
-        found = self._current(key)
-        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * steps_to_write(found.value or b""))
-        self._set(key + b"/claim", b"", lease)
-        version = self._set(key, found.value or b"", found.lease)
+        found = self._get_current_version(key)
+        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * compute_write_cost(found.value or b""))
+        self._set_key(key + b"/claim", b"", lease)
+        version = self._set_key(key, found.value or b"", found.lease)
         self._pending[key] = self._pending[key]._replace(version=max(2, version))
-        return _item(self._pending[key])
+        return _to_item(self._pending[key])
 
-    def _set(self, key: bytes, value: bytes, lease: int) -> int:
+    def _set_key(self, key: bytes, value: bytes, lease: int) -> int:
         """Sets a key, and returns its new version.
 
         Versions count revisions, so they rise once per command.
         """
-        current = self._current(key)
+        current = self._get_current_version(key)
         revision = self.keys.revision + 1
         version = current.version + (current.modified != revision)
         self._pending[key] = KeyVersion(revision, value, current.created or revision, version, lease)
         return version
 
-    def _remove(self, key: bytes) -> None:
+    def _remove_key(self, key: bytes) -> None:
         if key in self.keys.current:
             self._pending[key] = ABSENT
         else:
             # This command created the key, so there is no change.
             del self._pending[key]
 
-    def _grant(self, lease: int, ttl_ms: int, *, own: bool) -> int:
+    def _grant_lease(self, lease: int, ttl_ms: int, *, own: bool) -> int:
         lease = lease or self._next_lease
         self._next_lease = max(self._next_lease, lease + 1)
         self._leases = {**self._leases, lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, own, self._user)}
@@ -461,57 +475,59 @@ class StoreModel:
     # -- the state that the current command sees -----------------------------------------------------------
 
     @property
-    def _revision_now(self) -> int:
+    def _current_revision(self) -> int:
         return self.keys.revision + bool(self._pending)
 
-    def _current(self, key: bytes) -> KeyVersion:
+    def _get_current_version(self, key: bytes) -> KeyVersion:
         return self._pending.get(key) or self.keys.current.get(key, ABSENT)
 
-    def _range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
+    def _read_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
         self._budget.spend(len(self._pending) // 8)
         keys = sorted(key for key in {**self.keys.current, **self._pending} if key >= start)
-        rows = [(key, self._current(key)) for key in keys if end is None or key < end]
+        rows = [(key, self._get_current_version(key)) for key in keys if end is None or key < end]
         return [(key, version) for key, version in rows if version.value is not None]
 
-    def _rejected(self, reason: RejectionCode) -> RejectedResult:
+    def _make_rejection(self, reason: RejectionCode) -> RejectedResult:
         return RejectedResult(reason, "", self.keys.revision)
 
-    def _undone(self, reason: RejectionCode) -> _Undone:
-        return _Undone(self._rejected(reason))
+    def _make_abort_error(self, reason: RejectionCode) -> _CommandAborted:
+        return _CommandAborted(self._make_rejection(reason))
 
-    def _check(self, key: bytes, condition: Condition | None) -> None:
-        modified = self._current(key).modified
-        if condition is not None and not _holds(condition.kind, condition.revisions, modified):
-            raise _Undone(ConditionNotMet(self.keys.current.get(key, ABSENT).modified, self.keys.revision))
+    def _check_condition(self, key: bytes, condition: Condition | None) -> None:
+        modified = self._get_current_version(key).modified
+        if condition is not None and not _is_condition_met(condition.kind, condition.revisions, modified):
+            raise _CommandAborted(
+                ConditionNotMet(self.keys.current.get(key, ABSENT).modified, self.keys.revision)
+            )
 
-    def _compare(self, compare: Compare) -> bool:
+    def _evaluate_compare(self, compare: Compare) -> bool:
         key = compare.key
         end = compare.end
         target = compare.target
         relation = compare.relation
         operand = compare.operand
         if end is None:
-            current = self._current(key)
+            current = self._get_current_version(key)
             if target == CompareTarget.VALUE:
-                self._budget.spend(steps_to_read([current]))
-            return _matches(current, target, relation, operand)
+                self._budget.spend(compute_read_cost([current]))
+            return _version_matches(current, target, relation, operand)
         self._budget.spend(RANGE_COST)
-        rows = self._range(key, end or None)
+        rows = self._read_range(key, end or None)
         visited = []
-        holds = bool(rows) or _matches(ABSENT, target, relation, operand)
+        holds = bool(rows) or _version_matches(ABSENT, target, relation, operand)
         for _, version in rows:
             visited.append(version)
-            holds = _matches(version, target, relation, operand)
+            holds = _version_matches(version, target, relation, operand)
 
             # For EXISTS, the first row decides, because all other rows exist, too.
             if not holds or target == CompareTarget.EXISTS:
                 break
-        read = steps_to_read(visited) if target == CompareTarget.VALUE else 0
+        read = compute_read_cost(visited) if target == CompareTarget.VALUE else 0
         self._budget.spend_on_rows(ROW_VISIT_COST * len(visited) + read)
         return holds
 
 
-def _matches(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
+def _version_matches(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
     found: Any = {
         CompareTarget.VALUE: version.value,
         CompareTarget.VERSION: version.version,
@@ -523,7 +539,7 @@ def _matches(version: KeyVersion, target: int, relation: int, operand: bytes | i
     return found is not None and bool(_RELATIONS[relation](found, operand))
 
 
-def _holds(kind: int, revisions: Sequence[int], modified: int) -> bool:
+def _is_condition_met(kind: int, revisions: Sequence[int], modified: int) -> bool:
     return {
         ConditionKind.EXISTS: modified != 0,
         ConditionKind.ABSENT: modified == 0,
@@ -532,6 +548,6 @@ def _holds(kind: int, revisions: Sequence[int], modified: int) -> bool:
     }[ConditionKind(kind)]
 
 
-def _item(version: KeyVersion) -> Item:
+def _to_item(version: KeyVersion) -> Item:
     assert version.value is not None
     return Item(version.value, version.created, version.modified, version.version, None, version.lease)

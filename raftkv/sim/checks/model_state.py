@@ -15,13 +15,13 @@ from raftkv.state_machine.commands.cost import GRANT_COST, ROW_DELETE_COST, ROW_
 from raftkv.state_machine.commands.operations import Delete, Put
 
 # This is the cost of a row that is returned or removed.
-ROW = ROW_VISIT_COST + ROW_FETCH_COST
+ROW_COST = ROW_VISIT_COST + ROW_FETCH_COST
 _HEADER_BYTES = 28
 _LEASE_BYTES = 8
 _STEP_BYTES = 1024
 
 # This bit is set in an encoded row that has a lease.
-LEASED = 1 << 31
+LEASED_FLAG = 1 << 31
 
 # This stands for the result of a command that the client has announced not to repeat.
 RELEASED: Final = object()
@@ -50,37 +50,37 @@ class KeyHistory:
         # Item r - 1 has the keys that revision r changed, with their versions before and after.
         self.changes: list[dict[bytes, tuple[KeyVersion, KeyVersion]]] = []
         self.checksum = 0
-        self.now: dict[bytes, KeyVersion] = {}
+        self.current: dict[bytes, KeyVersion] = {}
         self._history: dict[bytes, list[KeyVersion]] = {}
 
     @property
     def revision(self) -> int:
         return len(self.changes)
 
-    def at(self, key: bytes, revision: int) -> KeyVersion:
+    def version_at(self, key: bytes, revision: int) -> KeyVersion:
         history = self._history.get(key, [])
         position = bisect_right(history, revision, key=lambda version: version.modified)
         found = history[position - 1] if position else ABSENT
         return ABSENT if found.value is None else found
 
-    def all_at(self, revision: int) -> dict[bytes, KeyVersion]:
+    def versions_at(self, revision: int) -> dict[bytes, KeyVersion]:
         """Returns all keys that existed at ``revision``, in order."""
-        found = ((key, self.at(key, revision)) for key in sorted(self._history))
+        found = ((key, self.version_at(key, revision)) for key in sorted(self._history))
         return {key: version for key, version in found if version.value is not None}
 
-    def between(self, after: int, upto: int) -> Iterator[KeyChange]:
+    def changes_between(self, after: int, upto: int) -> Iterator[KeyChange]:
         for revision in range(after + 1, upto + 1):
             for key, (before, then) in self.changes[revision - 1].items():
                 yield revision, key, before, then
 
-    def change(self, pending: Mapping[bytes, KeyVersion]) -> None:
+    def apply_changes(self, pending: Mapping[bytes, KeyVersion]) -> None:
         """Applies the ``pending`` changes as the next revision."""
         change: dict[bytes, tuple[KeyVersion, KeyVersion]] = {}
         self.changes.append(change)
         for key, then in pending.items():
-            before = self.now.pop(key, ABSENT)
+            before = self.current.pop(key, ABSENT)
             if then.value is not None:
-                self.now[key] = then
+                self.current[key] = then
             if then != before:
                 change[key] = before, then
                 self._history.setdefault(key, []).append(then._replace(modified=self.revision))
@@ -90,7 +90,7 @@ class KeyHistory:
         if then.value is None:
             return crc32(key, checksum ^ self.revision)
         lease = pack("<Q", then.lease) if then.lease else b""
-        row = pack("<QQQI", then.created, then.modified, then.version, LEASED if lease else 0) + lease
+        row = pack("<QQQI", then.created, then.modified, then.version, LEASED_FLAG if lease else 0) + lease
         return crc32(row + then.value, crc32(key, checksum))
 
 
@@ -102,7 +102,7 @@ class ClientResults(NamedTuple):
     results: Mapping[int, tuple[int, bytes, Any]]  # number -> (time, fingerprint, result)
 
 
-class KnownResults:
+class IdempotencyModel:
     """Results by idempotency key. None expire, as no simulation lasts an hour of cluster time."""
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ class KnownResults:
         # NB: Summaries share this dict, so it is copied before each change.
         self.clients: dict[str, ClientResults] = {}
 
-    def name_of(self, command: Once | OnceForClient, user: str) -> str:
+    def resolve_scoped_key(self, command: Once | OnceForClient, user: str) -> str:
         """Returns the name under which the result for the command's idempotency key or client is stored.
 
         Users don't share names with each other, but a name without a user matches that of any user.
@@ -126,7 +126,7 @@ class KnownResults:
         same = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
         return same[0] if same and own not in names else own
 
-    def look_up(self, name: str, command: Once | OnceForClient, time_ms: int) -> Any:
+    def lookup_result(self, name: str, command: Once | OnceForClient, time_ms: int) -> Any:
         """Returns (fingerprint, result) of the earlier command with the same key, None, or ``RELEASED``."""
         if isinstance(command, Once):
             return next((known[2:] for known in self.idempotency_keys if known[0] == name), None)
@@ -139,7 +139,7 @@ class KnownResults:
         self.clients = {**self.clients, name: ClientResults(time_ms, low, results)}
         return RELEASED if seq < low else results[seq][1:] if seq in results else None
 
-    def add(self, name: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
+    def store_result(self, name: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
         if isinstance(command, Once):
             self.idempotency_keys.append((name, time_ms, command.fingerprint, result))
             return
@@ -151,11 +151,11 @@ class KnownResults:
         self.clients = {**self.clients, name: client._replace(results=results)}
 
 
-class OverBudget(Exception):
+class ModelBudgetExceeded(Exception):
     pass
 
 
-class Budget:
+class ModelWorkBudget:
     """The work budget of a command. It shares the prices with ``state_machine/commands/cost.py``, but not the code:
 
     - Each operation, comparison and lease grant has a price. A range has a fixed price, plus one for every 8
@@ -170,16 +170,16 @@ class Budget:
     """
 
     def __init__(self, steps: float) -> None:
-        self.left = steps
+        self.remaining = steps
 
     def spend(self, steps: int) -> None:
-        if steps > self.left:
-            raise OverBudget
-        self.left -= steps
+        if steps > self.remaining:
+            raise ModelBudgetExceeded
+        self.remaining -= steps
 
     def spend_on_rows(self, steps: int) -> None:
-        if steps > self.left:
-            self.left = 0
+        if steps > self.remaining:
+            self.remaining = 0
         self.spend(steps)
 
     def spend_on_deletion(self, leases: Sequence[int], *, is_page: bool) -> int:
@@ -187,24 +187,24 @@ class Budget:
 
         A page is halved until the budget is enough for its leases.
         """
-        prices = [ROW + ROW_DELETE_COST + GRANT_COST * bool(lease) for lease in leases]
-        if (ROW + ROW_DELETE_COST) * len(prices) > self.left:
-            self.left = 0
-        while is_page and len(prices) > 1 and sum(prices) > self.left:
+        prices = [ROW_COST + ROW_DELETE_COST + GRANT_COST * bool(lease) for lease in leases]
+        if (ROW_COST + ROW_DELETE_COST) * len(prices) > self.remaining:
+            self.remaining = 0
+        while is_page and len(prices) > 1 and sum(prices) > self.remaining:
             prices = prices[: len(prices) // 2]
         self.spend_on_rows(sum(prices))
         return len(prices)
 
 
-def steps_to_read(rows: Sequence[KeyVersion]) -> int:
+def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
     values = [(row.value, _LEASE_BYTES * bool(row.lease)) for row in rows if row.value is not None]
     return sum(_HEADER_BYTES + lease_bytes + len(value) for value, lease_bytes in values) // _STEP_BYTES
 
 
-def steps_to_write(value: bytes) -> int:
+def compute_write_cost(value: bytes) -> int:
     return len(value) // _STEP_BYTES
 
 
-def is_free(command: Command) -> TypeGuard[Put | Delete]:
+def is_budget_exempt(command: Command) -> TypeGuard[Put | Delete]:
     """Whether ``command`` is a put without a lease, or a delete."""
     return isinstance(command, Delete) or (isinstance(command, Put) and command.lease == command.ttl_ms == 0)

@@ -10,10 +10,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.sim.checks.commands import REUSED_LEASE, Command, CommandGenerator
-from raftkv.sim.checks.reference import Reference
+from raftkv.sim.checks.commands import REUSED_LEASE, CommandGenerator, GeneratedCommand
+from raftkv.sim.checks.reference import ReferenceChecker
 from raftkv.sim.world.plan import Plan
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import Batch, Once, OnceForClient, UserCommand
 from raftkv.state_machine.commands.operations import Increment, Operation, Put, Txn
 from raftkv.state_machine.commands.results import (
@@ -35,8 +35,10 @@ from raftkv.state_machine.store.range_reader import RangeReader
 LEASE_SLACK_MS = 3.0
 
 
-class Responses:
-    def __init__(self, world: World, plan: Plan, reference: Reference, commands: CommandGenerator) -> None:
+class ResponseChecker:
+    def __init__(
+        self, world: SimWorld, plan: Plan, reference: ReferenceChecker, commands: CommandGenerator
+    ) -> None:
         self._world = world
         self._plan = plan
         self._reference = reference
@@ -44,10 +46,10 @@ class Responses:
 
         # ``_lease_until_ms`` has the earliest time at which each lease may end.
         self._lease_until_ms: dict[int, float] = {}
-        self._lease_ended_ms: dict[int, float] = {}
-        reference.model.on_lease_end = self._lease_ended
+        self._lease_expired_ms: dict[int, float] = {}
+        reference.model.on_lease_expired = self._on_lease_expired
 
-    def check(self, command: Command, result: Any) -> int:
+    def check(self, command: GeneratedCommand, result: Any) -> int:
         """Checks a response, and returns its revision, or 0. Raises ``InvariantBroken``."""
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
             if not command.is_late:
@@ -55,8 +57,8 @@ class Responses:
             self._world.probes["late copy rejected"] += 1
             return result.revision
         if command.idempotency_key is not None:
-            known = self._commands.results.setdefault(command.idempotency_key, result)
-            if not _agree(known, result):
+            known = self._commands.first_results.setdefault(command.idempotency_key, result)
+            if not _are_results_equivalent(known, result):
                 raise InvariantBroken(f"the first result for the same idempotency key was {known}")
         sent = command.data
         if isinstance(sent, Once | OnceForClient):
@@ -66,17 +68,17 @@ class Responses:
                 self._world.probes["idempotency key of another request refused"] += 1
                 return result.revision
             sent = sent.command
-        self._note_lease(command, sent, result)
+        self._record_lease(command, sent, result)
         revision = getattr(result, "revision", 0)
-        if not isinstance(result, LeaseResult) and revision < command.floor:
-            raise InvariantBroken(f"real time: {command.floor} was acknowledged before the request")
+        if not isinstance(result, LeaseResult) and revision < command.min_revision:
+            raise InvariantBroken(f"real time: {command.min_revision} was acknowledged before the request")
         parts: Sequence[UserCommand] = sent.commands if isinstance(sent, Batch) else [sent]
         results = result.results if isinstance(sent, Batch) else (result,)
         for part, part_result in zip(parts, results or (), strict=results is not None):
             self._check_changes(command, part, part_result)
         return int(revision)
 
-    def _check_changes(self, command: Command, part: UserCommand, result: Any) -> None:
+    def _check_changes(self, command: GeneratedCommand, part: UserCommand, result: Any) -> None:
         """Checks that the revision in ``result`` has all changes of ``part``.
 
         ``part`` is the command itself, or one command of its batch. It creates at most one revision.
@@ -87,16 +89,16 @@ class Responses:
             self._world.probes[f"rejected: {result.reason}"] += 1
             return
         changed: dict[bytes, bytes | None] = {}
-        _add_changes(changed, part, result)
+        _collect_expected_changes(changed, part, result)
         if not changed:
             return
-        if result.revision <= command.floor:
-            raise InvariantBroken(f"real time: {command.floor} was acknowledged before the request")
-        found = self._reference.changed(result.revision)
+        if result.revision <= command.min_revision:
+            raise InvariantBroken(f"real time: {command.min_revision} was acknowledged before the request")
+        found = self._reference.changes_at(result.revision)
         if any(found.get(key) != value for key, value in changed.items()):
             raise InvariantBroken(f"revision {result.revision} is {found!r}, not {changed!r}")
 
-    def _note_lease(self, command: Command, sent: UserCommand, result: Any) -> None:
+    def _record_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
         match sent, result:
             case _, LeaseResult(lease=lease, ttl_ms=ttl_ms):
                 pass
@@ -104,26 +106,26 @@ class Responses:
                 pass
             case _:
                 return
-        self._commands.leases.append(lease)
+        self._commands.recent_leases.append(lease)
         if lease != REUSED_LEASE:
             # A lease lasts at least for its TTL from the request on, by any clock.
-            until_ms = command.began_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
+            until_ms = command.started_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
             self._lease_until_ms[lease] = max(self._lease_until_ms.get(lease, until_ms), until_ms)
             self._check_lease(lease)
 
-    def _lease_ended(self, lease: int) -> None:
+    def _on_lease_expired(self, lease: int) -> None:
         """Called when the first node applies the end of a lease."""
         self._world.probes["lease ended"] += 1
-        self._lease_ended_ms[lease] = self._world.now_ms
+        self._lease_expired_ms[lease] = self._world.now_ms
         self._check_lease(lease)
 
     def _check_lease(self, lease: int) -> None:
-        ended_ms = self._lease_ended_ms.get(lease)
+        ended_ms = self._lease_expired_ms.get(lease)
         until_ms = self._lease_until_ms.get(lease)
         if ended_ms is not None and until_ms is not None and ended_ms < until_ms:
             raise InvariantBroken(f"lease {lease} ended at {ended_ms:.0f} ms, before {until_ms:.0f} ms")
 
-    def read_history(self, machine: KvMachine) -> None:
+    def check_historical_read(self, machine: KvMachine) -> None:
         """Reads at a random recent revision, and compares the result with the reference."""
         now = machine.store.revision
         if not now:
@@ -144,15 +146,15 @@ class Responses:
             self._world.probes["history compacted"] += 1
             return
         self._world.probes["history read"] += 1
-        expected = keys.at(key, revision)
+        expected = keys.version_at(key, revision)
         if (item.mod_revision, item.value) != expected[:2] if item else expected.value is not None:
             raise InvariantBroken(f"at revision {revision}, {key!r} is {item}, expected {expected}")
-        then = {each: row[:2] for each, row in keys.all_at(revision).items() if each.startswith(b"k")}
+        then = {each: row[:2] for each, row in keys.versions_at(revision).items() if each.startswith(b"k")}
         if {each: (row.mod_revision, row.value) for each, row in page.items if each < b"l"} != then:
             raise InvariantBroken(f"at revision {revision}, the keys are {page.items}, expected {then}")
 
 
-def _add_changes(changed: dict[bytes, bytes | None], command: UserCommand, result: Any) -> None:
+def _collect_expected_changes(changed: dict[bytes, bytes | None], command: UserCommand, result: Any) -> None:
     """Adds the changes that the revision of ``result`` must contain, as far as the response tells."""
     match command, result:
         case Put(key, value), PutResult():
@@ -161,7 +163,7 @@ def _add_changes(changed: dict[bytes, bytes | None], command: UserCommand, resul
             changed[key] = b"%d" % value
         case Txn(_, then, otherwise), TxnResult(succeeded=succeeded, results=results):
             for each, its in zip(then if succeeded else otherwise, results or (), strict=results is not None):
-                _add_changes(changed, each, its)
+                _collect_expected_changes(changed, each, its)
         # What other operations have written depends on the previous state, so their keys aren't checked.
         case _ if isinstance(command, Operation):
             for start, end, *_ in (span for span in command.spans() if span.writes):
@@ -169,7 +171,7 @@ def _add_changes(changed: dict[bytes, bytes | None], command: UserCommand, resul
                     del changed[key]
 
 
-def _agree(one: Any, other: Any) -> bool:
+def _are_results_equivalent(one: Any, other: Any) -> bool:
     """Whether two results may belong to the same command.
 
     A retry may lack the results of the single operations, because the store doesn't keep large results.

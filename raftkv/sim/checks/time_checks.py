@@ -20,7 +20,7 @@ from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import Index, InvariantBroken, NodeId, Term
-from raftkv.sim.checks.checks import Checks
+from raftkv.sim.checks.safety_checks import SafetyChecker
 
 # Cluster time is in whole milliseconds.
 SLACK_MS = 2.0
@@ -29,25 +29,25 @@ ROUNDING_MS = 1e-6
 _LastHeartbeat = tuple[Term, int]
 """The term and the cluster time of a heartbeat."""
 
-_NEVER: _LastHeartbeat = (Term(0), 0)
+_NO_HEARTBEAT: _LastHeartbeat = (Term(0), 0)
 
 
-class Clocked(Protocol):
+class ClockedServer(Protocol):
     """A server with its own clock, and the others of its cluster."""
 
     name: NodeId
     consensus: ConsensusNode | None
 
     @property
-    def servers(self) -> Mapping[NodeId, Clocked]: ...
+    def servers(self) -> Mapping[NodeId, ClockedServer]: ...
 
     @property
-    def leads(self) -> bool: ...
+    def is_leader(self) -> bool: ...
 
     @property
     def clock_ms(self) -> float: ...
 
-    def world_ms(self, clock_ms: float) -> float: ...
+    def to_world_ms(self, clock_ms: float) -> float: ...
 
 
 @dataclass(slots=True)
@@ -57,12 +57,12 @@ class _LeaderState:
     term: Term
     at_ms: float  # by the leader's own clock
     time_ms: int  # cluster time
-    commit: Index
-    last: Index
+    commit_index: Index
+    last_index: Index
     confirmed_ms: float
 
 
-class TimeChecks:
+class ClusterTimeChecker:
     def __init__(self, clock_drift: float) -> None:
         self._max_rate = 1 + clock_drift
 
@@ -79,23 +79,27 @@ class TimeChecks:
         # ``_ahead_ms`` is the smallest lead of cluster time over real time at any commit so far.
         self._ahead_ms = float("inf")
 
-    def started(self, name: NodeId) -> None:
+    def on_node_started(self, name: NodeId) -> None:
         self._heartbeats.pop(name, None)
         self._leaders.pop(name, None)
 
-    def received(self, node: ConsensusNode, envelope: Envelope) -> None:
+    def on_message_received(self, node: ConsensusNode, envelope: Envelope) -> None:
         """Records the cluster time that a message brings. Must be called before ``node`` handles it."""
         message = envelope.message
         if isinstance(message, Heartbeat) and envelope.term >= node.current_term:
             name = node.node_id
-            self._heartbeats[name] = max(self._heartbeats.get(name, _NEVER), (envelope.term, message.time_ms))
+            self._heartbeats[name] = max(
+                self._heartbeats.get(name, _NO_HEARTBEAT), (envelope.term, message.time_ms)
+            )
         elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
-            last = self._heartbeats.get(envelope.sender, _NEVER)
+            last = self._heartbeats.get(envelope.sender, _NO_HEARTBEAT)
             if last[0] < envelope.term == node.current_term:
                 candidacy = node.node_id, envelope.term
-                self._voters_heartbeats[candidacy] = max(self._voters_heartbeats.get(candidacy, _NEVER), last)
+                self._voters_heartbeats[candidacy] = max(
+                    self._voters_heartbeats.get(candidacy, _NO_HEARTBEAT), last
+                )
 
-    def check(self, leader: Clocked, node: ConsensusNode, role: Leader) -> None:
+    def check_leader(self, leader: ClockedServer, node: ConsensusNode, role: Leader) -> None:
         """Checks the leader's cluster time.
 
         Must be called whenever it may have learned that it can commit.
@@ -111,20 +115,25 @@ class TimeChecks:
             self._check_term_start(node, role, time_ms)
             self._leaders[node.node_id] = now
             return
-        has_committed = now.commit > before.commit
+        has_committed = now.commit_index > before.commit_index
         gap_ms = node.timing.election_timeout_min_ms
         if time_ms > before.time_ms + min(at_ms - before.at_ms, gap_ms) + SLACK_MS:
             raise InvariantBroken(f"cluster time: {node.node_id} advances it from {before} to {now}")
         if has_committed:
-            self._check_rate(node, time_ms - leader.world_ms(at_ms) * self._max_rate)
-        if has_committed or (now.confirmed_ms > before.confirmed_ms and before.commit == before.last):
+            self._check_rate(node, time_ms - leader.to_world_ms(at_ms) * self._max_rate)
+        if has_committed or (
+            now.confirmed_ms > before.confirmed_ms and before.commit_index == before.last_index
+        ):
             self._leaders[node.node_id] = now
 
     def _check_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
         entry = node.log.meta_at(Index(role.term_start_index - 1))
         name = node.node_id
         term = node.current_term
-        heartbeats = self._heartbeats.get(name, _NEVER), self._voters_heartbeats.get((name, term), _NEVER)
+        heartbeats = (
+            self._heartbeats.get(name, _NO_HEARTBEAT),
+            self._voters_heartbeats.get((name, term), _NO_HEARTBEAT),
+        )
         _, latest_ms = max(*heartbeats, (entry.term, entry.time_ms))
         if time_ms < latest_ms:
             raise InvariantBroken(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
@@ -143,13 +152,15 @@ class TimeChecks:
         self._ahead_ms = min(self._ahead_ms, ahead_ms)
 
 
-def check_lease(leader: Clocked, node: ConsensusNode, role: Leader, checks: Checks) -> None:
+def check_leader_lease(
+    leader: ClockedServer, node: ConsensusNode, role: Leader, checks: SafetyChecker
+) -> None:
     """Checks a leader lease, when ``leader`` may have received a lease grant or may confirm a read."""
     servers = leader.servers
     clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
         if progress.vote_lease_expires_ms > clock_ms:
-            _check_grant(leader, servers[peer], progress.vote_lease_expires_ms)
+            _check_lease_grant(leader, servers[peer], progress.vote_lease_expires_ms)
     term = node.current_term
     left_ms = node.lease_until_ms - clock_ms
     if left_ms <= 0:
@@ -165,24 +176,24 @@ def check_lease(leader: Clocked, node: ConsensusNode, role: Leader, checks: Chec
     if node.commit_index < len(checks.committed):
         fail(f"only {node.commit_index} of {len(checks.committed)} entries")
     for other in servers.values():
-        if other.consensus is not None and other.consensus.current_term > term and other.leads:
+        if other.consensus is not None and other.consensus.current_term > term and other.is_leader:
             fail(f"{other.name} leads term {other.consensus.current_term}")
 
 
-def _check_grant(leader: Clocked, voter: Clocked, expires_ms: float) -> None:
+def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_ms: float) -> None:
     """Checks that ``voter`` keeps its lease grant for as long as ``leader`` relies on it.
 
     A voter that is down doesn't vote, and keeps its grant when it starts again.
     """
     if voter.consensus is None:
         return
-    expected_ms = leader.world_ms(expires_ms)
-    excess_ms = expected_ms - voter.world_ms(voter.consensus.vote_lease_expires_ms)
+    expected_ms = leader.to_world_ms(expires_ms)
+    excess_ms = expected_ms - voter.to_world_ms(voter.consensus.vote_lease_expires_ms)
     if excess_ms > ROUNDING_MS:
         raise InvariantBroken(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
 
 
-def check_no_older_lease(leader: Clocked, term: Term) -> None:
+def check_no_older_lease(leader: ClockedServer, term: Term) -> None:
     """Checks that no other node has, by its own clock, a lease of a term before that of ``leader``."""
     for other in leader.servers.values():
         if other.consensus is not None and other.consensus.current_term < term:

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections import defaultdict
 
 from raftkv.consensus.types import Membership
-from raftkv.sim.checks.checks import Checks
-from raftkv.sim.checks.reference import Reference
-from raftkv.sim.world.world import World
+from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.safety_checks import SafetyChecker
+from raftkv.sim.world.world import SimWorld
 
 
-def _nothing(*args: object, **options: object) -> None:
+def _noop(*args: object, **options: object) -> None:
     pass
 
 
-class NoChecks(Checks):
-    admitted = restarted = repaired = messages_sent = entries_replaced = _nothing
+class NullSafetyChecker(SafetyChecker):
+    check_admission = check_restart = check_repair = check_sent_messages = on_entries_replaced = _noop
 
-    def __init__(self, world: World, membership: Membership) -> None:
+    def __init__(self, world: SimWorld, membership: Membership) -> None:
         super().__init__(world, {}, [], membership)
-        self.batches = defaultdict(int)  # type: ignore[assignment]
+        self.batch_counts = defaultdict(int)  # type: ignore[assignment]
 
 
-class NoReference(Reference):
-    applied = check_machine = check_snapshot = _nothing
+class NullReferenceChecker(ReferenceChecker):
+    check_batch_results = check_machine = check_snapshot = _noop

@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.sim.explain.lockstep import LockstepCluster
-from raftkv.sim.explain.recording import Recording
+from raftkv.sim.explain.recording import ProtocolRecording
 
 ALGORITHMS = {"raft": RaftElection, "paxos": PaxosElection}
 
 
 @dataclass(frozen=True, slots=True)
-class Scenario:
+class ComparisonScenario:
     """A scenario, which ``play`` runs on a cluster. Only what follows ``begin_recording`` is shown."""
 
     name: str
@@ -27,50 +27,50 @@ class Scenario:
     play: Callable[[LockstepCluster], None]
 
 
-def play(scenario: Scenario, algorithm: str) -> Recording:
+def play_scenario(scenario: ComparisonScenario, algorithm: str) -> ProtocolRecording:
     """Runs ``scenario`` with one of the ``ALGORITHMS``, and returns the recording."""
     cluster = LockstepCluster(scenario.size, ALGORITHMS[algorithm])
     scenario.play(cluster)
-    return replace(cluster.recording(), title=f"{scenario.name} with {algorithm.title()}")
+    return replace(cluster.finish_recording(), title=f"{scenario.name} with {algorithm.title()}")
 
 
-def _stale_hub(cluster: LockstepCluster) -> None:
+def _play_stale_hub(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
-    cluster.write()
-    cluster.link("n1", "n2", "n4", "n5")
-    cluster.write()
-    cluster.write()
-    cluster.link("n1")
+    cluster.propose_entry()
+    cluster.connect_only("n1", "n2", "n4", "n5")
+    cluster.propose_entry()
+    cluster.propose_entry()
+    cluster.connect_only("n1")
     # The disconnected leader n1 steps down in this time.
     cluster.run(1_000)
     cluster.begin_recording()
-    cluster.link("n3", "n1", "n2", "n4", "n5")
-    cluster.settle()
+    cluster.connect_only("n3", "n1", "n2", "n4", "n5")
+    cluster.run_until_converged()
 
 
-def _killed_leader(cluster: LockstepCluster) -> None:
+def _play_killed_leader(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
-    cluster.write()
+    cluster.propose_entry()
     cluster.begin_recording()
     cluster.kill("n1")
-    cluster.settle()
+    cluster.run_until_converged()
 
 
-def _lagging_successor(cluster: LockstepCluster) -> None:
+def _play_lagging_successor(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
-    cluster.write()
-    cluster.link("n1", "n3")
-    cluster.write()
+    cluster.propose_entry()
+    cluster.connect_only("n1", "n3")
+    cluster.propose_entry()
     cluster.begin_recording()
     cluster.kill("n1")
-    cluster.link("n2", "n3")
-    cluster.settle()
+    cluster.connect_only("n2", "n3")
+    cluster.run_until_converged()
 
 
 SCENARIOS = {
     scenario.name: scenario
     for scenario in (
-        Scenario(
+        ComparisonScenario(
             "stale-hub",
             "Only one node reaches a majority, and it lacks two entries. Only Paxos elects a leader.",
             "n3 was cut off while two entries were committed. Then all links broke, and now only those of "
@@ -80,9 +80,9 @@ SCENARIOS = {
             "entries from others, so these two would be lost: n3 must not lead, and there is no leader until "
             "more links work. In Paxos the voters send n3 what it lacks, together with their votes.",
             size=5,
-            play=_stale_hub,
+            play=_play_stale_hub,
         ),
-        Scenario(
+        ComparisonScenario(
             "killed-leader",
             "The leader is killed, and all logs are equal. Both elect the next leader in the same steps.",
             "n1 is the leader, and all logs are equal. Then n1 is killed, and the others notice that their "
@@ -90,9 +90,9 @@ SCENARIOS = {
             "Only the names differ: Raft's RequestVote is called Prepare in Paxos. If the candidate has all "
             "entries, both take the same steps at the same cost.",
             size=3,
-            play=_killed_leader,
+            play=_play_killed_leader,
         ),
-        Scenario(
+        ComparisonScenario(
             "lagging-successor",
             "The leader is killed, and the first candidate lacks an entry. Paxos saves a few milliseconds.",
             "n1 is the leader. Entry 3 is committed, because n1 and n3 have it. Then n1 is killed, before "
@@ -102,7 +102,7 @@ SCENARIOS = {
             "milliseconds, which is no reason to prefer Paxos: if all links work, Raft always elects a "
             "leader, too.",
             size=3,
-            play=_lagging_successor,
+            play=_play_lagging_successor,
         ),
     )
 }

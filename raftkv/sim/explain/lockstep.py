@@ -16,7 +16,7 @@ from raftkv.consensus import ConsensusNode, Envelope, Ready
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import ElectionAlgorithm
 from raftkv.consensus.types import Membership, NodeId
-from raftkv.sim.explain.recording import Recorder, Recording, leader_of
+from raftkv.sim.explain.recording import ProtocolRecorder, ProtocolRecording, find_leader
 
 
 class LockstepCluster:
@@ -39,23 +39,23 @@ class LockstepCluster:
 
         # These messages were sent in the current millisecond.
         self._sent: list[Envelope] = []
-        self._writing: list[tuple[ConsensusNode, Ready]] = []
+        self._pending_writes: list[tuple[ConsensusNode, Ready]] = []
         self.begin_recording()
 
     def begin_recording(self) -> None:
-        self._recorder = Recorder(self._now_ms, self._nodes)
+        self._recorder = ProtocolRecorder(self._now_ms, self._nodes)
 
-    def recording(self) -> Recording:
+    def finish_recording(self) -> ProtocolRecording:
         return self._recorder.finish()
 
     def elect(self, name: str) -> None:
         """Makes ``name`` the first leader."""
         self._nodes[NodeId(name)].start_fast_election()
-        self.settle()
+        self.run_until_converged()
 
-    def write(self) -> None:
+    def propose_entry(self) -> None:
         """Proposes an entry at the leader, and runs for a few milliseconds."""
-        leader = leader_of(self._nodes)
+        leader = find_leader(self._nodes)
         assert leader is not None
         leader.propose([b"x"])
         self.run(10)
@@ -64,20 +64,20 @@ class LockstepCluster:
         """Kills the node ``name``. The other nodes notice that their connections break."""
         dead = self._nodes.pop(NodeId(name))
         self._links = {link for link in self._links if dead.node_id not in link}
-        self._recorder.event(dead, "is killed.")
+        self._recorder.record_event(dead, "is killed.")
         for node in self._nodes.values():
             node.on_peer_lost(dead.node_id)
 
-    def link(self, name: str, *others: str) -> None:
+    def connect_only(self, name: str, *others: str) -> None:
         """Cuts all links except those between ``name`` and ``others``."""
         self._links = {frozenset((NodeId(name), NodeId(other))) for other in others}
 
-    def settle(self) -> None:
+    def run_until_converged(self) -> None:
         """Runs until a leader and all nodes that it reaches have committed its log, for at most 20 s."""
-        self.run(20_000, until=self._is_settled)
+        self.run(20_000, until=self._has_converged)
 
-    def _is_settled(self) -> bool:
-        leader = leader_of(self._nodes)
+    def _has_converged(self) -> bool:
+        leader = find_leader(self._nodes)
         return leader is not None and all(
             node.commit_index == leader.log.last_index
             for name, node in self._nodes.items()
@@ -90,9 +90,9 @@ class LockstepCluster:
         while self._now_ms < end_ms and not until():
             self._now_ms = min(next_ms, end_ms)
             self._step()
-            self._recorder.passed(self._now_ms, self._sent)
+            self._recorder.advance_to(self._now_ms, self._sent)
             next_ms = self._now_ms + 1
-            if not self._sent and not self._writing:
+            if not self._sent and not self._pending_writes:
                 next_ms = max(next_ms, ceil(min(node.due_ms for node in self._nodes.values())))
 
     def _step(self) -> None:
@@ -101,7 +101,7 @@ class LockstepCluster:
         Then each node has a turn.
         """
         arrived, self._sent = self._sent, []
-        written, self._writing = self._writing, []
+        written, self._pending_writes = self._pending_writes, []
         for envelope in arrived:
             if envelope.receiver in self._nodes:
                 self._nodes[envelope.receiver].set_time(self._now_ms)
@@ -115,7 +115,7 @@ class LockstepCluster:
             ready = node.take_ready()
             self._send(ready.messages)
             if ready.write is not None or ready.promises:
-                self._writing.append((node, ready))
+                self._pending_writes.append((node, ready))
 
     def _send(self, envelopes: Iterable[Envelope]) -> None:
         self._sent += [each for each in envelopes if {each.sender, each.receiver} in self._links]

@@ -13,14 +13,14 @@ from raftkv.consensus import ConsensusNode, Envelope, messages
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, Index, NodeId
-from raftkv.sim.world.story import LogView, State, Story, StoryStep
+from raftkv.sim.world.story import LaneState, LogView, Story, StoryStep
 from raftkv.transport.wire.codec import encode_envelopes
 
-Nodes = Mapping[NodeId, ConsensusNode]
+NodesById = Mapping[NodeId, ConsensusNode]
 
 
 @dataclass(slots=True)
-class Recording(Story):
+class ProtocolRecording(Story):
     """A story with totals.
 
     ``leaderless_ms`` is the time without a leader. ``messages`` includes heartbeats.
@@ -33,74 +33,74 @@ class Recording(Story):
     entries: int = 0
 
 
-class Recorder:
-    def __init__(self, now_ms: int, nodes: Nodes) -> None:
+class ProtocolRecorder:
+    def __init__(self, now_ms: int, nodes: NodesById) -> None:
         """``nodes`` are the running nodes. The caller keeps this mapping up to date."""
         self._nodes = nodes
-        logs = logs_of(nodes)
-        self._recording = Recording(lanes=list(logs), first_logs=logs)
-        self._began_ms = self._now_ms = now_ms
+        logs = capture_logs(nodes)
+        self._recording = ProtocolRecording(lanes=list(logs), first_logs=logs)
+        self._started_ms = self._now_ms = now_ms
         self._committed = max(log.committed for log in logs.values())
-        self._leader = leader_of(nodes)
+        self._leader = find_leader(nodes)
         if self._leader is not None:
-            self.event(self._leader, f"is the leader of term {self._leader.current_term}.")
+            self.record_event(self._leader, f"is the leader of term {self._leader.current_term}.")
 
-    def finish(self) -> Recording:
-        leader = leader_of(self._nodes)
-        self._recording.last_logs = logs_of(self._nodes)
+    def finish(self) -> ProtocolRecording:
+        leader = find_leader(self._nodes)
+        self._recording.last_logs = capture_logs(self._nodes)
         self._recording.leader = leader.node_id if leader else None
         self._recording.failure = "" if leader else "There is still no leader."
-        self._recording.end_ms = self._now_ms - self._began_ms
+        self._recording.end_ms = self._now_ms - self._started_ms
         return self._recording
 
-    def event(self, node: ConsensusNode, what: str) -> None:
+    def record_event(self, node: ConsensusNode, what: str) -> None:
         """Adds a step for an event. ``what`` is a sentence without its subject, ``node``."""
         nodes = self._nodes
-        self._leader = leader_of(nodes)
+        self._leader = find_leader(nodes)
         name = node.node_id
-        at_ms = self._now_ms - self._began_ms
-        state: State = "" if name in nodes else "down"
-        self._add(StoryStep(at_ms, name, f"{name} {what}", logs_of(nodes), state=state))
+        at_ms = self._now_ms - self._started_ms
+        state: LaneState = "" if name in nodes else "down"
+        self._add_step(StoryStep(at_ms, name, f"{name} {what}", capture_logs(nodes), state=state))
 
-    def passed(self, now_ms: int, sent: Sequence[Envelope]) -> None:
+    def advance_to(self, now_ms: int, sent: Sequence[Envelope]) -> None:
         """Advances to ``now_ms``, and records the messages that were ``sent`` since the last call."""
         recording = self._recording
         nodes = self._nodes
         recording.leaderless_ms += now_ms - self._now_ms if self._leader is None else 0
         self._now_ms = now_ms
-        old_leader, self._leader = self._leader, leader_of(nodes)
+        old_leader, self._leader = self._leader, find_leader(nodes)
         if self._leader not in (None, old_leader):
             term = self._leader.current_term
-            self.event(self._leader, f"is elected leader of term {term}, and appends an empty entry.")
+            self.record_event(self._leader, f"is elected leader of term {term}, and appends an empty entry.")
         for envelope in sent:
             message = envelope.message
             recording.messages += 1
             recording.bytes += len(encode_envelopes([envelope]))
             if isinstance(message, messages.AppendEntries | messages.Promise):
                 recording.entries += len(message.entries)
-        for step in _steps(now_ms - self._began_ms, nodes, sent):
-            self._add(step)
+        for step in _build_message_steps(now_ms - self._started_ms, nodes, sent):
+            self._add_step(step)
         if self._leader is not None and self._leader.commit_index > self._committed:
             self._committed = self._leader.commit_index
-            self.event(self._leader, f"commits entry {self._committed}: a majority has it on disk.")
+            self.record_event(self._leader, f"commits entry {self._committed}: a majority has it on disk.")
 
-    def _add(self, step: StoryStep) -> None:
-        if any(_content(step) == _content(earlier) for earlier in self._recording.steps):
+    def _add_step(self, step: StoryStep) -> None:
+        if any(_make_dedup_key(step) == _make_dedup_key(earlier) for earlier in self._recording.steps):
             self._recording.omitted_steps += 1
         else:
             self._recording.steps.append(step)
 
 
-def _content(step: StoryStep) -> tuple[object, ...]:
+def _make_dedup_key(step: StoryStep) -> tuple[object, ...]:
     """Returns a value that is equal for steps that differ only in time, or in nodes with equal logs."""
     return step.text, step.message, list(step.others.values()), step.logs.get(step.node)
 
 
-def leader_of(nodes: Nodes) -> ConsensusNode | None:
+def find_leader(nodes: NodesById) -> ConsensusNode | None:
     return next((node for node in nodes.values() if isinstance(node.role, Leader)), None)
 
 
-def logs_of(nodes: Nodes) -> dict[str, LogView]:
+def capture_logs(nodes: NodesById) -> dict[str, LogView]:
     return {
         name: LogView(
             tuple(entry.term for entry in node.log.slice(Index(1), 1 << 62)),
@@ -111,18 +111,20 @@ def logs_of(nodes: Nodes) -> dict[str, LogView]:
     }
 
 
-def _steps(at_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> list[StoryStep]:
+def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope]) -> list[StoryStep]:
     """Returns the steps for all messages that were sent at one moment."""
     groups: dict[tuple[NodeId, type], list[Envelope]] = {}
     for envelope in sent:
         if not isinstance(envelope.message, messages.Heartbeat | messages.HeartbeatReply):
-            node = envelope.sender if _reply(envelope.message) is None else envelope.receiver
+            node = envelope.sender if _classify_reply(envelope.message) is None else envelope.receiver
             groups.setdefault((node, type(envelope.message)), []).append(envelope)
     steps = []
     for (node, kind), group in groups.items():
-        texts = dict.fromkeys(_describe(envelope, nodes) for envelope in group)
+        texts = dict.fromkeys(_describe_message(envelope, nodes) for envelope in group)
         others: dict[str, bool | None] = {
-            envelope.receiver if envelope.sender == node else envelope.sender: _reply(envelope.message)
+            envelope.receiver if envelope.sender == node else envelope.sender: _classify_reply(
+                envelope.message
+            )
             for envelope in group
         }
         if issubclass(kind, messages.PreVoteReply | messages.RequestVoteReply):
@@ -131,11 +133,11 @@ def _steps(at_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> list[StoryStep
             # The candidate votes for itself.
             votes = 1 + sum(reply is True for reply in others.values())
             texts[f"{votes} of {voters} votes: {'a' if votes >= majority(voters) else 'no'} majority."] = None
-        steps.append(StoryStep(at_ms, node, " ".join(texts), logs_of(nodes), kind.__name__, others))
+        steps.append(StoryStep(at_ms, node, " ".join(texts), capture_logs(nodes), kind.__name__, others))
     return steps
 
 
-def _reply(message: messages.Message) -> bool | None:
+def _classify_reply(message: messages.Message) -> bool | None:
     """Returns True if ``message`` accepts a request, False if it rejects one, and None if it is no reply."""
     match message:
         case messages.PreVoteReply() | messages.RequestVoteReply():
@@ -148,7 +150,7 @@ def _reply(message: messages.Message) -> bool | None:
             return None
 
 
-def _describe(envelope: Envelope, nodes: Nodes) -> str:
+def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
     match message := envelope.message:
         case messages.PreVote():
             return f"poll for term {message.next_term}."
@@ -157,7 +159,7 @@ def _describe(envelope: Envelope, nodes: Nodes) -> str:
         case messages.RequestVote():
             return f"request votes for term {envelope.term}."
         case messages.Promise(entries=entries) if entries:
-            return f"Granted, with {_range(entries)}."
+            return f"Granted, with {_format_entry_range(entries)}."
         case messages.PreVoteReply(granted=True) | messages.RequestVoteReply(granted=True):
             return "Granted."
         case messages.PreVoteReply() | messages.RequestVoteReply():
@@ -165,7 +167,7 @@ def _describe(envelope: Envelope, nodes: Nodes) -> str:
             is_behind = not nodes[envelope.sender].log.is_up_to_date(log.last_index, log.last_term)
             return "Rejected: entries are missing." if is_behind else "Rejected."
         case messages.AppendEntries(entries=entries) if entries:
-            return f"append {_range(entries)}."
+            return f"append {_format_entry_range(entries)}."
         case messages.AppendEntries():
             return f"look for entry {message.prev_log_index}."
         case messages.AppendEntriesReply():
@@ -176,7 +178,7 @@ def _describe(envelope: Envelope, nodes: Nodes) -> str:
             return ""
 
 
-def _range(entries: Sequence[Entry]) -> str:
+def _format_entry_range(entries: Sequence[Entry]) -> str:
     """Returns a text such as ``entry 3`` or ``entries 3 to 5``."""
     first = entries[0].index
     last = entries[-1].index

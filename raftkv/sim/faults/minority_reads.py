@@ -13,16 +13,16 @@ from functools import partial
 
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.types import AddLearner, Membership
-from raftkv.sim.faults.injector import Injector, NoEffect, arrows
+from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable, format_links
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ONE_SHOT_CLIENT, SimClients
 
 # The number of reads during one partition.
-READS = 12
+READS_PER_PARTITION = 12
 
 
 class MinorityReadFaults:
-    def __init__(self, injector: Injector, clients: SimClients) -> None:
+    def __init__(self, injector: FaultInjector, clients: SimClients) -> None:
         self._injector = injector
         self._clients = clients
         self._world = injector.world
@@ -34,41 +34,48 @@ class MinorityReadFaults:
         leader = self._injector.pick_leader()
         assert leader.consensus is not None
         membership = leader.consensus.membership
-        others = [server for server in self._injector.others(leader) if server.takes_requests]
+        others = [server for server in self._injector.other_servers(leader) if server.accepts_requests]
         members = [server for server in others if server.name in membership.members]
         peers = [server for server in members if _has_quorum_without(membership, leader, server)]
         if peers:
-            self._partition(leader, self._injector.choose(peers))
+            self._partition(leader, self._injector.pick_from(peers))
             return
         if self._plan.spares:
-            spare = self._injector.choose([server for server in others if server not in members])
+            spare = self._injector.pick_from([server for server in others if server not in members])
             change = AddLearner(spare.name, f"{spare.name}:1", promote=False)
-            self._world.note(f"{leader.name} is asked for {change}")
+            self._world.trace(f"{leader.name} is asked for {change}")
             leader.change_members(change, force=False, timeout_ms=self._plan.timeout_ms)
-        raise NoEffect
+        raise FaultNotApplicable
 
     def _partition(self, leader: SimServer, peer: SimServer) -> None:
         minority = (leader.name, peer.name)
-        cut = self._network.cut(
+        cut = self._network.cut_links(
             link for link in self._network.links if (link[0] in minority) != (link[1] in minority)
         )
-        self._world.tell("", f"cut {arrows(cut)}")
+        self._world.record_step("", f"cut {format_links(cut)}")
         for name in self._injector.names:
             if name not in minority:
                 self._network.disconnect(leader.name, name, [name])
         duration_ms = self._plan.timing.election_timeout_max_ms
-        for number in range(READS):
-            self._injector.after(number * duration_ms / READS, partial(self._send_requests, leader, peer))
-        self._injector.after(duration_ms, partial(self._injector.heal, cut))
+        for number in range(READS_PER_PARTITION):
+            self._injector.call_later(
+                number * duration_ms / READS_PER_PARTITION, partial(self._send_requests, leader, peer)
+            )
+        self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut))
 
     def _send_requests(self, old_leader: SimServer, peer: SimServer) -> None:
         """Write at the new leader, if there is one, and read at ``peer``."""
-        for leader in self._injector.leaders():
+        for leader in self._injector.current_leaders():
             if leader is not old_leader:
                 self._clients.send(ONE_SHOT_CLIENT, leader, self._plan.timeout_ms, is_read=False)
         read = self._clients.send(ONE_SHOT_CLIENT, peer, self._plan.timeout_ms, is_read=True)
         node = old_leader.consensus
-        if node is not None and old_leader.leads and node.commit_index < read.committed and not read.outcome:
+        if (
+            node is not None
+            and old_leader.is_leader
+            and node.commit_index < read.commit_index
+            and not read.outcome
+        ):
             role = "learner" if node.membership.get_learner(peer.name) else "follower"
             self._world.probes[f"read at a {role} of a stale leader"] += 1
 

@@ -9,13 +9,13 @@ from functools import partial
 from random import Random
 
 from raftkv.consensus.types import AddLearner, Membership, MembershipChange, Move, NodeId, Promote, Remove
-from raftkv.sim.node.context import Context
+from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 
 POLL_MS = 10.0
 
 
-def draw_change(random: Random, names: list[NodeId]) -> MembershipChange:
+def draw_membership_change(random: Random, names: list[NodeId]) -> MembershipChange:
     node = random.choice(names)
     replaces = random.choice(names) if random.random() < 0.3 else None
     kinds: list[MembershipChange] = [
@@ -27,17 +27,17 @@ def draw_change(random: Random, names: list[NodeId]) -> MembershipChange:
     return random.choices(kinds, (5, 1, 3, 1))[0]
 
 
-class Operator:
+class MemberReplacer:
     """Replaces one member at a time, and finishes even if the faults are stopped."""
 
-    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._checks = context.checks
         self._servers = servers
         self._world = context.world
         self._plan = context.plan
         self._random = Random(context.plan.outage_ms)
         self.replacing: SimServer | None = None
-        self._requested: type[MembershipChange] | None = None
+        self._requested_change_type: type[MembershipChange] | None = None
 
         # Each request may take this long.
         self.timeout_ms = context.plan.timeout_ms
@@ -48,48 +48,51 @@ class Operator:
     def replace(self, server: SimServer) -> None:
         assert self.replacing is None
         self.replacing = server
-        self._requested = None
+        self._requested_change_type = None
         server.joins = False
-        self._world.after(self._random.expovariate(1 / self._plan.outage_ms), self._continue)
+        self._world.call_later(self._random.expovariate(1 / self._plan.outage_ms), self._advance_replacement)
 
-    def _continue(self) -> None:
+    def _advance_replacement(self) -> None:
         server = self.replacing
         assert server is not None
         membership = self._checks.membership
         if server.joins and not membership.is_joint and server.name in membership.voters:
             self._world.probes["member replaced"] += 1
-            self._world.note(f"{server.name} is a member again")
+            self._world.trace(f"{server.name} is a member again")
             server.is_replaced = server.durable.is_replaced = False
             self.replacing = None
             return
         change = None if membership.is_joint else self._next_change(server, membership)
         # The same request is only repeated after its timeout, because it may still be carried out.
-        is_pending = type(change) is self._requested and self._world.now_ms < self._timeout_at_ms
+        is_pending = type(change) is self._requested_change_type and self._world.now_ms < self._timeout_at_ms
         if change is not None and not is_pending:
-            self._requested, self._timeout_at_ms = type(change), self._world.now_ms + self.timeout_ms
+            self._requested_change_type, self._timeout_at_ms = (
+                type(change),
+                self._world.now_ms + self.timeout_ms,
+            )
             if isinstance(change, AddLearner):
-                self._prepare(server)
-            self._request(change)
+                self._prepare_empty_disk(server)
+            self._request_change(change)
         if server.joins:
             server.start()
-        self._world.after(POLL_MS, self._continue)
+        self._world.call_later(POLL_MS, self._advance_replacement)
 
     def _next_change(self, server: SimServer, membership: Membership) -> MembershipChange | None:
         if server.name not in membership.members:
             return AddLearner(server.name, f"{server.name}:1", promote=True)
         return None if server.joins else Remove(server.name)
 
-    def _prepare(self, server: SimServer) -> None:
+    def _prepare_empty_disk(self, server: SimServer) -> None:
         """Gives the new member an empty data directory."""
         server.kill()
         server.replace_disk(None, is_foreign=False)
-        self._checks.forget_votes(server.name)
+        self._checks.discard_votes(server.name)
         server.joins = True
 
-    def _request(self, change: MembershipChange) -> None:
+    def _request_change(self, change: MembershipChange) -> None:
         members = [server for server in self._servers.values() if not server.is_replaced]
-        servers = [server for server in members if server.takes_requests]
+        servers = [server for server in members if server.accepts_requests]
         if servers:
-            asked = self._random.choice([each for each in servers if each.leads] or servers)
+            asked = self._random.choice([each for each in servers if each.is_leader] or servers)
             request = partial(asked.change_members, change, force=False, timeout_ms=self.timeout_ms)
-            self._world.after(0.0, request)
+            self._world.call_later(0.0, request)

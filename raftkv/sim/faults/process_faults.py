@@ -5,42 +5,42 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.sim.faults.injector import Injector, NoEffect
-from raftkv.sim.faults.operators import draw_change
+from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
+from raftkv.sim.faults.operators import draw_membership_change
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.files import Tear
+from raftkv.sim.world.files import TornWriteMode
 
 POLL_MS = 5.0
 
 
 class ProcessFaults:
-    def __init__(self, injector: Injector) -> None:
+    def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
         self._world = injector.world
         self._plan = injector.plan
 
         # This many faults wait to strike between two slices of a command.
-        self._strikes = 0
+        self._pending_slice_faults = 0
 
     def power_cut(self) -> None:
-        self._injector.pick().power_cut(self._injector.random.choice(list(Tear)))
+        self._injector.pick_running_server().cut_power(self._injector.random.choice(list(TornWriteMode)))
 
     def power_cut_in_write(self) -> None:
-        server = self._injector.pick()
+        server = self._injector.pick_running_server()
         server.files.calls_until_power_cut = self._injector.random.randrange(10)
 
     def kill(self) -> None:
-        self._injector.pick().kill()
+        self._injector.pick_running_server().kill()
 
     def strike_in_slice(self) -> None:
-        self._strikes += 1
+        self._pending_slice_faults += 1
 
     def on_slice(self, server: SimServer) -> None:
         """Sometimes crashes the node or requests a snapshot. Called between two slices of a command."""
         injector = self._injector
-        if self._strikes and not injector.stopped and injector.random.random() < 0.2:
-            self._strikes -= 1
-            if server.takes_requests and injector.random.random() < 0.5:
+        if self._pending_slice_faults and not injector.stopped and injector.random.random() < 0.2:
+            self._pending_slice_faults -= 1
+            if server.accepts_requests and injector.random.random() < 0.5:
                 injector.fail_soon(server, "snapshot requested between slices", SimServer.take_snapshot)
             else:
                 crash = injector.random.choice((injector.cut_power, SimServer.kill))
@@ -48,34 +48,34 @@ class ProcessFaults:
 
     def mass_power_cut(self) -> None:
         share = self._injector.random.choice((0.5, 1.0))
-        tear = self._injector.random.choice(list(Tear))
-        for server in self._injector.running():
+        tear = self._injector.random.choice(list(TornWriteMode))
+        for server in self._injector.running_servers():
             if self._injector.random.random() < share:
-                server.power_cut(tear)
+                server.cut_power(tear)
 
     def pause(self) -> None:
-        server = self._injector.pick()
+        server = self._injector.pick_running_server()
         server.pause()
-        self._injector.after_outage(server.resume)
+        self._injector.call_after_outage(server.resume)
 
     def pause_all(self) -> None:
         """Pauses all processes, as if the host of all virtual machines were suspended."""
-        servers = self._injector.running()
+        servers = self._injector.running_servers()
         for_ms = self._injector.random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
         for server in servers:
             server.pause()
-        self._injector.after(for_ms, partial(self._resume, servers))
+        self._injector.call_later(for_ms, partial(self._resume, servers))
         if not servers:
-            raise NoEffect
+            raise FaultNotApplicable
 
     def _resume(self, servers: list[SimServer]) -> None:
         for server in servers:
             server.resume()
 
     def stop(self) -> None:
-        server = self._injector.pick()
+        server = self._injector.pick_running_server()
         if server.is_stopping:
-            raise NoEffect
+            raise FaultNotApplicable
         server.stop()
 
     def rolling_restart(self) -> None:
@@ -88,23 +88,23 @@ class ProcessFaults:
             self._world.probes["rolling restart completed"] += 1
             return
         server = rest.pop()
-        self._world.note(f"{server.name}'s turn to be restarted")
+        self._world.trace(f"{server.name}'s turn to be restarted")
         if server.is_up and not server.is_stopping:
             server.stop()
-        then = partial(self._injector.after, pause_ms, partial(self._restart_next, rest, pause_ms))
-        self._restart_when_ended(server, server.process, then)
+        then = partial(self._injector.call_later, pause_ms, partial(self._restart_next, rest, pause_ms))
+        self._restart_after_exit(server, server.process_number, then)
 
-    def _restart_when_ended(self, server: SimServer, process: int, then: Callable[[], None]) -> None:
-        if server.is_up and server.process == process:
-            self._injector.after(POLL_MS, partial(self._restart_when_ended, server, process, then))
+    def _restart_after_exit(self, server: SimServer, process: int, then: Callable[[], None]) -> None:
+        if server.is_up and server.process_number == process:
+            self._injector.call_later(POLL_MS, partial(self._restart_after_exit, server, process, then))
         else:
             self._injector.restart(server)
             then()
 
-    def _pick_open(self) -> SimServer:
-        server = self._injector.pick()
-        if not server.takes_requests:
-            raise NoEffect
+    def _pick_serving_server(self) -> SimServer:
+        server = self._injector.pick_running_server()
+        if not server.accepts_requests:
+            raise FaultNotApplicable
         return server
 
     def transfer(self) -> None:
@@ -113,22 +113,22 @@ class ProcessFaults:
         Sometimes it requests several in a row. Then two nodes may become candidates in the same term, both
         for a transfer.
         """
-        asked = self._pick_open()
+        asked = self._pick_serving_server()
         self._injector.request_transfer(asked, self._injector.random.choice([*self._injector.names, None]))
         for _ in range(self._injector.random.choice((0, 0, 3))):
             pause_ms = self._injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
             target = self._injector.random.choice(self._injector.names)
-            self._injector.after(pause_ms, partial(self._injector.request_transfer, asked, target))
+            self._injector.call_later(pause_ms, partial(self._injector.request_transfer, asked, target))
 
     def change_members(self) -> None:
-        asked = self._pick_open()
-        change = draw_change(self._injector.random, self._injector.names)
+        asked = self._pick_serving_server()
+        change = draw_membership_change(self._injector.random, self._injector.names)
         force = self._injector.random.random() < 0.2
-        self._world.note(f"{asked.name} is asked for {change}{' by force' if force else ''}")
+        self._world.trace(f"{asked.name} is asked for {change}{' by force' if force else ''}")
         asked.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
 
     def compact(self) -> None:
-        server = self._pick_open()
+        server = self._pick_serving_server()
         revision = server.machine.store.revision - self._plan.features.keep
         if revision > 0:
             server.compact(revision, self._plan.timeout_ms)

@@ -19,15 +19,15 @@ from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, Plan, Snaps
 from raftkv.state_machine.commands.cost import MAX_WORK, RANGE_COST
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
-SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
+CLUSTER_SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 
 # These kinds of faults exist besides those in ``plan.FAULTS``.
 GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
 DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
-LOST_LOG_ENDS = ("shortened_segment", "missing_segment", "zeros_after_stop")
+LOG_TAIL_FAULTS = ("shortened_segment", "missing_segment", "zeros_after_stop")
 BOOTSTRAP_FAULT = "fail_initial_member"
 MEMBER_CHANGE = "change_members"
-DAMAGED_SNAPSHOT = "send_damaged_snapshot"
+CORRUPT_SNAPSHOT = "send_damaged_snapshot"
 MINORITY_READS = "minority_reads"
 DISK_SHORTAGES = ("tight_disk", "disk_full", "slow_disk")
 
@@ -38,7 +38,7 @@ TRIALS = (*GRAY_FAULTS, "disk_full")
 SLOW_MEMBER = "slow_member"
 
 # With this much memory, the log may take 20 kB.
-LITTLE_MEMORY_BYTES = 480_000
+LOW_MEMORY_BYTES = 480_000
 
 # These work limits, in steps, are enough for all commands, for few ranges or none, and for one range. The
 # last tuple is mixed.
@@ -56,12 +56,12 @@ _MIN_DISK_TIMEOUT_FSYNCS = 15
 _URGENT_SHARE = 0.4
 
 # The slowest link that a node expects is this many times slower than a narrow link.
-_SLOWEST_LINK = 5
+_SLOWEST_LINK_FACTOR = 5
 
 
 def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     """Returns the plan of ``seed``. ``random`` is the generator that the run continues to use."""
-    plan = with_spares(draw(random), Random(f"members of {seed}"))
+    plan = with_spare_servers(draw_base_plan(random), Random(f"members of {seed}"))
     plan = with_stale_leaders(plan, Random(f"traps of {seed}"))
     plan = with_disk_replacements(plan, Random(f"disks of {seed}"))
     plan = with_bootstrap(plan, Random(f"initial members of {seed}"))
@@ -70,14 +70,14 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     # Clients use all nodes, so followers only become idle if that takes little time.
     idle_after_ms = Random(f"idleness of {seed}").choice((1.0, 1.0, 100.0, plan.timing.idle_after_ms))
     plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms, idle_after_ms=idle_after_ms))
-    plan = with_lost_log_ends(plan, Random(f"ends of logs of {seed}"))
+    plan = with_lost_log_tails(plan, Random(f"ends of logs of {seed}"))
     plan = with_features(plan, Random(f"machine of {seed}"))
     plan = with_disk_shortages(plan, Random(f"shortages of {seed}"))
     plan = with_minority_reads(plan, Random(f"minority reads of {seed}"))
-    plan = with_damaged_snapshots(plan, Random(f"snapshots of {seed}"))
+    plan = with_corrupt_snapshots(plan, Random(f"snapshots of {seed}"))
     if consensus != "raft":
-        plan = with_forks(plan, Random(f"forks of {seed}"))
-    plan = with_little_memory(plan, Random(f"memory of {seed}"))
+        plan = with_divergent_logs(plan, Random(f"forks of {seed}"))
+    plan = with_low_memory(plan, Random(f"memory of {seed}"))
     return with_snapshot_entries(plan, Random(f"snapshot entries of {seed}"))
 
 
@@ -88,19 +88,19 @@ def with_snapshot_entries(plan: Plan, random: Random) -> Plan:
     return replace(plan, snapshots=replace(plan.snapshots, log_entries=random.choice((0, 3, 20))))
 
 
-def draw(random: Random) -> Plan:
+def draw_base_plan(random: Random) -> Plan:
     pick = random.choice
     uniform = random.uniform
-    timing = _timing(random)
+    timing = _draw_timing(random)
     # Some plans imitate figure 8 of the Raft paper: a small cluster with short leaderships and one entry per
     # message.
     is_figure_8 = random.random() < 0.25
     small = random.random() < (0.8 if is_figure_8 else 0.4)
     return Plan(
-        size=pick((3, 3, 3, 5) if is_figure_8 else SIZES),
+        size=pick((3, 3, 3, 5) if is_figure_8 else CLUSTER_SIZES),
         timing=timing,
-        limits=_small_limits(random, is_figure_8) if small else Limits(),
-        replica_limits=_small_replica_limits(random) if random.random() < 0.4 else ReplicaLimits(),
+        limits=_draw_small_limits(random, is_figure_8) if small else Limits(),
+        replica_limits=_draw_small_replica_limits(random) if random.random() < 0.4 else ReplicaLimits(),
         network=NetworkPlan(
             min_delay_ms=uniform(0.05, 1.5),
             mean_delay_ms=uniform(0.05, timing.heartbeat_ms / 4),
@@ -119,7 +119,7 @@ def draw(random: Random) -> Plan:
         fsync_ms=pick((0.2, 1.0, 5.0, 20.0)),
         segment_bytes=pick((1024, 4096, 16384, 1 << 20)),
         clock_drift=pick((0.0, 0.01, 0.1)),
-        faults=_figure_8_faults(random, timing) if is_figure_8 else _faults(random, timing),
+        faults=_draw_figure_8_faults(random, timing) if is_figure_8 else _draw_faults(random, timing),
         outage_ms=uniform(0.2, 2) * timing.election_timeout_max_ms,
         duration_ms=(uniform(15, 45) if is_figure_8 else uniform(5, 18)) * timing.election_timeout_max_ms,
         clients=random.randint(1, 6),
@@ -134,7 +134,7 @@ def draw(random: Random) -> Plan:
     )
 
 
-def _timing(random: Random) -> Timing:
+def _draw_timing(random: Random) -> Timing:
     has_leases = random.random() < 0.5
     if random.random() < 0.4:
         return Timing(lease_ms=random.choice((100.0, 300.0)) if has_leases else 0.0)
@@ -149,7 +149,7 @@ def _timing(random: Random) -> Timing:
     )
 
 
-def _small_limits(random: Random, is_figure_8: bool) -> Limits:
+def _draw_small_limits(random: Random, is_figure_8: bool) -> Limits:
     """Returns limits that short runs reach."""
     return Limits(
         max_append_bytes=random.choice((1, 100, 3000)),
@@ -162,7 +162,7 @@ def _small_limits(random: Random, is_figure_8: bool) -> Limits:
     )
 
 
-def _small_replica_limits(random: Random) -> ReplicaLimits:
+def _draw_small_replica_limits(random: Random) -> ReplicaLimits:
     return ReplicaLimits(
         max_batch_commands=random.choice((1, 3)),
         max_batch_bytes=random.choice((50, 1000)),
@@ -172,18 +172,18 @@ def _small_replica_limits(random: Random) -> ReplicaLimits:
     )
 
 
-def _rate(random: Random, timing: Timing, least: float, most: float) -> float:
+def _draw_fault_rate(random: Random, timing: Timing, least: float, most: float) -> float:
     """Returns a rate in faults per second, for between ``least`` and ``most`` faults per election timeout."""
     return random.uniform(least, most) / timing.election_timeout_max_ms * 1000
 
 
-def _figure_8_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
-    per_second = _rate(random, timing, 0.3, 1)
+def _draw_figure_8_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
+    per_second = _draw_fault_rate(random, timing, 0.3, 1)
     other = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
     return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other, per_second / 4)
 
 
-def _faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
+def _draw_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
     """Returns kinds of faults with their rates.
 
     There are only a few faults per election timeout, because with more, nothing would ever work.
@@ -191,25 +191,25 @@ def _faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
     share = random.choice((0.05, 0.15, 0.3, 0.6))
     chosen = [kind for kind in FAULTS if random.random() < share]
     weights = [random.uniform(0.1, 1) for _ in chosen]
-    total = _rate(random, timing, 0.2, 3)
+    total = _draw_fault_rate(random, timing, 0.2, 3)
     return tuple((kind, total * weight / sum(weights)) for kind, weight in zip(chosen, weights, strict=True))
 
 
 # -- features of some seeds --------------------------------------------------------------------------------
 
 
-def with_spares(plan: Plan, random: Random) -> Plan:
+def with_spare_servers(plan: Plan, random: Random) -> Plan:
     """Adds spare servers and membership changes.
 
     No disks are damaged then, because damaged disks could become a majority of the changing voters.
     """
     if random.random() >= 0.3:
         return plan
-    changes = MEMBER_CHANGE, _rate(random, plan.timing, 0.3, 3)
-    return replace(plan, spares=random.randint(1, 3), faults=(*_without_damage(plan), changes))
+    changes = MEMBER_CHANGE, _draw_fault_rate(random, plan.timing, 0.3, 3)
+    return replace(plan, spares=random.randint(1, 3), faults=(*_exclude_corruption_faults(plan), changes))
 
 
-def _without_damage(plan: Plan) -> tuple[tuple[str, float], ...]:
+def _exclude_corruption_faults(plan: Plan) -> tuple[tuple[str, float], ...]:
     return tuple(each for each in plan.faults if each[0] != "flipped_bit")
 
 
@@ -218,7 +218,7 @@ def with_stale_leaders(plan: Plan, random: Random) -> Plan:
     has_leases = plan.timing.lease_ms > 0
     if random.random() >= (0.6 if has_leases else 0.3):
         return plan
-    faults = (*plan.faults, ("stale_leader", _rate(random, plan.timing, 0.1, 0.4)))
+    faults = (*plan.faults, ("stale_leader", _draw_fault_rate(random, plan.timing, 0.1, 0.4)))
     lease_reads = plan.lease_reads or (random.choice((0.3, 0.9)) if has_leases else 0.0)
     return replace(plan, faults=faults, lease_reads=lease_reads)
 
@@ -232,14 +232,16 @@ def with_minority_reads(plan: Plan, random: Random) -> Plan:
     has_long_lease = plan.timing.lease_ms > plan.timing.election_timeout_min_ms / 2
     if has_long_lease or plan.size < (3 if plan.spares else 5) or random.random() >= 0.8:
         return plan
-    return replace(plan, faults=(*plan.faults, (MINORITY_READS, _rate(random, plan.timing, 0.2, 0.6))))
+    return replace(
+        plan, faults=(*plan.faults, (MINORITY_READS, _draw_fault_rate(random, plan.timing, 0.2, 0.6)))
+    )
 
 
 def with_disk_replacements(plan: Plan, random: Random) -> Plan:
     """Adds lost disks and restored copies (``disk_replacements.py``)."""
     if plan.spares or plan.size < 3 or random.random() >= 0.4:
         return plan
-    per_second = _rate(random, plan.timing, 0.1, 0.4)
+    per_second = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
     lost, old = DISK_REPLACEMENTS
 
     # Old copies are drawn more often, because they can rarely be restored.
@@ -249,20 +251,20 @@ def with_disk_replacements(plan: Plan, random: Random) -> Plan:
     others = plan.faults if random.random() < 0.5 else ()
     replaces_members = random.random() < 0.4
     if replaces_members and others:
-        others = _without_damage(plan)
+        others = _exclude_corruption_faults(plan)
     faults = (*others, *((kind, per_second) for kind in kinds))
     return replace(plan, faults=faults, replaces_members=replaces_members)
 
 
-def with_lost_log_ends(plan: Plan, random: Random) -> Plan:
+def with_lost_log_tails(plan: Plan, random: Random) -> Plan:
     """Adds logs that lose their ends while their nodes are down (``disk_faults.py``).
 
     In most of these plans, nodes repair their logs.
     """
     if plan.spares or plan.replaces_members or plan.size < 3 or random.random() >= 0.2:
         return plan
-    per_second = _rate(random, plan.timing, 0.05, 0.3)
-    faults = (*plan.faults, *((kind, per_second) for kind in LOST_LOG_ENDS))
+    per_second = _draw_fault_rate(random, plan.timing, 0.05, 0.3)
+    faults = (*plan.faults, *((kind, per_second) for kind in LOG_TAIL_FAULTS))
     return replace(plan, faults=faults, repairs=random.random() < 0.8)
 
 
@@ -272,18 +274,18 @@ def with_disk_shortages(plan: Plan, random: Random) -> Plan:
         return plan
     rates = dict(plan.faults)
     for kind in DISK_SHORTAGES:
-        rates[kind] = _rate(random, plan.timing, 0.1, 0.4)
+        rates[kind] = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
     return replace(plan, faults=tuple(rates.items()), value_bytes=2000)
 
 
-def with_damaged_snapshots(plan: Plan, random: Random) -> Plan:
+def with_corrupt_snapshots(plan: Plan, random: Random) -> Plan:
     """Makes leaders send damaged snapshots to their followers (``disk_faults.py``).
 
     The other faults are omitted, because the leader must stay in office until it has read the snapshot.
     """
     if plan.spares or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
         return plan
-    faults = ((DAMAGED_SNAPSHOT, _rate(random, plan.timing, 0.3, 0.6)),)
+    faults = ((CORRUPT_SNAPSHOT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
     return replace(plan, faults=faults, snapshots=replace(plan.snapshots, margin=0))
 
 
@@ -302,11 +304,11 @@ def with_gray_failures(plan: Plan, random: Random) -> Plan:
     timing = plan.timing
     disk_timeout_ms = random.uniform(0.5, 2) * timing.election_timeout_max_ms
     disk_timeout_ms = max(disk_timeout_ms, _MIN_DISK_TIMEOUT_FSYNCS * plan.fsync_ms)
-    per_second = _rate(random, timing, 0.1, 0.5)
+    per_second = _draw_fault_rate(random, timing, 0.1, 0.5)
     chosen = [kind for kind in GRAY_FAULTS if random.random() < 0.5]
     # Values are small here, so messages count as large early, and links are narrow in proportion.
     limits = replace(plan.limits, max_urgent_bytes=random.choice((2_000, 10_000, 65_536)))
-    slowest = narrow_bytes_per_ms(limits, timing) / _SLOWEST_LINK
+    slowest = min_bandwidth_bytes_per_ms(limits, timing) / _SLOWEST_LINK_FACTOR
     return replace(
         plan,
         limits=limits,
@@ -317,7 +319,7 @@ def with_gray_failures(plan: Plan, random: Random) -> Plan:
     )
 
 
-def narrow_bytes_per_ms(limits: Limits, timing: Timing) -> float:
+def min_bandwidth_bytes_per_ms(limits: Limits, timing: Timing) -> float:
     """Returns the lowest bandwidth of a connection at which large messages must not cause an election.
 
     It relates to the limits as 10 Mbit/s does to the defaults.
@@ -339,23 +341,23 @@ def with_features(plan: Plan, random: Random) -> Plan:
         work_limits=random.choice(WORK_LIMITS),
     )
     # Nodes compact by themselves only after more changes than most runs make.
-    compactions = "compact", _rate(random, plan.timing, 0.3, 3)
+    compactions = "compact", _draw_fault_rate(random, plan.timing, 0.3, 3)
     faults = (*plan.faults, compactions)
     if random.random() < 0.4:
         features = replace(features, slice_rows=(1, 2, 1, SLICE_ROWS))
-        faults += (("strike_in_slice", _rate(random, plan.timing, 0.3, 2)),)
+        faults += (("strike_in_slice", _draw_fault_rate(random, plan.timing, 0.3, 2)),)
     return replace(plan, features=features, faults=faults)
 
 
-def with_little_memory(plan: Plan, random: Random) -> Plan:
+def with_low_memory(plan: Plan, random: Random) -> Plan:
     """Adds slow disks, and so little memory that logs become full while snapshots are taken."""
     if plan.trial or plan.size < 3 or not plan.snapshots.log_bytes or random.random() >= 0.15:
         return plan
-    faults = (*plan.faults, ("slow_disk", _rate(random, plan.timing, 0.1, 0.5)))
-    return replace(plan, memory_bytes=LITTLE_MEMORY_BYTES, value_bytes=2000, faults=faults, trial=SLOW_MEMBER)
+    faults = (*plan.faults, ("slow_disk", _draw_fault_rate(random, plan.timing, 0.1, 0.5)))
+    return replace(plan, memory_bytes=LOW_MEMORY_BYTES, value_bytes=2000, faults=faults, trial=SLOW_MEMBER)
 
 
-def with_forks(plan: Plan, random: Random) -> Plan:
+def with_divergent_logs(plan: Plan, random: Random) -> Plan:
     """Adds forks of the log (``leader_faults.py``), for Paxos.
 
     They need five voters, because two of three are already a majority.
@@ -367,7 +369,7 @@ def with_forks(plan: Plan, random: Random) -> Plan:
         plan,
         size=5,
         spares=0,
-        faults=(*others, ("divergent_logs", _rate(random, plan.timing, 0.1, 0.3))),
+        faults=(*others, ("divergent_logs", _draw_fault_rate(random, plan.timing, 0.1, 0.3))),
         snapshots=replace(plan.snapshots, log_bytes=0),
         replica_limits=ReplicaLimits(max_batch_commands=1),
     )

@@ -12,14 +12,14 @@ from typing import Protocol
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, InvariantBroken
 from raftkv.server.memory import MemoryBudget
-from raftkv.sim.checks.checks import Checks
-from raftkv.sim.faults.disk_faults import FREE_BYTES
-from raftkv.sim.faults.swarm import SLOW_MEMBER, narrow_bytes_per_ms
+from raftkv.sim.checks.safety_checks import SafetyChecker
+from raftkv.sim.faults.disk_faults import FULL_DISK_FREE_BYTES
+from raftkv.sim.faults.swarm import SLOW_MEMBER, min_bandwidth_bytes_per_ms
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ClientRequest, SimClients
-from raftkv.sim.world.network import Network
+from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import Plan
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.operations import Put
 
 # After the disk timeout, a leader with a hung disk must be replaced within this many of the longest election
@@ -27,9 +27,9 @@ from raftkv.state_machine.commands.operations import Put
 REPLACEMENT_TIMEOUTS = 10
 
 # The trial with narrow links lasts this many of the longest election timeouts.
-NARROW_TIMEOUTS = 10
+LOW_BANDWIDTH_TIMEOUTS = 10
 # A large value has this many times ``max_urgent_bytes``.
-LARGE_VALUE = 10
+LARGE_VALUE_FACTOR = 10
 POLL_MS = 5.0
 
 # While a member is slow, clients write this many times what a log may hold, in values of a tenth of that.
@@ -46,79 +46,79 @@ _SPACE_CHECKED_MS = 600.0
 _SLOW_DISK_TIMEOUTS = 10
 
 
-class Cluster(Protocol):
+class ClusterUnderTest(Protocol):
     """What a trial needs of its simulation, which documents the methods."""
 
-    world: World
+    world: SimWorld
     plan: Plan
-    network: Network
-    checks: Checks
+    network: SimNetwork
+    checks: SafetyChecker
     clients: SimClients
 
     @property
-    def recovery_ms(self) -> float: ...
+    def recovery_timeout_ms(self) -> float: ...
 
-    def until(
+    def run_until(
         self, within_ms: float, done: Callable[[], bool], core: Sequence[SimServer], error: str = ...
     ) -> None: ...
 
-    def serve(self, core: Sequence[SimServer], kinds: Sequence[bool] = ...) -> None: ...
+    def check_availability(self, core: Sequence[SimServer], kinds: Sequence[bool] = ...) -> None: ...
 
-    def converge(self, core: Sequence[SimServer]) -> None: ...
+    def run_until_converged(self, core: Sequence[SimServer]) -> None: ...
 
     def has_converged(self, core: Sequence[SimServer]) -> bool: ...
 
 
-def try_gray_failure(sim: Cluster, core: Sequence[SimServer]) -> None:
+def run_gray_failure_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
     """Runs the trial of the plan, if there is one. The nodes of ``core`` must be running and agree."""
     trials = {
-        "hung_disk": _hung_disk,
-        "limit_bandwidth": _limit_bandwidth,
-        "disk_full": _full_disk,
-        SLOW_MEMBER: _slow_member,
+        "hung_disk": _run_hung_disk_trial,
+        "limit_bandwidth": _run_low_bandwidth_trial,
+        "disk_full": _run_full_disk_trial,
+        SLOW_MEMBER: _run_slow_member_trial,
     }
     if sim.plan.trial:
-        _wait_until_fit(sim, core)
-        sim.world.note(f"trial: {sim.plan.trial}")
+        _wait_until_healthy(sim, core)
+        sim.world.trace(f"trial: {sim.plan.trial}")
         sim.world.probes[f"trial {sim.plan.trial}"] += 1
         trials[sim.plan.trial](sim, core)
-        sim.converge(core)
+        sim.run_until_converged(core)
 
 
-def _hung_disk(sim: Cluster, core: Sequence[SimServer]) -> None:
+def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
     """The leader's disk hangs, and perhaps others. If the other nodes are a majority, one of them must become
     the leader. Otherwise the leader must stay: reads need no disk, and no other node could be elected.
     """
     timing = sim.plan.timing
     random = sim.world.random
-    leader = _leader(core)
+    leader = _find_leader(core)
     hung = [each for each in core if each is leader or random.random() < 0.2]
     working = [each for each in core if each not in hung]
     for server in hung:
-        server.fsyncs.hang()
+        server.fsync_gate.hang()
     write = sim.clients.send(0, leader, timing.disk_timeout_ms, is_read=False)
     within_ms = timing.disk_timeout_ms + REPLACEMENT_TIMEOUTS * timing.election_timeout_max_ms
     if _are_majority(sim, working):
         sim.world.probes["leader with a hung disk replaced"] += 1
-        sim.until(
+        sim.run_until(
             within_ms,
-            lambda: any(each.leads for each in working) and not leader.leads,
+            lambda: any(each.is_leader for each in working) and not leader.is_leader,
             core,
             error=f"{leader.name} has a hung disk, and wasn't replaced as the leader",
         )
-        sim.serve(working)
+        sim.check_availability(working)
     else:
         sim.world.probes["leader with a hung disk needed"] += 1
         end_ms = sim.world.now_ms + within_ms
-        sim.until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), core)
-        if not leader.leads:
+        sim.run_until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), core)
+        if not leader.is_leader:
             raise InvariantBroken(f"{leader.name} gave up leadership, but no other node can be elected")
-        sim.serve(core, kinds=(True,))
+        sim.check_availability(core, kinds=(True,))
     for server in hung:
-        server.fsyncs.resume()
+        server.fsync_gate.resume()
 
 
-def _limit_bandwidth(sim: Cluster, core: Sequence[SimServer]) -> None:
+def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
     """Clients write large and small values. Sending a large one takes longer than the election timeout. There
     must be no election, no entry may overtake earlier ones, and none may be appended twice.
 
@@ -127,115 +127,119 @@ def _limit_bandwidth(sim: Cluster, core: Sequence[SimServer]) -> None:
     world = sim.world
     random = sim.world.random
     timing = sim.plan.timing
-    leader = _leader(core)
-    refusals = sim.network.refusals
-    elections = sim.checks.elections
+    leader = _find_leader(core)
+    refusals = sim.network.append_rejections
+    elections = sim.checks.election_count
     refused = sum(refusals[server.name] for server in core)
-    bytes_per_ms = narrow_bytes_per_ms(sim.plan.limits, timing)
-    sim.network.narrow(sim.network.links, bytes_per_ms)
-    value_bytes = sim.clients.value_bytes = LARGE_VALUE * sim.plan.limits.max_urgent_bytes
-    max_pending = sim.recovery_ms * bytes_per_ms / value_bytes
-    end_ms = world.now_ms + NARROW_TIMEOUTS * timing.election_timeout_max_ms
+    bytes_per_ms = min_bandwidth_bytes_per_ms(sim.plan.limits, timing)
+    sim.network.limit_bandwidth(sim.network.links, bytes_per_ms)
+    value_bytes = sim.clients.value_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
+    max_pending = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
+    end_ms = world.now_ms + LOW_BANDWIDTH_TIMEOUTS * timing.election_timeout_max_ms
     sent: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
     while world.now_ms < end_ms:
         for server, requests in sent.items():
             requests[:] = [each for each in requests if not each.outcome]
             pending = _max_lag(core) + sum(map(len, sent.values()))
             if len(requests) < 3 and pending < max_pending and random.random() < 0.1:
-                requests.append(sim.clients.send(0, server, sim.recovery_ms))
+                requests.append(sim.clients.send(0, server, sim.recovery_timeout_ms))
         world.run(world.now_ms + POLL_MS)
-        if _has_repeated_batches(leader):
+        if _has_duplicate_batches(leader):
             raise InvariantBroken(f"{leader.name} appended a batch again before it was committed")
-    sim.converge(core)
+    sim.run_until_converged(core)
     # The second value no longer fits beside the heartbeats. On the other connection, it could overtake the
     # first.
     for share in (0.7, 0.35):
-        leader.put(b"filler", bytes(int(share * sim.plan.limits.max_urgent_bytes)), sim.recovery_ms)
+        leader.put(b"filler", bytes(int(share * sim.plan.limits.max_urgent_bytes)), sim.recovery_timeout_ms)
         world.run(world.now_ms + 1)
-    sim.converge(core)
-    if sim.checks.elections != elections:
+    sim.run_until_converged(core)
+    if sim.checks.election_count != elections:
         raise InvariantBroken(f"slow links caused an election: {leader.name} was the leader")
     if sum(refusals[server.name] for server in core) != refused:
         raise InvariantBroken("entries overtook earlier ones on a slow link")
-    sim.network.narrow(sim.network.links, 0.0)
+    sim.network.limit_bandwidth(sim.network.links, 0.0)
 
 
-def _full_disk(sim: Cluster, core: Sequence[SimServer]) -> None:
+def _run_full_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
     """Some disks are full or nearly full, among them the leader's. If a voter has space, it must become the
     leader. If a majority has space, all nodes must accept writes. In any case, deletes and small writes must
     succeed, and nodes must be able to restart.
     """
     random = sim.world.random
-    leader = _leader(core)
+    leader = _find_leader(core)
     share = random.choice((0.0, 0.5, 1.0))
     full = [each for each in core if each is leader or random.random() < share]
     for server in full:
-        server.files.fill(random.choice(FREE_BYTES))
+        server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES))
     with_space = [each for each in core if each not in full]
     if any(each.name in sim.checks.membership.voters for each in with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
-        sim.until(
-            sim.recovery_ms,
-            lambda: any(each.leads for each in with_space),
+        sim.run_until(
+            sim.recovery_timeout_ms,
+            lambda: any(each.is_leader for each in with_space),
             core,
             error="the leader's disk is full, and no node with space replaced it",
         )
     if _are_majority(sim, with_space):
         checked_ms = sim.world.now_ms + _SPACE_CHECKED_MS
-        sim.until(
-            _SPACE_CHECKED_MS + sim.recovery_ms,
+        sim.run_until(
+            _SPACE_CHECKED_MS + sim.recovery_timeout_ms,
             lambda: sim.world.now_ms >= checked_ms and all(map(_accepts_writes, core)),
             core,
             error="a majority has disk space, but writes are rejected",
         )
-    sim.serve(core)
+    sim.check_availability(core)
     restarted = random.choice(full)
     restarted.kill()
     restarted.start()
-    sim.converge(core)
-    sim.serve(core)
+    sim.run_until_converged(core)
+    sim.check_availability(core)
     for server in full:
-        server.files.empty()
+        server.files.restore_free_space()
 
 
-def _slow_member(sim: Cluster, core: Sequence[SimServer]) -> None:
+def _run_slow_member_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
     """The disk of a follower is slow or hangs, while clients write much more than its log may hold. If the
     others are a majority, they must accept all writes. The follower's log must stay bounded. When its disk is
     well again, it must catch up and serve.
     """
     random = sim.world.random
-    leader = _leader(core)
+    leader = _find_leader(core)
     slow = random.choice([each for each in core if each is not leader] or [leader])
     if slow is leader or not _are_majority(sim, [each for each in core if each is not slow]):
         return
     if random.random() < 0.5:
-        slow.fsyncs.hang()
+        slow.fsync_gate.hang()
     else:
-        slow.slow_ms = 2 * sim.plan.timing.election_timeout_max_ms
+        slow.fsync_delay_ms = 2 * sim.plan.timing.election_timeout_max_ms
     limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
-    most_bytes = _log_bytes(slow) + _MAX_LOGS * limit_bytes
+    most_bytes = _measure_log_bytes(slow) + _MAX_LOGS * limit_bytes
     for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
         _write_data(sim, core, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
-        if _log_bytes(slow) > most_bytes:
-            raise InvariantBroken(f"{slow.name} has {_log_bytes(slow)} bytes of log, limit {limit_bytes}")
-    slow.fsyncs.resume()
-    slow.slow_ms = 0.0
-    sim.converge(core)
-    sim.until(sim.recovery_ms, lambda: all(map(_has_room_in_log, core)), core, error="a log stays full")
-    sim.serve(core)
+        if _measure_log_bytes(slow) > most_bytes:
+            raise InvariantBroken(
+                f"{slow.name} has {_measure_log_bytes(slow)} bytes of log, limit {limit_bytes}"
+            )
+    slow.fsync_gate.resume()
+    slow.fsync_delay_ms = 0.0
+    sim.run_until_converged(core)
+    sim.run_until(
+        sim.recovery_timeout_ms, lambda: all(map(_has_log_capacity, core)), core, error="a log stays full"
+    )
+    sim.check_availability(core)
 
 
-def _write_data(sim: Cluster, core: Sequence[SimServer], server: SimServer, value: bytes) -> None:
+def _write_data(sim: ClusterUnderTest, core: Sequence[SimServer], server: SimServer, value: bytes) -> None:
     """Writes ``value`` with the checks of a real client's write, which may wait for room but must get it."""
     assert server.node is not None
-    deadline = server.loop.time() + sim.recovery_ms / 1000
+    deadline = server.loop.time() + sim.recovery_timeout_ms / 1000
     write = server.loop.create_task(server.node.database.execute(Put(b"filler", value), deadline=deadline))
-    sim.until(2 * sim.recovery_ms, write.done, core)
+    sim.run_until(2 * sim.recovery_timeout_ms, write.done, core)
     if (error := write.exception()) is not None:
         raise InvariantBroken(f"a majority has healthy disks, but a write fails: {error}")
 
 
-def _log_bytes(server: SimServer) -> int:
+def _measure_log_bytes(server: SimServer) -> int:
     """Returns the size of the data of all entries that ``server`` has in memory."""
     if server.consensus is None:
         return 0
@@ -243,16 +247,16 @@ def _log_bytes(server: SimServer) -> int:
     return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), 1 << 62))
 
 
-def _has_room_in_log(server: SimServer) -> bool:
+def _has_log_capacity(server: SimServer) -> bool:
     node = server.node
     return node is not None and not (node.replica.node.is_paused or node.database.quota.full_log_members)
 
 
-def _leader(core: Sequence[SimServer]) -> SimServer:
-    return next(server for server in core if server.leads)
+def _find_leader(core: Sequence[SimServer]) -> SimServer:
+    return next(server for server in core if server.is_leader)
 
 
-def _are_majority(sim: Cluster, servers: Collection[SimServer]) -> bool:
+def _are_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
     voters = sim.checks.membership.voters
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 
@@ -263,7 +267,7 @@ def _max_lag(core: Sequence[SimServer]) -> int:
     return max(ends) - min(ends)
 
 
-def _has_repeated_batches(leader: SimServer) -> bool:
+def _has_duplicate_batches(leader: SimServer) -> bool:
     """Whether the uncommitted part of the log has a batch twice."""
     node = leader.consensus
     assert node is not None
@@ -275,7 +279,7 @@ def _accepts_writes(server: SimServer) -> bool:
     return server.node is not None and server.node.database.disk_budget.try_consume(1)
 
 
-def _wait_until_fit(sim: Cluster, core: Sequence[SimServer]) -> None:
+def _wait_until_healthy(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
     """Waits until the leader considers all nodes fit to lead, and no write is in progress.
 
     After a hang, the leader would otherwise transfer its leadership. And the disk of a node that is writing
@@ -295,9 +299,9 @@ def _wait_until_fit(sim: Cluster, core: Sequence[SimServer]) -> None:
         return False
 
     # A slow write may have begun before the faults ended.
-    sim.until(sim.recovery_ms, lambda: not any(map(_is_writing, core)), core)
+    sim.run_until(sim.recovery_timeout_ms, lambda: not any(map(_is_writing, core)), core)
     within_disk_timeouts = _SLOW_DISK_TIMEOUTS / (1 - sim.plan.clock_drift) + 1
-    sim.until(
+    sim.run_until(
         within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
         # This also waits for a new leader's first entry.
         lambda: is_fit() and sim.has_converged(core) and not any(map(_is_writing, core)),

@@ -12,126 +12,134 @@ from math import inf
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME, ShardAdmin
 from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryClients
-from raftkv.sim.history.groups import HistoryClusters
-from raftkv.sim.history.workload import SETTING_KEYS, Workload
+from raftkv.sim.history.groups import HistoryClusterRegistry
+from raftkv.sim.history.workload import SETTING_KEYS, HistoryWorkload
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from raftkv.state_machine.store.ring import shard_of_key
 
-SECOND = "g2"
+SECOND_GROUP = "g2"
 _RETRY_S = 0.5
 
 
-class Operators:
+class OperatorWorkload:
     """Runs the operators' tasks one after the other, and finishes them even if the faults have ended."""
 
-    def __init__(self, clusters: HistoryClusters, clients: HistoryClients, workload: Workload) -> None:
+    def __init__(
+        self, clusters: HistoryClusterRegistry, clients: HistoryClients, workload: HistoryWorkload
+    ) -> None:
         self._clusters = clusters
         self._clients = clients
         self._workload = workload
         self._world = clusters.world
         self._plan = clusters.plan
-        self._live = clusters.live
+        self._live_groups = clusters.live_groups
         self._random = clusters.world.random
 
         # The history before this time was given up.
-        self.begins_ms = -inf
+        self.history_start_ms = -inf
 
     async def run(self) -> None:
         plan = self._plan
         steps: list[Callable[[], Awaitable[None]]] = [self.replace_member] * plan.replaces
-        steps += [self.join, self.move] * plan.joins + [self.remove, self.join, self.move] * plan.removes
+        steps += [self.add_second_group, self.move_settings] * plan.joins + [
+            self.remove_second_group,
+            self.add_second_group,
+            self.move_settings,
+        ] * plan.removes
         if plan.restores:
             # A restored cluster has no spare server, so a member is replaced before the restore.
-            steps.insert(self._random.randint(plan.replaces, len(steps)), self.restore)
+            steps.insert(self._random.randint(plan.replaces, len(steps)), self.restore_group)
         for step in steps:
-            await self._pause(1.2 / (len(steps) + 1))
+            await self._sleep_randomly(1.2 / (len(steps) + 1))
             await step()
 
-    async def _pause(self, share: float) -> None:
+    async def _sleep_randomly(self, share: float) -> None:
         await asyncio.sleep(self._random.uniform(0.3, 1) * share * self._plan.duration_ms / 1000)
 
-    async def _ask_until(
+    async def _request_until_done(
         self, is_done: Callable[[], object], what: str, call: Callable[[ShardAdmin, float], Awaitable[object]]
     ) -> None:
         while not is_done():
-            self._live[HOME_GROUP_NAME].ask(what, call)
+            self._live_groups[HOME_GROUP_NAME].send_admin_request(what, call)
             await asyncio.sleep(_RETRY_S)
 
-    def _is_in_table(self, name: str) -> bool:
-        return (table := self._live[HOME_GROUP_NAME].table) is not None and name in table.groups
+    def _is_in_shard_table(self, name: str) -> bool:
+        return (table := self._live_groups[HOME_GROUP_NAME].shard_table) is not None and name in table.groups
 
-    async def join(self) -> None:
+    async def add_second_group(self) -> None:
         """Writes keys to the second cluster that the store has, too.
 
         Then deletes them, and adds the cluster.
         """
-        group = self._live[SECOND]
+        group = self._live_groups[SECOND_GROUP]
         workload = self._workload
         for key in SETTING_KEYS:
-            workload.write_in(group, Put(key, workload.value()))
+            workload.write_to_group(group, Put(key, workload.next_unique_value()))
             await asyncio.sleep(0.2)
-        while not (group.is_member and self._is_in_table(SECOND)):
+        while not (group.is_member and self._is_in_shard_table(SECOND_GROUP)):
             if any(group.machine.store.get_row(key) for key in SETTING_KEYS):
-                workload.write_in(group, Txn([], [Delete(key) for key in SETTING_KEYS], []))
+                workload.write_to_group(group, Txn([], [Delete(key) for key in SETTING_KEYS], []))
             else:
-                self._live[HOME_GROUP_NAME].ask(
-                    "add g2", lambda admin, deadline: admin.add_group(SECOND, group.urls, deadline)
+                self._live_groups[HOME_GROUP_NAME].send_admin_request(
+                    "add g2", lambda admin, deadline: admin.add_group(SECOND_GROUP, group.urls, deadline)
                 )
             await asyncio.sleep(_RETRY_S)
         self._world.probes["cluster with a past joined"] += 1
 
-    async def move(self) -> None:
+    async def move_settings(self) -> None:
         for key in self._random.sample(SETTING_KEYS, 3):
             await self.move_shard(shard_of_key(key))
 
     async def move_shard(self, shard: int) -> None:
-        await self._ask_until(
-            lambda: self._live[SECOND].serving[shard],
+        await self._request_until_done(
+            lambda: self._live_groups[SECOND_GROUP].served_shards[shard],
             f"move {shard}",
-            lambda admin, deadline: admin.move_shard(shard, SECOND, deadline),
+            lambda admin, deadline: admin.move_shard(shard, SECOND_GROUP, deadline),
         )
 
-    async def remove(self) -> None:
-        await self._ask_until(
-            lambda: not self._is_in_table(SECOND) and not self._live[SECOND].is_member,
+    async def remove_second_group(self) -> None:
+        await self._request_until_done(
+            lambda: (
+                not self._is_in_shard_table(SECOND_GROUP) and not self._live_groups[SECOND_GROUP].is_member
+            ),
             "remove g2",
-            lambda admin, deadline: admin.remove_group(SECOND, deadline),
+            lambda admin, deadline: admin.remove_group(SECOND_GROUP, deadline),
         )
-        self.begins_ms = self._world.now_ms
+        self.history_start_ms = self._world.now_ms
         self._world.probes["group with history removed"] += 1
 
-    async def restore(self) -> None:
+    async def restore_group(self) -> None:
         """Replaces a group by a backup that is a few seconds old."""
         clusters = self._clusters
         name = self._random.choice(
-            [HOME_GROUP_NAME, SECOND] if self._is_in_table(SECOND) else [HOME_GROUP_NAME]
+            [HOME_GROUP_NAME, SECOND_GROUP] if self._is_in_shard_table(SECOND_GROUP) else [HOME_GROUP_NAME]
         )
-        old = self._live[name]
-        backup = old.backup()
-        await self._pause(0.15)
-        self._world.tell("", f"{name} is restored")
-        clusters.destroy(old)
-        new = self._live[name] = clusters.create(name, backup)
+        old = self._live_groups[name]
+        backup = old.take_backup()
+        await self._sleep_randomly(0.15)
+        self._world.record_step("", f"{name} is restored")
+        clusters.destroy_group(old)
+        new = self._live_groups[name] = clusters.create_group(name, backup)
         new.start()
         if new.machine.shards is not None:
             urls = {
                 each: group.urls
-                for each, group in self._live.items()
-                if each != HOME_GROUP_NAME and self._is_in_table(each)
+                for each, group in self._live_groups.items()
+                if each != HOME_GROUP_NAME and self._is_in_shard_table(each)
             }
-            await self._ask_until(
+            await self._request_until_done(
                 lambda: new.is_member,
                 "confirm",
                 lambda admin, deadline: admin.confirm_restore(deadline, replace=True, addresses=urls),
             )
         while not all(server.is_open for server in new.servers.values()):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
-        self.begins_ms = self._world.now_ms
+        self.history_start_ms = self._world.now_ms
         self._world.probes["group with history restored"] += 1
 
     async def replace_member(self) -> None:
         """Replaces a member of the first cluster by its spare server, and deletes the old archive."""
-        group = self._live[HOME_GROUP_NAME]
+        group = self._live_groups[HOME_GROUP_NAME]
         *voters, new = group.servers.values()
         old = self._random.choice(voters)
         sizes = group.plan.archives
@@ -141,12 +149,12 @@ class Operators:
         while old.name in group.checks.membership.members:
             if new.name not in group.checks.membership.members:
                 with suppress(RaftkvError):
-                    await self._clients.call(
+                    await self._clients.send_request(
                         self._random.choice(voters), "POST /v1/cluster/members", {}, change
                     )
             await asyncio.sleep(_RETRY_S / 10)
         old.kill()
         old.archive.delete()
         if force:
-            self.begins_ms = self._world.now_ms
+            self.history_start_ms = self._world.now_ms
         self._world.probes["member with history replaced"] += 1

@@ -6,15 +6,15 @@ from dataclasses import dataclass, replace
 from random import Random
 
 # An archive of this size never has to make room.
-LARGE_BYTES = 1 << 30
+LARGE_ARCHIVE_BYTES = 1 << 30
 # An archive of this size only has to make room if its disk is short of space, and then keeps next to nothing.
-ROOMY_BYTES = 4 << 20
+MEDIUM_ARCHIVE_BYTES = 4 << 20
 # An archive of this size has room for small settings, but not for jobs.
-FOR_SETTINGS_BYTES = 192 << 10
+SETTINGS_ARCHIVE_BYTES = 192 << 10
 
 # These faults are in ``history_faults.py``.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
-PASSING_FAULTS = ("short_of_space", "block_archive", "slow_archive")
+TRANSIENT_FAULTS = ("short_of_space", "block_archive", "slow_archive")
 _OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
 
 
@@ -27,7 +27,7 @@ class HistoryPlan:
     size: int = 3
 
     # The servers get these size limits for their archives, in turn. 0 means no archive.
-    archives: tuple[int, ...] = (LARGE_BYTES,)
+    archives: tuple[int, ...] = (LARGE_ARCHIVE_BYTES,)
     archive_ms: float = 86_400_000.0
     # Each cluster draws one of these sizes.
     snapshot_bytes: tuple[int, ...] = (0,)
@@ -62,9 +62,9 @@ def draw_plan(random: Random) -> HistoryPlan:
     duration_ms = random.uniform(10_000, 30_000)
     archives, value_bytes, has_jobs = random.choice(
         (
-            ((LARGE_BYTES,), 20, False),
-            ((FOR_SETTINGS_BYTES, FOR_SETTINGS_BYTES, LARGE_BYTES), 20, True),
-            ((0, 64 << 10, 96 << 10, LARGE_BYTES, LARGE_BYTES), 1_500, chance(0.3)),
+            ((LARGE_ARCHIVE_BYTES,), 20, False),
+            ((SETTINGS_ARCHIVE_BYTES, SETTINGS_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), 20, True),
+            ((0, 64 << 10, 96 << 10, LARGE_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), 1_500, chance(0.3)),
         )
     )
     kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)] + [kind for kind in _OTHER_FAULTS if chance(0.2)]
@@ -86,15 +86,15 @@ def draw_plan(random: Random) -> HistoryPlan:
     )
 
 
-def with_passing_faults(plan: HistoryPlan, random: Random) -> HistoryPlan:
+def with_transient_faults(plan: HistoryPlan, random: Random) -> HistoryPlan:
     """Gives half of the plans disks that become full, tight or slow, and archives that are blocked."""
     if random.random() < 0.5:
         return plan
-    kinds = random.sample(PASSING_FAULTS, random.randint(1, len(PASSING_FAULTS)))
+    kinds = random.sample(TRANSIENT_FAULTS, random.randint(1, len(TRANSIENT_FAULTS)))
     faults = tuple((kind, random.uniform(1, 4) / plan.duration_ms * 1000) for kind in kinds)
     return replace(
         plan,
-        archives=tuple(min(each, ROOMY_BYTES) for each in plan.archives),
+        archives=tuple(min(each, MEDIUM_ARCHIVE_BYTES) for each in plan.archives),
         faults=plan.faults + faults,
         has_small_disks=True,
     )

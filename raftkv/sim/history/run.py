@@ -18,38 +18,38 @@ from typing import Any
 from raftkv.consensus.types import InvariantBroken
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import HistoryClients, Keys, Time
-from raftkv.sim.history.groups import HistoryClusters
-from raftkv.sim.history.model import AskedMoment
-from raftkv.sim.history.operators import SECOND, Operators
-from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, HistoryPlan, draw_plan, with_passing_faults
+from raftkv.sim.history.clients import HistoryClients, KeySelector, WallClockReading
+from raftkv.sim.history.groups import HistoryClusterRegistry
+from raftkv.sim.history.model import QueriedPointInTime
+from raftkv.sim.history.operators import SECOND_GROUP, OperatorWorkload
+from raftkv.sim.history.plan import SETTINGS_ARCHIVE_BYTES, HistoryPlan, draw_plan, with_transient_faults
 from raftkv.sim.history.recovery import check_recovery
-from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, Workload
+from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, HistoryWorkload
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.run import NotLive
+from raftkv.sim.run import LivenessViolation
 from raftkv.sim.world.sockets import SocketFaults
 from raftkv.state_machine.commands.operations import Put
 
 _SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.02)
 
 # All that follows the faults must end within this time.
-_WITHIN_MS = 150_000.0
+_FINISH_TIMEOUT_MS = 150_000.0
 
 # Requests are retried, because a member may only now notice damage, and fetch its archive again.
 _ATTEMPTS = 8
 _RETRY_S = 1.0
 
 # Each member is asked about this many moments of each kind.
-_EXAMINED = 2
+_SAMPLE_SIZE = 2
 
 # Clocks differ, so members needn't know the moments within this time after the history began.
 _MARGIN_MS = 2_000.0
 
 
-class HistoryRun:
-    """A simulated store with archives. Scenarios give it a ``plan``, and override ``story``."""
+class HistorySimulation:
+    """A simulated store with archives. Scenarios give it a ``plan``, and override ``run_scenario``."""
 
-    clusters_class = HistoryClusters
+    clusters_class = HistoryClusterRegistry
 
     def __init__(
         self,
@@ -61,57 +61,57 @@ class HistoryRun:
         """``only`` selects faults, as in ``Simulation``."""
         if plan is None:
             plan = draw_plan(Random(f"history of {seed}"))
-            plan = with_passing_faults(plan, Random(f"passing faults of {seed}"))
+            plan = with_transient_faults(plan, Random(f"passing faults of {seed}"))
         self.seed = seed
         self.plan = plan
         self.clusters = clusters = self.clusters_class(seed, only, consensus, self.plan)
         self.world = clusters.world
-        self.groups = clusters.all
+        self.groups = clusters.all_groups
         self.model = clusters.model
-        for name in (HOME_GROUP_NAME, SECOND)[: 1 + self.plan.joins]:
-            clusters.live[name] = clusters.create(name)
+        for name in (HOME_GROUP_NAME, SECOND_GROUP)[: 1 + self.plan.joins]:
+            clusters.live_groups[name] = clusters.create_group(name)
         self.clients = HistoryClients(clusters)
-        self.workload = Workload(clusters, self.clients)
-        self.operators = Operators(clusters, self.clients, self.workload)
+        self.workload = HistoryWorkload(clusters, self.clients)
+        self.operators = OperatorWorkload(clusters, self.clients, self.workload)
 
     def play(self) -> None:
         """Runs the story to its end, and raises the error if anything goes wrong."""
         world = self.world
-        world.note(f"seed {self.seed} {self.plan}")
-        with self.clusters.playing():
+        world.trace(f"seed {self.seed} {self.plan}")
+        with self.clusters.simulation_context():
             for group in self.groups:
                 group.start()
-            story = self.clusters.start_task(self.story())
+            story = self.clusters.start_task(self.run_scenario())
             while not story.done():
-                if world.now_ms > self.plan.duration_ms + _WITHIN_MS:
-                    raise NotLive("the operators or the examination don't finish")
+                if world.now_ms > self.plan.duration_ms + _FINISH_TIMEOUT_MS:
+                    raise LivenessViolation("the operators or the examination don't finish")
                 world.run(world.now_ms + 100.0)
             story.result()
 
-    async def story(self) -> None:
+    async def run_scenario(self) -> None:
         self.clusters.sockets.faults = _SOCKET_FAULTS
-        users = [self.clusters.start_task(each) for each in self.workload.users()]
+        users = [self.clusters.start_task(each) for each in self.workload.create_user_loops()]
         operators = self.clusters.start_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
         while not operators.done():
-            self._heal()
+            self._heal_clusters()
             await asyncio.sleep(_RETRY_S)
         for user in users:
             user.cancel()
-        self._heal()
+        self._heal_clusters()
 
         # Requests end and members catch up in this time.
         await asyncio.sleep(3.0)
-        await self.examine()
+        await self.run_final_checks()
 
-    def _heal(self) -> None:
+    def _heal_clusters(self) -> None:
         self.clusters.sockets.faults = None
-        for group in self.clusters.running:
+        for group in self.clusters.running_groups:
             group.end_faults()
             group.network.heal_all()
             membership = group.checks.membership
             is_replacing = self.plan.replaces and group.plan.names[0] in membership.members
-            group.heal(
+            group.heal_servers(
                 server
                 for name, server in group.servers.items()
                 if name in membership.members or (is_replacing and name == group.plan.names[-1])
@@ -119,55 +119,63 @@ class HistoryRun:
 
     # -- the examination -------------------------------------------------------------------------------------
 
-    async def examine(self) -> None:
+    async def run_final_checks(self) -> None:
         random = self.world.random
         workload = self.workload
         await check_recovery(self.clusters, workload)
-        known_ms = self._known_since_ms()
-        has_jumps = bool(self.clusters.jumps)
+        known_ms = self._compute_retained_since_ms()
+        has_jumps = bool(self.clusters.clock_jumps)
         is_alone = len(self.groups) == 1
-        for server in self.clusters.members():
-            past: list[AskedMoment | Time] = [
+        for server in self.clusters.member_servers():
+            past: list[QueriedPointInTime | WallClockReading] = [
                 each
-                for some in (workload.presents, workload.moments, workload.times)
+                for some in (workload.diff_end_points, workload.pinned_points, workload.clock_readings)
                 for each in _sample(random, some)
             ]
             for when in past:
-                preview = partial(self._preview, server, when)
-                if when.at_ms > known_ms and (not has_jumps or (is_alone and when in workload.presents)):
-                    await self._retry_until_answered(server, preview)
+                preview = partial(self._require_complete_diff, server, when)
+                if when.at_ms > known_ms and (
+                    not has_jumps or (is_alone and when in workload.diff_end_points)
+                ):
+                    await self._retry_until_success(server, preview)
                     self.world.probes["member knows the past"] += 1
                 else:
                     with suppress(RaftkvError):
                         await preview()
-            for key in sorted(workload.purged):
+            for key in sorted(workload.purged_keys):
                 with suppress(RaftkvError):
                     await self.clients.list_versions(server, key)
-        await self._undo_a_mistake()
-        for server in self.clusters.members():
-            if not server.archive.is_damaged:
+        await self._check_rollback_works()
+        for server in self.clusters.member_servers():
+            if not server.archive.is_corrupt:
                 self.model.check_erased(server.name, server.archive.read())
 
-    def _known_since_ms(self) -> float:
+    def _compute_retained_since_ms(self) -> float:
         """Returns the time since which all members must know the settings, except for purged settings."""
         plan = self.plan
-        if min(plan.archives) < FOR_SETTINGS_BYTES or plan.archive_ms < self.world.now_ms:
+        if min(plan.archives) < SETTINGS_ARCHIVE_BYTES or plan.archive_ms < self.world.now_ms:
             return inf
-        for group in self.clusters.running:
+        for group in self.clusters.running_groups:
             # The only copy of a change may have been in a damaged archive, or may have been dropped.
             servers = group.servers.values()
-            damaged = group.faults.history.damaged | group.faults.history.troubled
-            has_skipped = group.plan.spares or any(server.installed for server in servers)
+            damaged = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
+            has_skipped = group.plan.spares or any(server.installed_snapshots for server in servers)
             if damaged and (len(damaged) == group.plan.size or len(damaged) > 1 or has_skipped):
                 return inf
-        return self.operators.begins_ms + _MARGIN_MS if self.operators.begins_ms > 0 else _MARGIN_MS
+        return (
+            self.operators.history_start_ms + _MARGIN_MS
+            if self.operators.history_start_ms > 0
+            else _MARGIN_MS
+        )
 
-    async def _preview(self, server: SimServer, when: AskedMoment | Time) -> None:
-        preview = await self.clients.preview(server, SETTINGS, when)
-        if unknown := set(preview.unknown) - self.workload.purged:
+    async def _require_complete_diff(
+        self, server: SimServer, when: QueriedPointInTime | WallClockReading
+    ) -> None:
+        preview = await self.clients.preview_diff(server, SETTINGS, when)
+        if unknown := set(preview.unknown) - self.workload.purged_keys:
             raise RaftkvError(f"it doesn't know {sorted(unknown)} at {preview.since.text}")
 
-    async def _retry_until_answered(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
+    async def _retry_until_success(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
         for left in reversed(range(_ATTEMPTS)):
             try:
                 await request()
@@ -178,24 +186,26 @@ class HistoryRun:
                 return
             await asyncio.sleep(_RETRY_S)
 
-    async def _undo_a_mistake(self) -> None:
+    async def _check_rollback_works(self) -> None:
         """Checks that a new change can be undone after any faults, unless an archive is missing or tiny."""
-        members = self.clusters.members()
+        members = self.clusters.member_servers()
         key = SETTING_KEYS[-1]
-        if min(self.plan.archives) < FOR_SETTINGS_BYTES:
+        if min(self.plan.archives) < SETTINGS_ARCHIVE_BYTES:
             return
         first, second = (self.world.random.choice(members) for _ in range(2))
 
         async def undo() -> None:
-            page = await self.clients.call(first, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0})
-            before = self.model.during(page["to_moment"], self.world.now_ms - 2_000, self.world.now_ms)
-            self.workload.write(key, Put(key, self.workload.value()))
+            page = await self.clients.send_request(
+                first, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
+            )
+            before = self.model.resolve_now(page["to_moment"], self.world.now_ms - 2_000, self.world.now_ms)
+            self.workload.write(key, Put(key, self.workload.next_unique_value()))
             await asyncio.sleep(0.5)
-            if await self.clients.roll_back(second, Keys("key", key), before):
+            if await self.clients.roll_back(second, KeySelector("key", key), before):
                 raise RaftkvError(f"it skips {key!r}")
 
-        await self._retry_until_answered(second, undo)
+        await self._retry_until_success(second, undo)
 
 
 def _sample(random: Random, items: list[Any]) -> list[Any]:
-    return random.sample(items, min(len(items), _EXAMINED))
+    return random.sample(items, min(len(items), _SAMPLE_SIZE))

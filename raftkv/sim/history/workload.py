@@ -8,19 +8,19 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import Age, HistoryClients, Keys, Time
-from raftkv.sim.history.groups import HistoryClusters, HistoryGroup
-from raftkv.sim.history.model import AskedMoment, Version
+from raftkv.sim.history.clients import HistoryClients, KeySelector, RelativeTime, WallClockReading
+from raftkv.sim.history.groups import HistoryClusterRegistry, HistorySimGroup
+from raftkv.sim.history.model import ModelVersion, QueriedPointInTime
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import SimGroup
 from raftkv.state_machine.commands.commands import UserCommand
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 
-SETTINGS = Keys("prefix", b"app/")
+SETTINGS = KeySelector("prefix", b"app/")
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
 _WEIGHTS = (10, 2, 2, 3, 1)
-JOBS = Keys("prefix", b"queues/{mail}/", give_way=True)
-_SESSIONS = Keys("prefix", b"sessions/", give_way=True)
+JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
+_SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
 _JOB_BYTES = 3_000
 _USER = "ada"
 _TIMEOUT_S = 1.0
@@ -28,64 +28,66 @@ _TIMEOUT_S = 1.0
 T = TypeVar("T")
 
 
-class Workload:
-    def __init__(self, clusters: HistoryClusters, clients: HistoryClients) -> None:
+class HistoryWorkload:
+    def __init__(self, clusters: HistoryClusterRegistry, clients: HistoryClients) -> None:
         self._clusters = clusters
         self._clients = clients
         self._world = clusters.world
         self._model = clusters.model
         self._plan = clusters.plan
         self._random = clusters.world.random
-        self._written = self._jobs = 0
+        self._value_count = self._job_count = 0
         # Members have pinned these moments.
-        self.moments: list[AskedMoment] = []
+        self.pinned_points: list[QueriedPointInTime] = []
         # These moments were "now", which needs no clock.
-        self.presents: list[AskedMoment] = []
+        self.diff_end_points: list[QueriedPointInTime] = []
         # The members' clocks have shown these times.
-        self.times: list[Time] = []
+        self.clock_readings: list[WallClockReading] = []
 
         # A purge of these keys was requested, and may have happened.
-        self.purged: set[bytes] = set()
+        self.purged_keys: set[bytes] = set()
 
-    def users(self) -> list[Coroutine[Any, Any, None]]:
+    def create_user_loops(self) -> list[Coroutine[Any, Any, None]]:
         """Returns a coroutine for each kind of user, which runs until it is cancelled."""
         pauses_s: dict[Callable[[], Awaitable[None]], float] = {
             self._change_setting: 0.2,
-            self._read: 0.25,
+            self._read_history: 0.25,
             self._roll_back: 2.0,
         }
         if self._plan.has_jobs:
             pauses_s[self.run_job] = 0.2
         if self._plan.purges:
             pauses_s[self._purge] = 5.0
-        return [self._repeat(action, pause_s) for action, pause_s in pauses_s.items()]
+        return [self._repeat_action(action, pause_s) for action, pause_s in pauses_s.items()]
 
-    async def _repeat(self, action: Callable[[], Awaitable[None]], pause_s: float) -> None:
+    async def _repeat_action(self, action: Callable[[], Awaitable[None]], pause_s: float) -> None:
         while True:
             await asyncio.sleep(self._random.expovariate(1 / pause_s))
-            if self._clusters.members():
+            if self._clusters.member_servers():
                 with suppress(RaftkvError):
                     await action()
 
-    def _member(self) -> SimServer:
-        return self._random.choice(self._clusters.members() or list(self._clusters.all[0].servers.values()))
+    def _pick_member(self) -> SimServer:
+        return self._random.choice(
+            self._clusters.member_servers() or list(self._clusters.all_groups[0].servers.values())
+        )
 
     # -- writes ----------------------------------------------------------------------------------------------
 
-    def value(self, size_bytes: int = 0) -> bytes:
+    def next_unique_value(self, size_bytes: int = 0) -> bytes:
         """Returns a value that differs from all other values in its first 12 bytes."""
-        self._written += 1
-        return (b"value-%06d" % self._written).ljust(size_bytes, b".")
+        self._value_count += 1
+        return (b"value-%06d" % self._value_count).ljust(size_bytes, b".")
 
     def write(self, key: bytes, command: UserCommand) -> None:
         """Sends a command to the group that has ``key``. The model learns the outcome from the log."""
-        for group in self._clusters.live.values():
-            if isinstance(group, HistoryGroup) and group.serves(key):
-                self.write_in(group, command)
+        for group in self._clusters.live_groups.values():
+            if isinstance(group, HistorySimGroup) and group.serves_key(key):
+                self.write_to_group(group, command)
 
-    def write_in(self, group: SimGroup, command: UserCommand) -> None:
+    def write_to_group(self, group: SimGroup, command: UserCommand) -> None:
         server = group.servers[self._random.choice(group.checks.membership.members)]
-        if server.node is None or not server.takes_requests:
+        if server.node is None or not server.accepts_requests:
             return
         database = server.node.database
         deadline = server.loop.time() + _TIMEOUT_S
@@ -98,99 +100,103 @@ class Workload:
 
     async def _change_setting(self) -> None:
         [key], draw = self._random.choices(SETTING_KEYS, _WEIGHTS), self._random.random()
-        command: UserCommand = Put(key, self.value(self._plan.value_bytes))
+        command: UserCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
         if draw < 0.15:
             command = Delete(key)
         elif draw < 0.5 and b"{pair}" in key:
-            command = Txn([], [Put(each, self.value()) for each in SETTING_KEYS if b"{pair}" in each], [])
+            command = Txn(
+                [], [Put(each, self.next_unique_value()) for each in SETTING_KEYS if b"{pair}" in each], []
+            )
         self.write(key, command)
 
     async def run_job(self) -> None:
         """Adds a job and finishes an earlier job, or begins a session that soon ends."""
-        self._jobs += 1
+        self._job_count += 1
         if self._random.random() < 0.2:
-            key = _SESSIONS.name + b"%03d" % self._jobs
-            self.write(key, Put(key, self.value(_JOB_BYTES), ttl_ms=1000))
+            key = _SESSIONS.name + b"%03d" % self._job_count
+            self.write(key, Put(key, self.next_unique_value(_JOB_BYTES), ttl_ms=1000))
         else:
-            new, old = (JOBS.name + b"%03d" % number for number in (self._jobs, self._jobs - 1))
-            self.write(new, Txn([], [Put(new, self.value(_JOB_BYTES)), Delete(old)], []))
+            new, old = (JOBS.name + b"%03d" % number for number in (self._job_count, self._job_count - 1))
+            self.write(new, Txn([], [Put(new, self.next_unique_value(_JOB_BYTES)), Delete(old)], []))
 
     # -- the past --------------------------------------------------------------------------------------------
 
-    def _keys(self) -> Keys:
-        return self._random.choice((SETTINGS, Keys("key", self._random.choice(SETTING_KEYS))))
+    def _pick_key_selector(self) -> KeySelector:
+        return self._random.choice((SETTINGS, KeySelector("key", self._random.choice(SETTING_KEYS))))
 
-    def _time(self) -> Time:
+    def _pick_clock_reading(self) -> WallClockReading:
         """Returns a time that a member's clock has shown.
 
         It also records the present time, so that there are times from before each jump of a clock.
         """
-        self.times.append(Time(int(self._member().wall_clock() * 1000), self._world.now_ms))
-        return self._recent(self.times)
+        self.clock_readings.append(
+            WallClockReading(int(self._pick_member().wall_clock() * 1000), self._world.now_ms)
+        )
+        return self._pick_recent(self.clock_readings)
 
-    def _recent(self, items: list[T]) -> T:
+    def _pick_recent(self, items: list[T]) -> T:
         return self._random.choice(self._random.choice((items, items[-10:])))
 
-    def _when(self, keys: Keys) -> AskedMoment | Time:
+    def _pick_point_in_time(self, keys: KeySelector) -> QueriedPointInTime | WallClockReading:
         draw = self._random.random()
-        time = self._time()
-        written = self._written_to(
+        time = self._pick_clock_reading()
+        written = self._list_written_versions(
             self._random.choice(list(filter(keys.covers, self._model.keys)) or [keys.name])
         )
         if draw < 0.25 and written:
-            return self._model.after(self._recent(written))
-        return self._recent(self.moments) if draw < 0.65 and self.moments else time
+            return self._model.resolve_revision(self._pick_recent(written))
+        return self._pick_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else time
 
-    def _written_to(self, key: bytes) -> list[Version]:
+    def _list_written_versions(self, key: bytes) -> list[ModelVersion]:
         return [each for each in self._model.keys.get(key, [])[1:] if not each.is_restored]
 
-    def _age(self) -> Age:
-        return Age(self._random.choice((200, 2_000, 8_000)))
+    def _pick_age(self) -> RelativeTime:
+        return RelativeTime(self._random.choice((200, 2_000, 8_000)))
 
-    async def _read(self) -> None:
+    async def _read_history(self) -> None:
         clients = self._clients
         draw = self._random.random()
-        keys = self._keys()
+        keys = self._pick_key_selector()
         if self._plan.has_jobs and self._random.random() < 0.1:
             keys = self._random.choice((JOBS, _SESSIONS))
         if draw < 0.05:
-            await clients.list_deleted(self._member(), SETTINGS if keys.kind == "key" else keys)
+            await clients.list_deleted(self._pick_member(), SETTINGS if keys.kind == "key" else keys)
         elif draw < 0.12:
             await self._watch()
         elif draw < 0.33:
-            await clients.read(self._member(), keys, self._when(keys))
+            await clients.read_at(self._pick_member(), keys, self._pick_point_in_time(keys))
         elif draw < 0.45:
-            await clients.list_versions(self._member(), self._random.choice(SETTING_KEYS))
+            await clients.list_versions(self._pick_member(), self._random.choice(SETTING_KEYS))
         elif draw < 0.55:
-            await clients.compare(self._clusters.members(), keys, self._time())
+            await clients.compare_members(self._clusters.member_servers(), keys, self._pick_clock_reading())
         else:
-            preview = await clients.preview(
-                self._member(), keys, self._age() if draw < 0.7 else self._when(keys)
+            preview = await clients.preview_diff(
+                self._pick_member(), keys, self._pick_age() if draw < 0.7 else self._pick_point_in_time(keys)
             )
-            self.moments.append(preview.until)
-            self.presents.append(preview.until)
-            if preview.since not in self.moments and not preview.since.text.isdigit():
-                self.moments.append(preview.since)
+            self.pinned_points.append(preview.until)
+            self.diff_end_points.append(preview.until)
+            if preview.since not in self.pinned_points and not preview.since.text.isdigit():
+                self.pinned_points.append(preview.since)
 
     async def _watch(self) -> None:
         key = self._random.choice(SETTING_KEYS)
-        server = self._member()
-        if written := self._written_to(key):
-            await self._clients.watch(server, key, self._recent(written))
+        server = self._pick_member()
+        if written := self._list_written_versions(key):
+            await self._clients.watch(server, key, self._pick_recent(written))
 
     async def _roll_back(self) -> None:
         """Rolls keys back. Most rollbacks follow a preview, which may come from another member."""
-        keys = self._keys()
+        keys = self._pick_key_selector()
         draw = self._random.random()
         if draw < 0.3:
-            await self._clients.roll_back(self._member(), keys, self._when(keys))
+            await self._clients.roll_back(self._pick_member(), keys, self._pick_point_in_time(keys))
             return
-        preview = await self._clients.preview(
-            self._member(), keys, self._age() if draw < 0.6 else self._when(keys)
+        preview = await self._clients.preview_diff(
+            self._pick_member(), keys, self._pick_age() if draw < 0.6 else self._pick_point_in_time(keys)
         )
         await asyncio.sleep(self._random.choice((0.0, 0.5)))
-        await self._clients.roll_back(self._member(), keys, preview)
+        await self._clients.roll_back(self._pick_member(), keys, preview)
 
     async def _purge(self) -> None:
-        self.purged.add(key := self._random.choice(SETTING_KEYS[:2]))
-        await self._clients.purge(self._member(), key)
+        self.purged_keys.add(key := self._random.choice(SETTING_KEYS[:2]))
+        await self._clients.purge(self._pick_member(), key)

@@ -14,20 +14,20 @@ from raftkv.config import Address, Config, Consensus
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
 from raftkv.server.bootstrap.rules import InitialMember, build_new_cluster
 from raftkv.sim.world.durable import DurableState
-from raftkv.sim.world.files import SimFiles
+from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.plan import Plan
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
-DIRECTORY = Path("/data")
+DATA_DIRECTORY = Path("/data")
 
 # An entry has about this size.
 _ENTRY_BYTES = 60
-_NEVER_BYTES = 1 << 50
-_NEVER_ENTRIES = 1 << 50
+_UNLIMITED_BYTES = 1 << 50
+_UNLIMITED_ENTRIES = 1 << 50
 
 
-def config_of(
+def build_node_config(
     plan: Plan, name: NodeId, host: str, consensus: str, *, joins: bool = False, add_at: Address | None = None
 ) -> Config:
     """Returns a node's configuration. It listens for clients at ``host``. With ``joins``, the node starts as
@@ -39,7 +39,7 @@ def config_of(
     is_initial_member = name in initial_members and not joins
     config = Config(
         name,
-        DIRECTORY,
+        DATA_DIRECTORY,
         Address(host, 2),
         Address(name, 1),
         initial_members if is_initial_member else {},
@@ -48,11 +48,11 @@ def config_of(
         else tuple(f"http://{each}:2" for each in initial_members if each != name),
         add_self=add_at is not None,
         advertise_peer=add_at,
-        snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
-        snapshot_entries=plan.snapshots.log_entries or _NEVER_ENTRIES,
+        snapshot_bytes=plan.snapshots.log_bytes or _UNLIMITED_BYTES,
+        snapshot_entries=plan.snapshots.log_entries or _UNLIMITED_ENTRIES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
         # Most simulated clients bypass the quota, so it mustn't follow from the memory.
-        quota_bytes=_NEVER_BYTES if plan.memory_bytes else 0,
+        quota_bytes=_UNLIMITED_BYTES if plan.memory_bytes else 0,
         history_changes=plan.features.keep,
         archive_bytes=plan.archives[plan.names.index(name)] if plan.archives else 0,
         archive_ms=plan.archive_ms,
@@ -66,9 +66,11 @@ def config_of(
     return config
 
 
-def create(plan: Plan, disks: Mapping[NodeId, tuple[SimFiles, DurableState]]) -> None:
+def bootstrap_cluster(plan: Plan, disks: Mapping[NodeId, tuple[SimFileSystem, DurableState]]) -> None:
     """Creates the cluster on the disks of its initial members. The other disks get its contacts."""
-    identities = {name: load_or_create_identity(files, DIRECTORY, name) for name, (files, _) in disks.items()}
+    identities = {
+        name: load_or_create_identity(files, DATA_DIRECTORY, name) for name, (files, _) in disks.items()
+    }
     voters = plan.membership.voters
     directories = [(name, identities[name].directory) for name in voters]
     initial_members = [
@@ -77,7 +79,7 @@ def create(plan: Plan, disks: Mapping[NodeId, tuple[SimFiles, DurableState]]) ->
     beginning = build_new_cluster(initial_members, plan.cluster_id, plan.former_ids)
     for name, (files, durable) in disks.items():
         own = beginning if name in voters else replace(beginning, entries=())
-        initialize_log(files, DIRECTORY, identities[name], own)
+        initialize_log(files, DATA_DIRECTORY, identities[name], own)
         durable.cluster_id = plan.cluster_id
         if own.entries:
             durable.hard_state = HardState(Term(1), None)

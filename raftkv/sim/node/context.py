@@ -6,30 +6,30 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.consensus.types import NodeId
-from raftkv.sim.checks.checks import Checks
-from raftkv.sim.checks.reference import Reference
-from raftkv.sim.checks.time_checks import TimeChecks
-from raftkv.sim.world.network import Network
+from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.safety_checks import SafetyChecker
+from raftkv.sim.checks.time_checks import ClusterTimeChecker
+from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import Plan
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 
 
 @dataclass(slots=True)
-class Context:
+class ClusterContext:
     """The shared parts of a cluster. Servers call the callbacks, so faults can strike at the worst moment."""
 
-    world: World
+    world: SimWorld
     plan: Plan
-    network: Network
-    checks: Checks
-    time_checks: TimeChecks
-    reference: Reference
+    network: SimNetwork
+    checks: SafetyChecker
+    time_checks: ClusterTimeChecker
+    reference: ReferenceChecker
 
     # This returns the host at which the next process of a node listens for clients.
     client_host: Callable[[NodeId], str]
 
     # This is called when a process has ended.
-    on_ended: Callable[[NodeId], None]
+    on_server_exit: Callable[[NodeId], None]
 
     # This is called when an initial member has begun its log.
     on_log_created: Callable[[], None]

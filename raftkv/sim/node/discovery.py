@@ -13,26 +13,26 @@ import msgspec
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.initial_members import BootstrapPhase
 from raftkv.sim.node.checked_node import CheckedNode
-from raftkv.sim.node.host import Host
-from raftkv.sim.node.peers import Reply, SimPeers, request
+from raftkv.sim.node.host import SimHost
+from raftkv.sim.node.peers import ReplyCallback, SimPeerNetwork, call_peer
 
 TIMEOUT_S = 2.0
 
 
-class Discoverable(Host, Protocol):
+class DiscoverableServer(SimHost, Protocol):
     """A server, as it is seen by nodes that look for their cluster."""
 
     is_up: bool
     bootstrap: BootstrapPhase | None
-    peers: SimPeers | None
+    peers: SimPeerNetwork | None
     node: CheckedNode | None
 
     @property
-    def servers(self) -> Mapping[NodeId, Discoverable]: ...
+    def servers(self) -> Mapping[NodeId, DiscoverableServer]: ...
 
 
 class SimDiscovery:
-    def __init__(self, server: Discoverable) -> None:
+    def __init__(self, server: DiscoverableServer) -> None:
         self._server = server
 
     @asynccontextmanager
@@ -45,36 +45,38 @@ class SimDiscovery:
             self._server.bootstrap = None
 
     async def query_initial_member(self, address: str, request: bytes) -> bytes:
-        return await self._ask(address, lambda asked: _answer(asked, request))
+        return await self._send_query(address, lambda asked: _handle_bootstrap_query(asked, request))
 
     async def fetch_cluster(self, url: str) -> bytes:
-        return await self._ask(url.removeprefix("http://"), _describe_cluster)
+        return await self._send_query(url.removeprefix("http://"), _describe_cluster)
 
-    async def _ask(self, address: str, question: Callable[[Discoverable], bytes | None]) -> bytes:
+    async def _send_query(
+        self, address: str, question: Callable[[DiscoverableServer], bytes | None]
+    ) -> bytes:
         asked = self._server.servers[NodeId(address.partition(":")[0])]
 
-        def take(reply: Reply) -> None:
+        def take(reply: ReplyCallback) -> None:
             answer = question(asked)
             reply(answer, ValueError("answered HTTP 503") if answer is None else None)
 
-        def arrive(reply: Reply) -> None:
+        def arrive(reply: ReplyCallback) -> None:
             if asked.is_up:
-                asked.loop.post(take, reply)
+                asked.loop.post_callback(take, reply)
             else:
                 reply(None, ConnectionRefusedError("connection refused"))
 
-        answer: bytes = await request(self._server, asked.name, arrive, TIMEOUT_S)
+        answer: bytes = await call_peer(self._server, asked.name, arrive, TIMEOUT_S)
         return answer
 
 
-def _answer(asked: Discoverable, question: bytes) -> bytes | None:
+def _handle_bootstrap_query(asked: DiscoverableServer, question: bytes) -> bytes | None:
     """Returns the answer of ``asked`` to an initial member's question at the peer port, or None."""
     if asked.bootstrap is not None:
         return asked.bootstrap.handle_bootstrap_request(question)
     return None if asked.peers is None else asked.peers.events.on_bootstrap_request(question)
 
 
-def _describe_cluster(asked: Discoverable) -> bytes | None:
+def _describe_cluster(asked: DiscoverableServer) -> bytes | None:
     """Returns the part of ``GET /v1/cluster`` that joining nodes need."""
     if asked.node is None:
         return None

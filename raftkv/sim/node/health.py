@@ -7,7 +7,7 @@ from collections.abc import Collection
 from raftkv.sim.node.server import SimServer
 
 
-def ailments(server: SimServer, true_warnings: Collection[str] = ()) -> list[str]:
+def find_health_problems(server: SimServer, true_warnings: Collection[str] = ()) -> list[str]:
     """Returns what keeps ``server`` from being a healthy member. The list is empty if nothing does.
 
     ``true_warnings`` names the warnings of which the caller has verified that their cause persists.

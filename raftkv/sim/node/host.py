@@ -7,39 +7,39 @@ from typing import Protocol
 
 from raftkv.consensus.types import NodeId
 from raftkv.sim.node.archive import ArchiveDisk
-from raftkv.sim.node.context import Context
+from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.world.durable import DurableState
-from raftkv.sim.world.files import SimFiles
+from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.loop import VirtualLoop
-from raftkv.sim.world.world import Callback, World
+from raftkv.sim.world.world import Callback, SimWorld
 
 # A thread takes this long to wake up.
-THREAD_MS = 0.02
+THREAD_WAKEUP_MS = 0.02
 
 
-class Fsyncs:
+class FsyncGate:
     """A disk that can hang: then calls of ``fsync`` don't return until it resumes."""
 
-    def __init__(self, world: World, name: str, in_thread: Callable[[float, Callback], None]) -> None:
+    def __init__(self, world: SimWorld, name: str, in_thread: Callable[[float, Callback], None]) -> None:
         self._world = world
         self._name = name
-        self._in_thread = in_thread
+        self._run_in_thread = in_thread
         self._waiting: list[Callback] = []
         self.is_hanging = False
 
     def hang(self) -> None:
-        self._world.note(f"{self._name} disk hangs")
+        self._world.trace(f"{self._name} disk hangs")
         self.is_hanging = True
 
     def resume(self) -> None:
         if self.is_hanging:
-            self._world.note(f"{self._name} disk works again")
+            self._world.trace(f"{self._name} disk works again")
             self.is_hanging = False
             for call in self._waiting:
-                self._in_thread(0.0, call)
+                self._run_in_thread(0.0, call)
             self.clear()
 
-    def then(self, call: Callback) -> None:
+    def call_when_unblocked(self, call: Callback) -> None:
         """Runs ``call`` now, or when the disk resumes if it hangs."""
         if self.is_hanging:
             self._waiting.append(call)
@@ -51,22 +51,22 @@ class Fsyncs:
         self._waiting.clear()
 
 
-class Host(Protocol):
+class SimHost(Protocol):
     """What all parts of a process need of their server."""
 
     name: NodeId
-    context: Context
-    files: SimFiles
+    context: ClusterContext
+    files: SimFileSystem
     archive: ArchiveDisk
     durable: DurableState
-    fsyncs: Fsyncs
-    snapshot_calls: Fsyncs
+    fsync_gate: FsyncGate
+    snapshot_gate: FsyncGate
 
     # This is the event loop of the current process.
     loop: VirtualLoop
 
-    def in_thread(self, delay_ms: float, call: Callback) -> None:
+    def run_in_thread(self, delay_ms: float, call: Callback) -> None:
         """Runs ``call`` beside the event loop after ``delay_ms``, unless the process has ended by then."""
 
-    def fsync_ms(self) -> float:
+    def draw_fsync_ms(self) -> float:
         """Draws the time that an fsync takes."""

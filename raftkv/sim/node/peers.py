@@ -23,8 +23,8 @@ from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import InvariantBroken, NodeId, Run
 from raftkv.replica.interfaces import PeerView
-from raftkv.sim.node.host import Host
-from raftkv.sim.world.loop import settle
+from raftkv.sim.node.host import SimHost
+from raftkv.sim.world.loop import resolve_future
 from raftkv.transport.events import IncomingSnapshot, PeerCallbacks
 from raftkv.transport.hello import CloseCode
 from raftkv.transport.link import NODE_REJECTION_CODES
@@ -34,38 +34,38 @@ from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 # The last piece has this many times the usual timeout, because the snapshot must become durable.
-LAST_TIMEOUTS = 4
-RECEIVER_TIMEOUTS = 4
+FINAL_TIMEOUT_FACTOR = 4
+RECEIVER_TIMEOUT_FACTOR = 4
 ARCHIVE_TIMEOUT_S = 1.0
 
-Piece = SnapshotOffer | bytes | None
+SnapshotMessage = SnapshotOffer | bytes | None
 """A piece of a snapshot transfer: the offer, a chunk, or None for the end."""
 
-Reply = Callable[..., None]
+ReplyCallback = Callable[..., None]
 """A callback that takes a result, or None and an error."""
 
 
-class Peer(Host, Protocol):
+class PeerServer(SimHost, Protocol):
     """A server, as the connections between the members see it."""
 
     # This is the number of the server's current process.
-    process: int
-    peers: SimPeers | None
+    process_number: int
+    peers: SimPeerNetwork | None
     consensus: ConsensusNode | None
     is_replaced: bool
     is_foreign: bool
 
     @property
-    def servers(self) -> Mapping[NodeId, Peer]: ...
+    def servers(self) -> Mapping[NodeId, PeerServer]: ...
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
-class _Stream:
+class _SnapshotStream:
     """A snapshot transfer, known to both sides."""
 
-    sender: Peer
+    sender: PeerServer
     offer: SnapshotOffer
 
     # This was the number of the link's connection when the transfer began.
@@ -79,10 +79,10 @@ class _Stream:
     committed_before: int = 0
 
 
-async def request(
-    server: Host,
+async def call_peer(
+    server: SimHost,
     peer: NodeId,
-    arrive: Callable[[Reply], None],
+    arrive: Callable[[ReplyCallback], None],
     timeout_s: float,
     *,
     connection: int | None = None,
@@ -100,26 +100,28 @@ async def request(
     future = server.loop.create_future()
 
     def reply(result: object, error: Exception | None = None) -> None:
-        network.send_piece(back, number, 0.0, partial(server.loop.post, settle, future, result, error))
+        network.send_stream_chunk(
+            back, number, 0.0, partial(server.loop.post_callback, resolve_future, future, result, error)
+        )
 
-    network.send_piece(there, number, slow_ms, partial(arrive, reply))
+    network.send_stream_chunk(there, number, slow_ms, partial(arrive, reply))
     async with asyncio.timeout(timeout_s):
         return await future
 
 
-class SimPeers:
-    def __init__(self, server: Peer, own: Hello, events: PeerCallbacks) -> None:
+class SimPeerNetwork:
+    def __init__(self, server: PeerServer, own: Hello, events: PeerCallbacks) -> None:
         self.server = server
         self._context = server.context
         self.events = events
         # The simulated network decides when a lost connection is noticed.
         register_events = replace(events, on_peer_lost=lambda peer: None)
-        self.register = PeerRegistry(own, register_events, clock_s=server.loop.time)
+        self.registry = PeerRegistry(own, register_events, clock_s=server.loop.time)
         self._addresses: dict[NodeId, str] = {}
 
         # Each accepted incoming link has the numbers of the peer's process and of the connection.
         self._links: dict[NodeId, tuple[int, int]] = {}
-        self._incoming: dict[_Stream, asyncio.Queue[tuple[Piece, Reply]]] = {}
+        self._incoming: dict[_SnapshotStream, asyncio.Queue[tuple[SnapshotMessage, ReplyCallback]]] = {}
 
     async def start(self) -> None:
         pass
@@ -128,10 +130,10 @@ class SimPeers:
         pass
 
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
-        return dict(self.register.rejections)
+        return dict(self.registry.rejections)
 
     def has_connected(self, node: NodeId, directory: str) -> bool:
-        return self.register.has_connected(node, directory)
+        return self.registry.has_connected(node, directory)
 
     def set_peers(
         self,
@@ -141,7 +143,7 @@ class SimPeers:
     ) -> None:
         """Does what ``PeerNetwork.set_peers`` does."""
         self._addresses = dict(sorted(peers.items()))
-        self.register.set_peers(peers, own_address, incarnations or {}, self._disconnect)
+        self.registry.set_peers(peers, own_address, incarnations or {}, self._disconnect)
 
     def _disconnect(self, node: NodeId) -> None:
         """Closes the connections with ``node``, which notices it."""
@@ -150,14 +152,14 @@ class SimPeers:
         if node in self._links or (other is not None and me in other._links):
             self._context.network.disconnect(me, node, notified=(node,))
         self._links.pop(node, None)
-        self.register.remove_peer(node)
+        self.registry.remove_peer(node)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
-        envelopes = [each for each in envelopes if each.receiver in self.register]
+        envelopes = [each for each in envelopes if each.receiver in self.registry]
         if envelopes and not self.server.loop.is_closed():
             # No node accepts the messages of a server with a foreign disk, so they aren't checked.
             if not self.server.is_foreign:
-                self._context.checks.messages_sent(self.server.name, envelopes)
+                self._context.checks.check_sent_messages(self.server.name, envelopes)
             self._context.network.send(envelopes)
 
     def publish_status(self, status: Mapping[str, Any]) -> None:
@@ -166,10 +168,10 @@ class SimPeers:
         for peer in self._addresses:
             if peer in self.server.servers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)
-                network.send_piece((name, peer), network.links[name, peer].connection, 0.0, receive)
+                network.send_stream_chunk((name, peer), network.links[name, peer].connection, 0.0, receive)
 
     def get_peer_views(self) -> list[PeerView]:
-        return self.register.get_peer_views()
+        return self.registry.get_peer_views()
 
     def client_url(self, node: NodeId) -> str | None:
         return f"http://{self.server.context.client_host(node)}:2"
@@ -177,10 +179,10 @@ class SimPeers:
     def count_dropped_messages(self) -> dict[NodeId, int]:
         return {}
 
-    def accepts(self, sender: NodeId) -> bool:
+    def try_accept_peer(self, sender: NodeId) -> bool:
         """Whether a message from ``sender`` is accepted. Exchanges hellos if there is no connection yet."""
         other = self.server.servers[sender]
-        link = other.process, self._context.network.links[sender, self.server.name].connection
+        link = other.process_number, self._context.network.links[sender, self.server.name].connection
         if self._links.get(sender) == link:
             return True
         if other.peers is None or not other.peers.connect(self):
@@ -194,11 +196,11 @@ class SimPeers:
         self._links[sender] = link
         return True
 
-    def connect(self, listener: SimPeers) -> bool:
+    def connect(self, listener: SimPeerNetwork) -> bool:
         """Exchanges hellos with ``listener``, and returns whether both accept each other."""
         me = self.server.name
         other = listener.server.name
-        register = self.register
+        register = self.registry
         others = listener.registry
         hello = register.build_hello(other)
         rejection = others.validate_hello(
@@ -207,7 +209,7 @@ class SimPeers:
         if rejection is not None:
             if rejection.code in NODE_REJECTION_CODES:
                 register.rejections[other] = rejection.code, rejection.reason
-            self._context.world.note(f"{other} rejects {me}: {rejection.reason}")
+            self._context.world.trace(f"{other} rejects {me}: {rejection.reason}")
             return False
         answer = others.build_hello(me)
         if register.validate_hello(answer, (other,), register.get_known_peers()) is not None:
@@ -216,16 +218,16 @@ class SimPeers:
         register.on_link_up(LinkDirection.OUT, answer)
         return True
 
-    def lost(self, peer: NodeId) -> None:
+    def on_connection_lost(self, peer: NodeId) -> None:
         """Handles a broken connection with ``peer``. There may already be a new connection."""
         me = self.server.name
         links = self._context.network.links
         other = self.server.servers[peer].peers
         if self._links.get(peer, (0, -1))[1] != links[peer, me].connection:
             self._links.pop(peer, None)
-            self.register.on_link_down(peer, LinkDirection.IN, "lost")
-        if other is None or other._links.get(me) != (self.server.process, links[me, peer].connection):
-            self.register.on_link_down(peer, LinkDirection.OUT, "lost")
+            self.registry.on_link_down(peer, LinkDirection.IN, "lost")
+        if other is None or other._links.get(me) != (self.server.process_number, links[me, peer].connection):
+            self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.events.on_peer_lost(peer)
 
     async def query_archive(self, peer: NodeId, question: bytes) -> bytes:
@@ -233,15 +235,15 @@ class SimPeers:
             raise OSError("it isn't connected")
         other = self.server.servers[peer]
 
-        def arrive(reply: Reply) -> None:
+        def arrive(reply: ReplyCallback) -> None:
             if other.peers is not None:
-                other.loop.spawn(partial(other.peers.answer_archive, question, reply))
+                other.loop.spawn(partial(other.peers.handle_archive_query, question, reply))
 
-        answer: bytes = await request(self.server, peer, arrive, ARCHIVE_TIMEOUT_S)
+        answer: bytes = await call_peer(self.server, peer, arrive, ARCHIVE_TIMEOUT_S)
         self._context.world.probes["archive asked by a peer"] += 1
         return answer
 
-    async def answer_archive(self, question: bytes, reply: Reply) -> None:
+    async def handle_archive_query(self, question: bytes, reply: ReplyCallback) -> None:
         try:
             answer = await self.events.on_archive_request(question)
         except Exception as error:
@@ -260,17 +262,19 @@ class SimPeers:
         if peer not in self.server.servers:
             raise SnapshotTransferError(f"{peer} can't be found")
         connection = self._context.network.links[server.name, peer].connection
-        stream = _Stream(server, offer, connection, is_relayed=server.durable.has_installed)
+        stream = _SnapshotStream(server, offer, connection, is_relayed=server.durable.has_installed_snapshot)
         meta = offer.meta
-        self._context.world.note(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
-        if answer := await self._send_piece(peer, stream, offer):
+        self._context.world.trace(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
+        if answer := await self._send_snapshot_message(peer, stream, offer):
             return answer
         async for group in chunks:
             for chunk in group:
-                await self._send_piece(peer, stream, chunk)
-        return await self._send_piece(peer, stream, None)
+                await self._send_snapshot_message(peer, stream, chunk)
+        return await self._send_snapshot_message(peer, stream, None)
 
-    async def _send_piece(self, peer: NodeId, stream: _Stream, piece: Piece) -> str:
+    async def _send_snapshot_message(
+        self, peer: NodeId, stream: _SnapshotStream, piece: SnapshotMessage
+    ) -> str:
         """Sends one piece, and returns the reply, which is empty if the transfer should continue.
 
         Raises ``SnapshotTransferError`` for a refusal, or if no reply arrives.
@@ -279,14 +283,14 @@ class SimPeers:
         receiver = self.server.servers[peer]
         slow_ms = self._context.world.random.expovariate(1 / plan.stream_ms)
 
-        def arrive(reply: Reply) -> None:
+        def arrive(reply: ReplyCallback) -> None:
             if receiver.peers is not None:
-                receiver.loop.post(receiver.peers.receive_piece, stream, piece, reply)
+                receiver.loop.post_callback(receiver.peers.receive_snapshot_message, stream, piece, reply)
 
         self._context.on_snapshot_step(self.server.name, True)
-        timeout_s = (LAST_TIMEOUTS if piece is None else 1) * plan.timeout_ms / 1000
+        timeout_s = (FINAL_TIMEOUT_FACTOR if piece is None else 1) * plan.timeout_ms / 1000
         try:
-            text: str = await request(
+            text: str = await call_peer(
                 self.server, peer, arrive, timeout_s, connection=stream.connection, slow_ms=slow_ms
             )
         except TimeoutError:
@@ -296,22 +300,24 @@ class SimPeers:
         stream.has_progress = True
         return text
 
-    def receive_piece(self, stream: _Stream, piece: Piece, reply: Reply) -> None:
-        if isinstance(piece, SnapshotOffer) and self.accepts(stream.sender.name):
+    def receive_snapshot_message(
+        self, stream: _SnapshotStream, piece: SnapshotMessage, reply: ReplyCallback
+    ) -> None:
+        if isinstance(piece, SnapshotOffer) and self.try_accept_peer(stream.sender.name):
             self._incoming[stream] = asyncio.Queue()
-            self.server.loop.create_task(self._receive(stream))
+            self.server.loop.create_task(self._receive_snapshot(stream))
         if stream in self._incoming:
             self._incoming[stream].put_nowait((piece, reply))
         else:
-            self._refuse(reply, "it was given up")
+            self._reject_snapshot(reply, "it was given up")
 
-    def _refuse(self, reply: Reply, reason: str) -> None:
+    def _reject_snapshot(self, reply: ReplyCallback, reason: str) -> None:
         reply(None, SnapshotTransferError(f"{self.server.name} refuses it: {reason}"))
 
-    async def _receive(self, stream: _Stream) -> None:
+    async def _receive_snapshot(self, stream: _SnapshotStream) -> None:
         incoming: IncomingSnapshot | None = None
         queue = self._incoming[stream]
-        timeout_s = RECEIVER_TIMEOUTS * self._context.plan.snapshots.timeout_ms / 1000
+        timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
         self._context.world.probes["snapshot offered during another"] += len(self._incoming) > 1
         with suppress(TimeoutError):
             try:
@@ -327,11 +333,11 @@ class SimPeers:
                             assert incoming is not None
                             await (incoming.finish() if piece is None else incoming.write_chunk(piece))
                     except SnapshotRejected as refused:
-                        self._count_result(stream, incoming, is_refused=True)
-                        self._refuse(reply, str(refused))
+                        self._count_transfer_result(stream, incoming, is_refused=True)
+                        self._reject_snapshot(reply, str(refused))
                         return
                     if incoming is None or piece is None:
-                        self._count_result(stream, incoming, is_refused=False)
+                        self._count_transfer_result(stream, incoming, is_refused=False)
                         reply("taken" if incoming else "not needed")
                         return
                     reply("")
@@ -341,7 +347,9 @@ class SimPeers:
                 if incoming is not None:
                     incoming.abort()
 
-    def _count_result(self, stream: _Stream, incoming: IncomingSnapshot | None, *, is_refused: bool) -> None:
+    def _count_transfer_result(
+        self, stream: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_refused: bool
+    ) -> None:
         node = self.server.consensus
         probes = self._context.world.probes
         if is_refused:

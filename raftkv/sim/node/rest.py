@@ -14,17 +14,19 @@ from raftkv.database import NodeDatabase
 from raftkv.errors import NoQuorum, Outcome, TimedOut
 from raftkv.server.os_environment import build_api_limits
 from raftkv.sim.node.server import SimFrontEnd, SimServer
-from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.transport import SimulatedTransport
 
 # A node that can't answer in time says so at the deadline, so clients wait this much longer.
-_LATE_S = 0.2
+_DEADLINE_GRACE_S = 0.2
 
 
 class RestFrontEnd(SimFrontEnd):
     """A front end that accepts connections at the node's client address while it is open."""
 
-    def __init__(self, server: SimServer, sockets: Sockets, config: Config, database: NodeDatabase) -> None:
+    def __init__(
+        self, server: SimServer, sockets: SocketNetwork, config: Config, database: NodeDatabase
+    ) -> None:
         super().__init__(server)
         self._listeners = sockets.listeners
         self._host = config.listen.host
@@ -39,24 +41,26 @@ class RestFrontEnd(SimFrontEnd):
         self._listeners.pop(self._host, None)
 
 
-async def exchange(server: SimServer, request: Request, timeout_s: float) -> BufferedResponse:
+async def send_http_request(server: SimServer, request: Request, timeout_s: float) -> BufferedResponse:
     """Sends a request once, and returns the response. The running loop must be a ``NetworkLoop``.
 
     Raises ``NoQuorum`` if the server is down, and ``TimedOut`` if there is no complete response.
     """
     query = (*request.query, ("timeout", f"{round(timeout_s * 1000)}ms"))
-    async with _response(server, request._replace(query=query), timeout_s + _LATE_S) as response:
+    async with _open_response(
+        server, request._replace(query=query), timeout_s + _DEADLINE_GRACE_S
+    ) as response:
         body = await response.read()
     return BufferedResponse(server.name, response.status, response.headers, body)
 
 
-async def listen(server: SimServer, request: Request, for_s: float) -> BufferedResponse:
+async def read_http_stream(server: SimServer, request: Request, for_s: float) -> BufferedResponse:
     """Returns the part of a stream that arrives within ``for_s``, or until its connection breaks.
 
-    Raises the same errors as ``exchange`` if the stream doesn't begin.
+    Raises the same errors as ``send_http_request`` if the stream doesn't begin.
     """
     pieces = []
-    async with _response(server, request, 2 * for_s) as response:
+    async with _open_response(server, request, 2 * for_s) as response:
         with suppress(NoResponse, TimeoutError):
             async with asyncio.timeout(for_s):
                 async for piece in response.chunks:
@@ -65,7 +69,9 @@ async def listen(server: SimServer, request: Request, for_s: float) -> BufferedR
 
 
 @asynccontextmanager
-async def _response(server: SimServer, request: Request, within_s: float) -> AsyncIterator[StreamingResponse]:
+async def _open_response(
+    server: SimServer, request: Request, within_s: float
+) -> AsyncIterator[StreamingResponse]:
     """Sends a request on a connection of its own. The whole block must end ``within_s``."""
     url = f"http://{server.context.client_host(server.name)}:2"
     try:

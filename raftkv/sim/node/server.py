@@ -30,16 +30,16 @@ from raftkv.server.environment import FrontEnd
 from raftkv.server.secrets import NodeSecrets
 from raftkv.server.service import NodeService
 from raftkv.sim.node.archive import ArchiveDisk
-from raftkv.sim.node.bootstrap import DIRECTORY, config_of
-from raftkv.sim.node.checked_node import BAD_DISK, CheckedMachine, CheckedNode
-from raftkv.sim.node.context import Context
+from raftkv.sim.node.bootstrap import DATA_DIRECTORY, build_node_config
+from raftkv.sim.node.checked_node import BAD_DISK_EXIT_CODES, CheckedMachine, CheckedNode
+from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.discovery import SimDiscovery
 from raftkv.sim.node.disk import SimDisk
-from raftkv.sim.node.host import Fsyncs
-from raftkv.sim.node.peers import SimPeers
-from raftkv.sim.node.worker import SimWorker
+from raftkv.sim.node.host import FsyncGate
+from raftkv.sim.node.io_thread import SimIoThread
+from raftkv.sim.node.peers import SimPeerNetwork
 from raftkv.sim.world.durable import DiskCopy, DurableState
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback
 from raftkv.state_machine.commands.commands import Compact, encode
@@ -65,7 +65,7 @@ ServiceCall = Callable[[NodeService, float], Awaitable[object]]
 """A request to a node, which is called with the node's service and the deadline."""
 
 
-class Setup(Protocol):
+class ProcessSetup(Protocol):
     """How a cluster equips each new process. ``Simulation`` documents the methods."""
 
     node_class: type[CheckedNode]
@@ -73,11 +73,11 @@ class Setup(Protocol):
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop: ...
 
-    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd: ...
+    def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd: ...
 
-    def prepare(self, machine: KvMachine) -> None: ...
+    def prepare_machine(self, machine: KvMachine) -> None: ...
 
-    def other_groups(self, server: SimServer) -> GroupTransport | None: ...
+    def make_group_connections(self, server: SimServer) -> GroupTransport | None: ...
 
 
 class SimServer:
@@ -86,8 +86,8 @@ class SimServer:
     def __init__(
         self,
         name: NodeId,
-        context: Context,
-        setup: Setup,
+        context: ClusterContext,
+        setup: ProcessSetup,
         servers: Mapping[NodeId, SimServer],
         durable: DurableState,
     ) -> None:
@@ -97,14 +97,14 @@ class SimServer:
         self.setup = setup
         self.servers = servers
         self.durable = durable
-        self.files = SimFiles(context.world.random, self._directory_synced)
+        self.files = SimFileSystem(context.world.random, self._on_directory_synced)
         self.archive = ArchiveDisk(self.files)
 
         # The server's wall clock is ahead by this much.
-        self.wall_error_ms = 0.0
+        self.clock_skew_ms = 0.0
 
         # This is the number of processes that were started.
-        self.process = 0
+        self.process_number = 0
         self.is_up = False
 
         # An open server accepts clients.
@@ -114,20 +114,20 @@ class SimServer:
         self.is_stopping = False
         self.resumed_ms = 0.0
         # Each fsync takes this much longer.
-        self.slow_ms = 0.0
-        self.fsyncs = Fsyncs(context.world, name, self.in_thread)
+        self.fsync_delay_ms = 0.0
+        self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
 
         # These are the calls that write snapshots. They can hang while the log is still written.
-        self.snapshot_calls = Fsyncs(context.world, name, self.in_thread)
+        self.snapshot_gate = FsyncGate(context.world, name, self.run_in_thread)
 
         # This counts the snapshots from other nodes, over all processes.
-        self.installed = 0
+        self.installed_snapshots = 0
         self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
-        self.machine = CheckedMachine(self._applied)
+        self.machine = CheckedMachine(self._on_batch_applied)
         self.node: CheckedNode | None = None
         self.consensus: ConsensusNode | None = None
         self.disk: SimDisk | None = None
-        self.peers: SimPeers | None = None
+        self.peers: SimPeerNetwork | None = None
         self.front_end: FrontEnd | None = None
 
         # This is only set while the cluster is being created.
@@ -143,11 +143,11 @@ class SimServer:
         self.joins = False
 
         # If this is set, a new member starts with ``--add-self``, and has this peer address.
-        self.adds_itself_at: Address | None = None
-        self._main: asyncio.Task[None] | None = None
+        self.add_self_address: Address | None = None
+        self._main_task: asyncio.Task[None] | None = None
 
         # The state machine has applied this many batches.
-        self._position = 0
+        self._applied_batches = 0
 
     # -- the process ---------------------------------------------------------------------------------------
 
@@ -157,30 +157,32 @@ class SimServer:
             return
         plan = self.context.plan
         world = self.context.world
-        self.process += 1
+        self.process_number += 1
         self.is_up = True
         self.is_stopping = False
         self.is_open = False
         # A third of the clocks run at the limits of the drift, where everything that depends on them is
         # hardest.
         drift = plan.clock_drift * max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
-        self.loop = self.setup.make_loop(self.name, 1 + drift, self._waited_s)
+        self.loop = self.setup.make_loop(self.name, 1 + drift, self._estimate_fsync_wait_s)
         self.loop.set_exception_handler(self._on_exception)
 
         # A start writes to the disk, too, so it waits while the disk hangs.
-        self.fsyncs.then(partial(self.loop.post, self._begin))
+        self.fsync_gate.call_when_unblocked(partial(self.loop.post_callback, self._start_main_task))
 
-    def _begin(self) -> None:
-        self._main = self.loop.create_task(self._run(), name=self.name)
-        self._main.add_done_callback(self._returned)
+    def _start_main_task(self) -> None:
+        self._main_task = self.loop.create_task(self._run(), name=self.name)
+        self._main_task.add_done_callback(self._on_main_task_done)
 
     async def _run(self) -> None:
         """Does what ``server/process.py`` does."""
         plan = self.context.plan
         host = self.context.client_host(self.name)
         consensus = self.setup.draw_consensus()
-        config = config_of(plan, self.name, host, consensus, joins=self.joins, add_at=self.adds_itself_at)
-        lock = self.files.lock(DIRECTORY / LOCK_NAME)
+        config = build_node_config(
+            plan, self.name, host, consensus, joins=self.joins, add_at=self.add_self_address
+        )
+        lock = self.files.lock(DATA_DIRECTORY / LOCK_NAME)
         while await self._run_node(config, lock):
             self.node = self.consensus = self.peers = None
 
@@ -190,13 +192,13 @@ class SimServer:
         try:
             identity = await join_or_bootstrap(config, self.files, nullcontext(SimDiscovery(self)))
         except FatalNodeError as error:
-            self._check_not_admitted(error)
+            self._check_admission_failure(error)
             raise
         if self.durable.is_blank:
-            self.context.checks.admitted(self.name, identity, joins=self.joins)
+            self.context.checks.check_admission(self.name, identity, joins=self.joins)
             self.is_replaced = self.joins
             self.is_foreign = False
-        begin = self._read_disk(config, identity)
+        begin = self._recover_from_disk(config, identity)
         self.node = self.setup.node_class(
             config,
             begin,
@@ -205,29 +207,29 @@ class SimServer:
             replica_limits=plan.replica_limits,
             intervals=plan.intervals,
         )
-        self.node.watch(self)
+        self.node.attach_checks(self)
         self.consensus = self.node.replica.node
         self.check_machine(whole=True)
         await self.node.run()
         return self.node.must_rejoin
 
-    def _check_not_admitted(self, error: FatalNodeError) -> None:
-        if error.exit_code in BAD_DISK:
+    def _check_admission_failure(self, error: FatalNodeError) -> None:
+        if error.exit_code in BAD_DISK_EXIT_CODES:
             self.context.world.probes["start failed on a bad disk"] += 1
         elif self.is_replaced or self.context.may_be_rejected(self.name):
             self.context.world.probes["lost disk rejected"] += 1
         else:
             raise InvariantBroken(f"identity: {self.name} is rejected: {error}")
 
-    def _read_disk(self, config: Config, identity: NodeIdentity) -> StartupState:
-        damage = self.files.damaged_names()
-        names = self.files.list_directory(DIRECTORY)
+    def _recover_from_disk(self, config: Config, identity: NodeIdentity) -> StartupState:
+        damage = self.files.list_corrupt_files()
+        names = self.files.list_directory(DATA_DIRECTORY)
         can_start = self.durable.can_start(names, damage)
-        self.machine = CheckedMachine(self._applied)
-        self.setup.prepare(self.machine)
+        self.machine = CheckedMachine(self._on_batch_applied)
+        self.setup.prepare_machine(self.machine)
         sizes = self.context.plan.features.slice_rows
         self.machine.store.slice_rows = sizes[
-            (self.process + int.from_bytes(self.name.encode())) % len(sizes)
+            (self.process_number + int.from_bytes(self.name.encode())) % len(sizes)
         ]
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
         self.durable.is_being_repaired |= config.repair and not can_start
@@ -238,45 +240,47 @@ class SimServer:
             # The limit is set on the machine directly, because it may be less than the option allows.
             self.machine.work_limit = work_limit
         except PowerCut:
-            self.durable.start_interrupted(self.files.list_directory(DIRECTORY), damage)
+            self.durable.record_interrupted_startup(self.files.list_directory(DATA_DIRECTORY), damage)
             raise
         except FatalNodeError as error:
             is_damaged = error.exit_code == EXIT_CORRUPT
-            if error.exit_code not in BAD_DISK and (can_start or not is_damaged):
+            if error.exit_code not in BAD_DISK_EXIT_CODES and (can_start or not is_damaged):
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
             self.context.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
             raise
-        if any(name.endswith(".log") for name in (self.files.damaged_names() if config.repair else damage)):
+        if any(
+            name.endswith(".log") for name in (self.files.list_corrupt_files() if config.repair else damage)
+        ):
             raise AssertionError(f"{self.name} starts with a damaged log")
         snapshot = begin.applied if begin.applied.index else None
         if self.durable.is_being_repaired:
-            self.context.checks.repaired(self.name, begin)
-        self.durable.check_start(self.files.list_directory(DIRECTORY), damage, snapshot)
-        self.context.checks.restarted(self.name, begin, snapshot)
-        self.context.time_checks.started(self.name)
-        self._position = self.context.checks.batches[begin.applied.index]
+            self.context.checks.check_repair(self.name, begin)
+        self.durable.check_startup_snapshot(self.files.list_directory(DATA_DIRECTORY), damage, snapshot)
+        self.context.checks.check_restart(self.name, begin, snapshot)
+        self.context.time_checks.on_node_started(self.name)
+        self._applied_batches = self.context.checks.batch_counts[begin.applied.index]
         if snapshot is not None:
             self.context.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in damage):
             self.context.world.probes["log used without its snapshot"] += 1
-        self.context.world.tell(self.name, "starts", "running")
+        self.context.world.record_step(self.name, "starts", "running")
         return begin
 
-    def _returned(self, main: asyncio.Task[None]) -> None:
+    def _on_main_task_done(self, main: asyncio.Task[None]) -> None:
         """Handles the end of a process that wasn't killed."""
         error = None if main.cancelled() else main.exception()
         if isinstance(error, PowerCut):
             end: Callback = self._lose_power
         elif error is None:
-            end = partial(self._end, "stops", None)
+            end = partial(self._terminate_process, "stops", None)
         elif isinstance(error, FatalNodeError):
-            if self.node is not None and error.exit_code in BAD_DISK:
+            if self.node is not None and error.exit_code in BAD_DISK_EXIT_CODES:
                 self.context.world.probes["disk failure stopped a node"] += 1
-            end = partial(self._end, f"stops: {error}", None)
+            end = partial(self._terminate_process, f"stops: {error}", None)
         else:
             self.context.world.fail(error)
             return
-        self.loop.background(0.0, end)
+        self.loop.run_in_background(0.0, end)
 
     def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Fails the run for an exception in a callback, which is a bug.
@@ -286,54 +290,54 @@ class SimServer:
         if "handle" in context:
             self.context.world.fail(context["exception"])
 
-    def power_cut(self, tear: Tear) -> None:
-        self._end(f"loses power, {tear.value}", tear)
+    def cut_power(self, tear: TornWriteMode) -> None:
+        self._terminate_process(f"loses power, {tear.value}", tear)
 
     def _lose_power(self) -> None:
-        self.power_cut(self.context.world.random.choice(list(Tear)))
+        self.cut_power(self.context.world.random.choice(list(TornWriteMode)))
 
     def kill(self) -> None:
         """Sends SIGKILL, if a process is running."""
         if self.is_up:
-            self._end("is killed", None)
+            self._terminate_process("is killed", None)
 
-    def _end(self, how: str, tear: Tear | None) -> None:
-        self.context.world.tell(self.name, how, "down")
+    def _terminate_process(self, how: str, tear: TornWriteMode | None) -> None:
+        self.context.world.record_step(self.name, how, "down")
         self.context.world.probes["initial member ended before it joined"] += self.durable.is_blank
         self.is_up = self.is_open = False
         self.loop.kill()
-        self.fsyncs.clear()
-        self.snapshot_calls.clear()
-        self.archive.release()
+        self.fsync_gate.clear()
+        self.snapshot_gate.clear()
+        self.archive.close_file()
         self.node = self.consensus = self.peers = self.bootstrap = None
         if tear is None:
             self.files.kill()
         else:
             self.files.crash(tear)
-        self.context.on_ended(self.name)
+        self.context.on_server_exit(self.name)
 
     def stop(self) -> None:
         """Sends SIGTERM."""
         self.is_stopping = True
-        self.context.world.tell(self.name, "is told to stop")
+        self.context.world.record_step(self.name, "is told to stop")
         if self.node is not None:
-            self.loop.post(self.node.stop, "SIGTERM")
-        elif self._main is not None:
-            self.loop.post(self._main.cancel)
+            self.loop.post_callback(self.node.stop, "SIGTERM")
+        elif self._main_task is not None:
+            self.loop.post_callback(self._main_task.cancel)
 
     def pause(self) -> None:
-        self.context.world.tell(self.name, "is paused", "paused")
+        self.context.world.record_step(self.name, "is paused", "paused")
         self.loop.pause()
 
     def resume(self) -> None:
         if self.loop.is_paused:
-            self.context.world.tell(self.name, "continues", "running")
+            self.context.world.record_step(self.name, "continues", "running")
             self.resumed_ms = self.context.world.now_ms
             self.loop.resume()
 
     # -- threads and the disk ------------------------------------------------------------------------------
 
-    def in_thread(self, delay_ms: float, call: Callback) -> None:
+    def run_in_thread(self, delay_ms: float, call: Callback) -> None:
         """Runs ``call`` beside the event loop after ``delay_ms``, unless the process has ended by then."""
 
         def run() -> None:
@@ -342,82 +346,86 @@ class SimServer:
             except PowerCut:
                 self._lose_power()
 
-        self.loop.background(delay_ms / 1000, run)
+        self.loop.run_in_background(delay_ms / 1000, run)
 
-    def _waited_s(self) -> float:
+    def _estimate_fsync_wait_s(self) -> float:
         """Returns the approximate time that all fsyncs took together."""
         return self.files.sync_calls * self.context.plan.fsync_ms / 1000
 
-    def fsync_ms(self) -> float:
-        return self.slow_ms + self.context.world.random.expovariate(1 / self.context.plan.fsync_ms)
+    def draw_fsync_ms(self) -> float:
+        return self.fsync_delay_ms + self.context.world.random.expovariate(1 / self.context.plan.fsync_ms)
 
     def copy_disk(self) -> DiskCopy:
-        return DiskCopy(self.files.copy(), self.durable.copy())
+        return DiskCopy(self.files.copy_durable_files(), self.durable.copy())
 
     def replace_disk(self, disk: DiskCopy | None, *, is_foreign: bool) -> None:
         """Replaces the disk by ``disk``, or by an empty disk for None. The server must be down."""
         disk = disk or DiskCopy({}, DurableState(self.durable.committed))
-        self.files.replace(disk.files)
+        self.files.replace_all_files(disk.files)
         self.archive.delete()
         lost = self.durable.entries if is_foreign else ()
-        self.durable.replace_by(disk.durable, lost=lost)
+        self.durable.replace_with(disk.durable, lost=lost)
         self.is_replaced = True
         self.is_foreign = is_foreign
 
-    def _directory_synced(self, names: set[str], new: set[str]) -> None:
+    def _on_directory_synced(self, names: set[str], new: set[str]) -> None:
         """Records that the files ``names`` are durable, and checks that ``new`` snapshots match the log."""
         for name in sorted(each for each in new if each.endswith(".snap")):
-            path = DIRECTORY / name
-            with SnapshotReader(self.files.inspect(path), path) as reader:
+            path = DATA_DIRECTORY / name
+            with SnapshotReader(self.files.open_without_faults(path), path) as reader:
                 meta = reader.meta
                 self.durable.add_snapshot(meta)
-                batches = self.context.checks.batches[meta.index]
+                batches = self.context.checks.batch_counts[meta.index]
                 self.context.reference.check_snapshot(f"the snapshot of {self.name}", batches, list(reader))
-            self.context.world.note(f"{self.name} has a snapshot {meta.index}@{meta.term}")
+            self.context.world.trace(f"{self.name} has a snapshot {meta.index}@{meta.term}")
         if self.durable.is_blank and any(name.endswith(".log") for name in new):
             self.context.on_log_created()
-        # The files that a start finds are checked by ``_read_disk`` instead.
+        # The files that a start finds are checked by ``_recover_from_disk`` instead.
         if self.node is not None:
             keeps_one = self.files.was_filled or self.context.plan.scrub_ms
-            self.durable.check_kept(names, 1 if keeps_one else 2)
+            self.durable.check_snapshots_retained(names, 1 if keeps_one else 2)
 
     def receive(self, envelopes: Sequence[Envelope]) -> None:
-        if self.peers is not None and self.peers.accepts(envelopes[0].sender):
-            self.loop.post(self.peers.events.on_envelopes, envelopes)
+        if self.peers is not None and self.peers.try_accept_peer(envelopes[0].sender):
+            self.loop.post_callback(self.peers.events.on_envelopes, envelopes)
 
-    def peer_lost(self, peer: NodeId) -> None:
+    def on_peer_lost(self, peer: NodeId) -> None:
         if self.peers is not None:
-            self.context.world.note(f"{self.name} loses {peer}")
-            self.loop.post(self.peers.lost, peer)
+            self.context.world.trace(f"{self.name} loses {peer}")
+            self.loop.post_callback(self.peers.on_connection_lost, peer)
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None:
-        if self.peers is not None and self.peers.accepts(sender):
+        if self.peers is not None and self.peers.try_accept_peer(sender):
             self.peers.registry.record_status(sender, status)
 
     def take_snapshot(self) -> None:
-        self._request("snapshot", 10_000.0, lambda service, deadline: service.take_snapshot(deadline))
+        self._spawn_request("snapshot", 10_000.0, lambda service, deadline: service.take_snapshot(deadline))
 
-    def transfer(self, target: NodeId | None, timeout_ms: float) -> None:
-        self._request("transfer", timeout_ms, lambda service, deadline: service.transfer(target, deadline))
+    def transfer_leadership(self, target: NodeId | None, timeout_ms: float) -> None:
+        self._spawn_request(
+            "transfer", timeout_ms, lambda service, deadline: service.transfer(target, deadline)
+        )
 
     def put(self, key: bytes, value: bytes, timeout_ms: float) -> None:
         command = encode(Put(key, value))
-        self._request("", timeout_ms, lambda service, deadline: service.propose(command, deadline))
+        self._spawn_request("", timeout_ms, lambda service, deadline: service.propose(command, deadline))
 
     def compact(self, revision: int, timeout_ms: float) -> None:
         command = encode(Compact(revision))
-        self._request("compaction", timeout_ms, lambda service, deadline: service.propose(command, deadline))
+        self._spawn_request(
+            "compaction", timeout_ms, lambda service, deadline: service.propose(command, deadline)
+        )
 
     def change_members(self, change: MembershipChange, *, force: bool, timeout_ms: float) -> None:
         if force and isinstance(change, Promote):
-            self.context.checks.forced.add(change.node)
-        self._request(
+            self.context.checks.force_promoted.add(change.node)
+        self._spawn_request(
             "change of members",
             timeout_ms,
             lambda service, deadline: service.change_members(change, force=force, deadline=deadline),
         )
 
-    def _request(self, what: str, timeout_ms: float, call: ServiceCall) -> None:
+    def _spawn_request(self, what: str, timeout_ms: float, call: ServiceCall) -> None:
         """Sends a request.
 
         Its outcome is only counted in a probe named after ``what``, unless that is empty.
@@ -445,58 +453,58 @@ class SimServer:
 
     def wall_clock(self) -> float:
         """Returns the time of the server's wall clock, in seconds since 1970."""
-        return (EPOCH_MS + self.context.world.now_ms + self.wall_error_ms) / 1000
+        return (EPOCH_MS + self.context.world.now_ms + self.clock_skew_ms) / 1000
 
-    def world_ms(self, clock_ms: float) -> float:
+    def to_world_ms(self, clock_ms: float) -> float:
         """Returns the virtual time at which the clock of this process shows ``clock_ms``."""
-        return self.loop.world_ms(clock_ms / 1000)
+        return self.loop.to_world_ms(clock_ms / 1000)
 
     @property
     def replica(self) -> Replica | None:
         return None if self.node is None else self.node.replica
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.consensus is not None and isinstance(self.consensus.role, Leader)
 
     @property
-    def has_pending(self) -> bool:
+    def has_pending_requests(self) -> bool:
         return self.node is not None and any(self.node.replica.pending_counts.values())
 
     @property
-    def takes_requests(self) -> bool:
+    def accepts_requests(self) -> bool:
         return self.is_open and not self.loop.is_paused
 
     @property
-    def is_damaged(self) -> bool:
+    def has_lost_data(self) -> bool:
         """Whether its disk lacks data that was synced."""
-        return self.is_replaced or self.files.has_damage or self.durable.is_repairing
+        return self.is_replaced or self.files.has_corruption or self.durable.is_repairing
 
     # -- the state machine ---------------------------------------------------------------------------------
 
-    def _applied(self, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
+    def _on_batch_applied(self, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
         if applied is not None and applied.results is None:
             self.context.world.probes["duplicate batch dropped"] += 1
         elif applied is not None and any(type(each) is PostponedResult for each in applied.results or ()):
             self.context.world.probes["command postponed"] += 1
-        self.context.reference.applied(self._position, time_ms, data, applied)
-        self._position += 1
+        self.context.reference.check_batch_results(self._applied_batches, time_ms, data, applied)
+        self._applied_batches += 1
 
-    def has_installed(self, meta: SnapshotMeta) -> None:
+    def on_snapshot_installed(self, meta: SnapshotMeta) -> None:
         """Records that the node replaces its state machine by a snapshot in this turn."""
-        self.installed += 1
+        self.installed_snapshots += 1
         self.context.world.probes["snapshot installed"] += 1
-        self._position = self.context.checks.batches[meta.index]
+        self._applied_batches = self.context.checks.batch_counts[meta.index]
 
     def check_machine(self, *, whole: bool) -> None:
         """Compares the state machine with the log: its revision and checksum, or the ``whole`` state."""
         assert self.node is not None
         reference = self.context.reference
-        batches = self.context.checks.batches[self.node.replica.last_applied]
-        if self._position != batches:
-            raise InvariantBroken(f"{self.name} has applied {self._position} of {batches} batches")
+        batches = self.context.checks.batch_counts[self.node.replica.last_applied]
+        if self._applied_batches != batches:
+            raise InvariantBroken(f"{self.name} has applied {self._applied_batches} of {batches} batches")
         if self.node.replica.is_mid_entry:
-            reference.begin(batches, *self.machine.current)
+            reference.replay_if_new(batches, *self.machine.current_batch)
             reference.check_slice(self.name, batches, self.machine)
             self.context.on_slice(self.name)
             return
@@ -520,9 +528,9 @@ class SimFrontEnd:
     async def drain(self, within_s: float) -> None:
         loop = self._server.loop
         until_s = loop.time() + within_s
-        while self._server.has_pending and loop.time() < until_s:  # noqa: ASYNC110
+        while self._server.has_pending_requests and loop.time() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        how = "with pending requests" if self._server.has_pending else "gracefully"
+        how = "with pending requests" if self._server.has_pending_requests else "gracefully"
         self._server.context.world.probes[f"stopped {how}"] += 1
 
     async def shutdown(self) -> None:
@@ -548,19 +556,19 @@ class SimEnvironment:
         self._server.disk = SimDisk(self._server, wal, on_failure)
         return self._server.disk
 
-    def create_peer_transport(self, own: Hello, events: PeerCallbacks) -> SimPeers:
-        peers = self._server.peers = SimPeers(self._server, own, events)
+    def create_peer_transport(self, own: Hello, events: PeerCallbacks) -> SimPeerNetwork:
+        peers = self._server.peers = SimPeerNetwork(self._server, own, events)
         return peers
 
-    def create_io_thread(self, name: str) -> SimWorker:
-        return SimWorker(self._server, name)
+    def create_io_thread(self, name: str) -> SimIoThread:
+        return SimIoThread(self._server, name)
 
     def create_archive_file(self, path: Path, cluster_id: str) -> ArchiveFile:
         return self._server.archive.open(cluster_id)
 
     def create_group_transport(self) -> GroupTransport | None:
-        return self._server.setup.other_groups(self._server)
+        return self._server.setup.make_group_connections(self._server)
 
     def create_front_end(self, database: NodeDatabase) -> FrontEnd:
-        self._server.front_end = self._server.setup.front_end(self._server, self._config, database)
+        self._server.front_end = self._server.setup.make_front_end(self._server, self._config, database)
         return self._server.front_end

@@ -19,9 +19,9 @@ from raftkv.errors import RaftkvError
 from raftkv.server.environment import FrontEnd, Intervals
 from raftkv.server.os_environment import build_api_limits
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.node.checked_node import CheckedNode, Watched
+from raftkv.sim.node.checked_node import CheckedNode, CheckedServer
 from raftkv.sim.node.server import SimFrontEnd, SimServer
-from raftkv.sim.programs.host import HostLoop, Hosts
+from raftkv.sim.programs.host import HostContext, HostLoop
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan, SnapshotPlan
@@ -36,29 +36,29 @@ _PLAN = Plan(
 )
 
 
-class _Node(CheckedNode):
+class _UncheckedNode(CheckedNode):
     """A node that reports applied entries to its cluster, and isn't checked."""
 
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
-    def watch(self, server: Watched) -> None:
+    def attach_checks(self, server: CheckedServer) -> None:
         assert isinstance(server, SimServer)
         assert isinstance(server.setup, SimCluster)
         self._server, self._context, self.replica = server, server.context, self._replica
-        self._report: Callable[[Watched, Entry], None] = server.setup.applied
+        self._report_applied: Callable[[CheckedServer, Entry], None] = server.setup.on_entry_applied
 
     def _on_turn(self, ready: Ready) -> None:
         super()._on_turn(ready)
         if ready.committed:
-            self._report(self._server, ready.committed[-1])
+            self._report_applied(self._server, ready.committed[-1])
 
 
 class SimCluster(Simulation):
-    node_class = _Node
+    node_class = _UncheckedNode
     is_checked = False
 
-    def __init__(self, seed: int, run: Hosts, on_applied: Callable[[], None]) -> None:
+    def __init__(self, seed: int, run: HostContext, on_applied: Callable[[], None]) -> None:
         """``on_applied`` is called when the first node has applied an entry."""
         super().__init__(seed, world=run.world, plan=_PLAN)
         for server in self.servers.values():
@@ -66,7 +66,7 @@ class SimCluster(Simulation):
         # These are the leases of the node that is furthest ahead.
         self.leases = LeaseTable()
         # The nodes refuse all requests of these processes with these errors.
-        self.refused: dict[str, type[RaftkvError]] = {}
+        self.rejected_processes: dict[str, type[RaftkvError]] = {}
         self._run = run
         self._on_applied = on_applied
 
@@ -80,25 +80,29 @@ class SimCluster(Simulation):
 
     @property
     def leader(self) -> SimServer | None:
-        return next((each for each in self.servers.values() if each.leads and each.takes_requests), None)
+        return next(
+            (each for each in self.servers.values() if each.is_leader and each.accepts_requests), None
+        )
 
-    def applied(self, server: Watched, entry: Entry) -> None:
+    def on_entry_applied(self, server: CheckedServer, entry: Entry) -> None:
         """Called when ``server`` has applied ``entry``, before it responds to any client."""
         if entry.index > self._index:
             if entry.term > self._term > 0:
-                self.world.tell(server.name, "is the cluster's new leader")
+                self.world.record_step(server.name, "is the cluster's new leader")
             self._index, self._term, self.leases = entry.index, entry.term, server.machine.leases
             self._on_applied()
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         return HostLoop(self._run, name)  # type: ignore[abstract]
 
-    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
+    def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         rest = RestServer(database, build_api_limits(config))
         admit = rest._dispatcher._authenticate
 
         async def admit_unless_refused(exchange: HttpExchange, route: Route | None) -> Database:
-            if (error := self.refused.get(get_client_address(exchange.http.transport))) is not None:
+            if (
+                error := self.rejected_processes.get(get_client_address(exchange.http.transport))
+            ) is not None:
                 raise error("an operator has locked this process out by mistake")
             return await admit(exchange, route)
 

@@ -16,10 +16,10 @@ from raftkv.client import operations, results
 from raftkv.client.encoding import encode_key, encode_value
 from raftkv.database import prefix_end
 from raftkv.errors import ConditionFailed, Outcome, RaftkvError
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.verify import history
 
-Range = tuple[bytes, bytes | None]
+KeyRange = tuple[bytes, bytes | None]
 
 
 @dataclass(slots=True, eq=False)
@@ -29,39 +29,39 @@ class ClientCall:
     process: str
     method: str
     arguments: Mapping[str, Any]
-    began_s: float
-    ended_s: float = inf
+    started_s: float
+    finished_s: float = inf
     result: object = None
 
 
 class CallHistory:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimWorld) -> None:
         self._world = world
         self._calls: list[ClientCall] = []
 
-    def begin(self, process: str, method: str, arguments: Mapping[str, Any]) -> ClientCall:
+    def record_call(self, process: str, method: str, arguments: Mapping[str, Any]) -> ClientCall:
         if isinstance(value := arguments.get("value"), dict | list):
             # The program may change the document before the history is checked.
             arguments = {**arguments, "value": deepcopy(value)}
         self._calls.append(ClientCall(process, method, arguments, self._world.now_ms / 1000))
         return self._calls[-1]
 
-    def end(self, call: ClientCall, result: object) -> None:
-        call.ended_s = self._world.now_ms / 1000
+    def record_result(self, call: ClientCall, result: object) -> None:
+        call.finished_s = self._world.now_ms / 1000
         call.result = result
 
-    def operations(self) -> list[history.Operation]:
+    def to_operations(self) -> list[history.Operation]:
         calls = [call for call in self._calls if not isinstance(call.result, TypeError | ValueError)]
-        omitted = {each for call in calls for each in _changed_otherwise(call)}
+        omitted = {each for call in calls for each in _find_untracked_ranges(call)}
         return [
-            _operation(call, action)
+            _to_history_operation(call, action)
             for call in calls
-            if (action := _action(call)) is not None
+            if (action := _to_history_action(call)) is not None
             and not any(start <= action.key and (end is None or action.key < end) for start, end in omitted)
         ]
 
 
-def _changed_otherwise(call: ClientCall) -> Iterator[Range]:
+def _find_untracked_ranges(call: ClientCall) -> Iterator[KeyRange]:
     given = call.arguments
     match call.method:
         case "put" | "delete" if not any(map(given.get, ("ttl", "lease", "idempotency_key"))):
@@ -70,15 +70,15 @@ def _changed_otherwise(call: ClientCall) -> Iterator[Range]:
             pass
         case "delete_range" | "delete_prefix":
             prefix, start, end = map(given.get, ("prefix", "start", "end"))
-            yield from _ranges([operations.DeleteRange(prefix, start, end)])
+            yield from _iter_written_ranges([operations.DeleteRange(prefix, start, end)])
         case "commit" | "batch":
-            yield from _ranges(given.get("operations", [given.get("txn")]))
+            yield from _iter_written_ranges(given.get("operations", [given.get("txn")]))
         # Any other write changes its key in a way that the history doesn't show.
         case _ if "key" in given:
-            yield from _ranges([operations.Delete(given["key"])])
+            yield from _iter_written_ranges([operations.Delete(given["key"])])
 
 
-def _ranges(parts: Iterable[object]) -> Iterator[Range]:
+def _iter_written_ranges(parts: Iterable[object]) -> Iterator[KeyRange]:
     for part in parts:
         match part:
             case operations.Get():
@@ -88,13 +88,13 @@ def _ranges(parts: Iterable[object]) -> Iterator[Range]:
             case operations.DeleteRange():
                 yield encode_key(part.start or b""), None if part.end is None else encode_key(part.end)
             case operations.Txn():
-                yield from _ranges((*part.then, *part.otherwise))
+                yield from _iter_written_ranges((*part.then, *part.otherwise))
             # Any other operation with a key writes that key.
             case object(key=key):
                 yield encode_key(key), encode_key(key) + b"\0"
 
 
-def _action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
+def _to_history_action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
     given = call.arguments
     condition = None
     if given.get("if_absent"):
@@ -112,13 +112,13 @@ def _action(call: ClientCall) -> history.Get | history.Put | history.Delete | No
             return None
 
 
-def _operation(call: ClientCall, action: history.Action) -> history.Operation:
+def _to_history_operation(call: ClientCall, action: history.Action) -> history.Operation:
     result: history.Result
     match found := call.result.item if isinstance(call.result, results.ReadResult) else call.result:
         case results.Item():
             item = history.Item(found.value, found.create_revision, found.mod_revision, found.version)
             result = history.ReadResult(item)
-        case None if call.ended_s < inf:
+        case None if call.finished_s < inf:
             result = history.ReadResult(None)
         case results.PutResult():
             result = history.WriteResult(version=found.version)
@@ -128,10 +128,12 @@ def _operation(call: ClientCall, action: history.Action) -> history.Operation:
             result = history.ConditionNotMet()
         case RaftkvError(outcome=Outcome.NOT_APPLIED):
             return history.Operation(
-                call.process, action, call.began_s, call.ended_s, history.RecordedOutcome.FAIL
+                call.process, action, call.started_s, call.finished_s, history.RecordedOutcome.FAIL
             )
         case _:
-            return history.Operation(call.process, action, call.began_s, inf, history.RecordedOutcome.UNKNOWN)
+            return history.Operation(
+                call.process, action, call.started_s, inf, history.RecordedOutcome.UNKNOWN
+            )
     return history.Operation(
-        call.process, action, call.began_s, call.ended_s, history.RecordedOutcome.OK, result
+        call.process, action, call.started_s, call.finished_s, history.RecordedOutcome.OK, result
     )

@@ -28,11 +28,11 @@ from typing import Any
 
 import raftkv
 from raftkv.client import forks
-from raftkv.sim.programs.host import USE_A_FAKE, USE_TASKS, HostLoop, ProgramLoop
-from raftkv.sim.programs.run import run_of
+from raftkv.sim.programs.host import USE_FAKE_HINT, USE_TASKS_HINT, HostLoop, ProgramLoop
+from raftkv.sim.programs.run import get_run
 from raftkv.sim.world.internals import LOOP_LOOKUP, running_loop
 
-_PACKAGE = f"{Path(raftkv.__file__).parent}{os.sep}"
+_PACKAGE_PATH = f"{Path(raftkv.__file__).parent}{os.sep}"
 _STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
 
 # These audit events (PEP 578) are refused. The number is the position of the argument to show.
@@ -46,7 +46,7 @@ _IO_EVENTS = {
 }
 # I/O by these packages is allowed: they read source code or write diagnostics, which doesn't affect the
 # simulated program.
-_TOOLS = frozenset(
+_TOOLING_PACKAGES = frozenset(
     {
         "importlib",
         "linecache",
@@ -63,32 +63,34 @@ _TOOLS = frozenset(
 
 
 @cache
-def is_users(path: str) -> bool:
+def is_user_file(path: str) -> bool:
     """Whether a file is the user's: not part of raftkv, the standard library or an installed package."""
-    others = (_PACKAGE, *_STANDARD_LIBRARY)
+    others = (_PACKAGE_PATH, *_STANDARD_LIBRARY)
     return not path.startswith(others) and "-packages" + os.sep not in path
 
 
 @contextmanager
 def sandbox() -> Iterator[None]:
     """Replaces the real functions in all modules, also where ``from time import ...`` has imported them."""
-    _refuse_io()
+    _install_audit_hook()
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         for owner, name, method in (
-            (threading.Thread, "start", _start),
-            (*LOOP_LOOKUP, _loop_of),
+            (threading.Thread, "start", _guard_thread_start),
+            (*LOOP_LOOKUP, _fake_get_loop),
         ):
             patch(stack, owner, name, partialmethod(method, getattr(owner, name)))
         for module in [each for each in list(sys.modules.values()) if type(each) is ModuleType]:
             names = vars(module)
-            if is_users(names.get("__file__") or _path_of(names)):
-                _replace_within(stack, module, module.__name__)
+            if is_user_file(names.get("__file__") or _make_placeholder_path(names)):
+                _patch_user_namespace(stack, module, module.__name__)
             elif names is not globals():
-                for name, value in [each for each in list(names.items()) if id(each[1]) in _EVERYWHERE]:
+                for name, value in [
+                    each for each in list(names.items()) if id(each[1]) in _GLOBAL_REPLACEMENTS
+                ]:
                     # raftkv's modules keep the real ``perf_counter``, which they use only for metrics.
                     if name != "perf_counter" or not module.__name__.startswith("raftkv."):
-                        patch(stack, module, name, _EVERYWHERE[id(value)])
+                        patch(stack, module, name, _GLOBAL_REPLACEMENTS[id(value)])
         yield
 
 
@@ -98,38 +100,43 @@ def patch(stack: ExitStack, owner: object, name: str, value: object) -> None:
     setattr(owner, name, value)
 
 
-def _replace_within(stack: ExitStack, owner: object, module: str) -> None:
+def _patch_user_namespace(stack: ExitStack, owner: object, module: str) -> None:
     """Replaces the real functions in a user's module or class, and in the defaults of its functions."""
     for name, value in list(vars(owner).items()):
-        if (simulated := _simulated(value)) is not value:
+        if (simulated := _get_replacement(value)) is not value:
             patch(stack, owner, name, simulated)
         elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module:
-            _replace_within(stack, value, module)
+            _patch_user_namespace(stack, value, module)
         elif type(value) is FunctionType and value.__module__ == module:
             if value.__defaults__:
-                patch(stack, value, "__defaults__", tuple(map(_simulated, value.__defaults__)))
+                patch(stack, value, "__defaults__", tuple(map(_get_replacement, value.__defaults__)))
             if named := value.__kwdefaults__:
-                patch(stack, value, "__kwdefaults__", {key: _simulated(each) for key, each in named.items()})
+                patch(
+                    stack,
+                    value,
+                    "__kwdefaults__",
+                    {key: _get_replacement(each) for key, each in named.items()},
+                )
             # Closures may hold real functions, too, such as the default_factory of a dataclass.
             for cell in value.__closure__ or ():
                 # An empty cell raises ValueError.
                 with suppress(ValueError):
-                    if (simulated := _simulated(cell.cell_contents)) is not cell.cell_contents:
+                    if (simulated := _get_replacement(cell.cell_contents)) is not cell.cell_contents:
                         patch(stack, cell, "cell_contents", simulated)
 
 
-def _simulated(value: object) -> object:
+def _get_replacement(value: object) -> object:
     if type(value) is BuiltinMethodType and value.__self__ is datetime.datetime:
-        return getattr(_Datetime, value.__name__)
-    return _IN_USERS_CODE.get(id(value), value)
+        return getattr(_SimulatedDatetime, value.__name__)
+    return _USER_CODE_REPLACEMENTS.get(id(value), value)
 
 
-def _path_of(names: dict[str, Any]) -> str:
+def _make_placeholder_path(names: dict[str, Any]) -> str:
     """Returns a stand-in path for a module without a file: a notebook, or a built-in module."""
     return "<notebook>" if names.get("__name__") == "__main__" else "<frozen>"
 
 
-class _Replaced:
+class _SandboxedFunction:
     """Calls ``simulated(loop, ...)`` on a simulated host, and otherwise the ``real`` function."""
 
     def __init__(self, real: Callable[..., Any], simulated: Callable[..., Any]) -> None:
@@ -146,37 +153,39 @@ class _Replaced:
 
 _real_sleep = asyncio.sleep
 _real_pid = os.getpid
-_real_block = time.sleep
+_real_time_sleep = time.sleep
 
 
-def _caller() -> str:
+def _get_caller_filename() -> str:
     """Returns the source file that has called a replaced function."""
     return sys._getframe(3).f_code.co_filename
 
 
-def _sleep(loop: HostLoop, delay: float, result: Any = None) -> Any:
-    if isinstance(loop, ProgramLoop) and not _caller().startswith(_PACKAGE):
-        run_of(loop).sleeps(loop, delay * 1000)
+def _fake_asyncio_sleep(loop: HostLoop, delay: float, result: Any = None) -> Any:
+    if isinstance(loop, ProgramLoop) and not _get_caller_filename().startswith(_PACKAGE_PATH):
+        get_run(loop).on_sleep(loop, delay * 1000)
     return _real_sleep(delay, result)
 
 
-def _block(loop: ProgramLoop, seconds: float) -> None:
-    if not _is_tool():
-        loop.refuse("time.sleep()", "Use await asyncio.sleep()")
-    _real_block(seconds)
+def _guard_time_sleep(loop: ProgramLoop, seconds: float) -> None:
+    if not _is_called_by_tooling():
+        loop.raise_not_simulated("time.sleep()", "Use await asyncio.sleep()")
+    _real_time_sleep(seconds)
 
 
-def _start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -> None:
+def _guard_thread_start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -> None:
     """Replaces ``ThreadExecutor.start`` to refuse threads. Python 3.11 has no audit event for starting one."""
     loop = running_loop()
-    if isinstance(loop, ProgramLoop) and not _is_tool():
+    if isinstance(loop, ProgramLoop) and not _is_called_by_tooling():
         if thread.name == "raftkv-client":
-            loop.refuse("The thread of raftkv.Client", "Use the process's client, which is an AsyncClient")
-        loop.refuse("threading.Thread.start()", USE_TASKS)
+            loop.raise_not_simulated(
+                "The thread of raftkv.Client", "Use the process's client, which is an AsyncClient"
+            )
+        loop.raise_not_simulated("threading.Thread.start()", USE_TASKS_HINT)
     real(thread)
 
 
-def _loop_of(shared: object, real: Callable[[object], object]) -> object:
+def _fake_get_loop(shared: object, real: Callable[[object], object]) -> object:
     """Replaces asyncio's check that an ``Event`` or ``Queue`` is used by only one event loop, so that the
     test and its simulated processes can share such objects.
     """
@@ -184,38 +193,40 @@ def _loop_of(shared: object, real: Callable[[object], object]) -> object:
     return loop if isinstance(loop, HostLoop) else real(shared)
 
 
-def _pid(loop: HostLoop) -> int:
+def _fake_getpid(loop: HostLoop) -> int:
     """Returns a simulated process id.
 
     Libraries get the real id, because they would conclude from a changed id that the process has forked.
     So would the client's module ``forks``.
     """
-    caller = _caller()
-    is_shown = caller != forks.__file__ and (is_users(caller) or caller.startswith(_PACKAGE))
-    return 100 + run_of(loop).loops.index(loop) if is_shown else _real_pid()
+    caller = _get_caller_filename()
+    is_shown = caller != forks.__file__ and (is_user_file(caller) or caller.startswith(_PACKAGE_PATH))
+    return 100 + get_run(loop).loops.index(loop) if is_shown else _real_pid()
 
 
-def _unix_s(loop: HostLoop) -> float:
-    return run_of(loop).epoch_s + run_of(loop).read_clock(loop)
+def _read_unix_time_s(loop: HostLoop) -> float:
+    return get_run(loop).epoch_s + get_run(loop).read_clock(loop)
 
 
-def _defaulting_to_now(real: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda loop, seconds=None: real(_unix_s(loop) if seconds is None else seconds)
+def _wrap_with_simulated_now(real: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda loop, seconds=None: real(_read_unix_time_s(loop) if seconds is None else seconds)
 
 
-class _LikeDatetime(type):
+class _SimulatedDatetimeMeta(type):
     def __instancecheck__(cls, instance: object) -> bool:
         return isinstance(instance, datetime.datetime)
 
 
-class _Datetime(datetime.datetime, metaclass=_LikeDatetime):
+class _SimulatedDatetime(datetime.datetime, metaclass=_SimulatedDatetimeMeta):
     """Replaces ``datetime.datetime`` in users' code, so that ``now`` reads the simulated clock.
 
     The real class can't be patched. The instances that this class creates are ordinary datetimes.
     """
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
-        return datetime.datetime.__new__(datetime.datetime if cls is _Datetime else cls, *args, **options)
+        return datetime.datetime.__new__(
+            datetime.datetime if cls is _SimulatedDatetime else cls, *args, **options
+        )
 
     @classmethod
     def now(cls, tz: datetime.tzinfo | None = None) -> Any:
@@ -226,20 +237,20 @@ class _Datetime(datetime.datetime, metaclass=_LikeDatetime):
         return cls.now(datetime.UTC).replace(tzinfo=None)
 
 
-_SIMULATED: dict[Any, Callable[..., Any]] = {
-    time.monotonic: lambda loop: run_of(loop).read_clock(loop),
-    time.perf_counter: lambda loop: run_of(loop).read_clock(loop),
-    time.monotonic_ns: lambda loop: round(run_of(loop).read_clock(loop) * 1e9),
-    time.perf_counter_ns: lambda loop: round(run_of(loop).read_clock(loop) * 1e9),
-    time.time: _unix_s,
-    time.time_ns: lambda loop: round(_unix_s(loop) * 1e9),
-    time.gmtime: _defaulting_to_now(time.gmtime),
-    time.localtime: _defaulting_to_now(time.localtime),
+_SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
+    time.monotonic: lambda loop: get_run(loop).read_clock(loop),
+    time.perf_counter: lambda loop: get_run(loop).read_clock(loop),
+    time.monotonic_ns: lambda loop: round(get_run(loop).read_clock(loop) * 1e9),
+    time.perf_counter_ns: lambda loop: round(get_run(loop).read_clock(loop) * 1e9),
+    time.time: _read_unix_time_s,
+    time.time_ns: lambda loop: round(_read_unix_time_s(loop) * 1e9),
+    time.gmtime: _wrap_with_simulated_now(time.gmtime),
+    time.localtime: _wrap_with_simulated_now(time.localtime),
     time.strftime: lambda loop, form, at=None, real=time.strftime: real(form, at or time.localtime()),
-    time.sleep: _block,
-    asyncio.sleep: _sleep,
-    os.urandom: lambda loop, size: run_of(loop).entropy.randbytes(size),
-    os.getpid: _pid,
+    time.sleep: _guard_time_sleep,
+    asyncio.sleep: _fake_asyncio_sleep,
+    os.urandom: lambda loop, size: get_run(loop).entropy.randbytes(size),
+    os.getpid: _fake_getpid,
     socket.gethostname: lambda loop: loop.name,
     # ``gc.collect`` does nothing, because ``internals.discard_coroutines`` finds only the coroutines that
     # were created since the last garbage collection.
@@ -247,49 +258,55 @@ _SIMULATED: dict[Any, Callable[..., Any]] = {
 }
 # Windows has no such function.
 if hasattr(time, "clock_gettime"):
-    _SIMULATED[time.clock_gettime] = lambda loop, clock: (
-        _unix_s(loop) if clock == time.CLOCK_REALTIME else run_of(loop).read_clock(loop)
+    _SIMULATED_FUNCTIONS[time.clock_gettime] = lambda loop, clock: (
+        _read_unix_time_s(loop) if clock == time.CLOCK_REALTIME else get_run(loop).read_clock(loop)
     )
 _DATETIME_MODULE = ModuleType("datetime")
-vars(_DATETIME_MODULE).update(vars(datetime), datetime=_Datetime)
-_EVERYWHERE: dict[int, object] = {id(real): _Replaced(real, each) for real, each in _SIMULATED.items()}
-_IN_USERS_CODE = {**_EVERYWHERE, id(datetime): _DATETIME_MODULE, id(datetime.datetime): _Datetime}
+vars(_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
+_GLOBAL_REPLACEMENTS: dict[int, object] = {
+    id(real): _SandboxedFunction(real, each) for real, each in _SIMULATED_FUNCTIONS.items()
+}
+_USER_CODE_REPLACEMENTS = {
+    **_GLOBAL_REPLACEMENTS,
+    id(datetime): _DATETIME_MODULE,
+    id(datetime.datetime): _SimulatedDatetime,
+}
 
 
 @cache
-def _refuse_io() -> None:
+def _install_audit_hook() -> None:
     # NB: An audit hook can't be removed, so it is added only once.
-    sys.addaudithook(_audit)
+    sys.addaudithook(_on_audit_event)
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     if event not in _IO_EVENTS:
         return
     loop = running_loop()
-    if not isinstance(loop, ProgramLoop) or arguments[:1] == (":memory:",) or _is_tool():
+    if not isinstance(loop, ProgramLoop) or arguments[:1] == (":memory:",) or _is_called_by_tooling():
         return
-    if event == "open" and _reads_time_zone(*arguments[:2]):
+    if event == "open" and _is_time_zone_read(*arguments[:2]):
         return
     shown = repr(arguments[_IO_EVENTS[event]]) if arguments else ""
-    loop.refuse(f"Real I/O by {event}({shown})", USE_A_FAKE)
+    loop.raise_not_simulated(f"Real I/O by {event}({shown})", USE_FAKE_HINT)
 
 
-def _reads_time_zone(path: object, mode: object) -> bool:
+def _is_time_zone_read(path: object, mode: object) -> bool:
     """Whether an ``open`` reads a time zone's file, which is allowed because it is constant data.
 
-    ``_is_tool`` can't detect this case, because ``ZoneInfo`` opens the file in C, without a Python frame.
+    ``_is_called_by_tooling`` can't detect this case, because ``ZoneInfo`` opens the file in C, without a Python frame.
     """
     if mode != "r" or not isinstance(path, str):
         return False
     return any(Path(os.path.normpath(path)).is_relative_to(folder) for folder in zoneinfo.TZPATH)
 
 
-def _is_tool() -> bool:
-    """Whether the running callback of the event loop is within one of ``_TOOLS``."""
+def _is_called_by_tooling() -> bool:
+    """Whether the running callback of the event loop is within one of ``_TOOLING_PACKAGES``."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
         if module == "raftkv.sim.world.loop":
             break
-        if module.partition(".")[0] in _TOOLS:
+        if module.partition(".")[0] in _TOOLING_PACKAGES:
             return True
     return False

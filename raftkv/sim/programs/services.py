@@ -13,10 +13,10 @@ from functools import partial
 from typing import Any
 
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.sim.programs.formatting import call_text, error_text, short
+from raftkv.sim.programs.formatting import format_call, format_error, short_repr
 from raftkv.sim.programs.host import ProgramLoop
-from raftkv.sim.programs.run import run_of
-from raftkv.sim.world.loop import settle
+from raftkv.sim.programs.run import get_run
+from raftkv.sim.world.loop import resolve_future
 from raftkv.sim.world.story import StoryStep
 
 
@@ -47,9 +47,9 @@ class ServiceProxy:
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         loop = self._service_loop
         path = self._service_path
-        if run_of(loop).conditions.is_checking:
-            return _at_once(path, self.__wrapped__(*args, **options))
-        call: Any = _call(loop, path, self.__wrapped__, _copied(args), _copied(options))
+        if get_run(loop).conditions.is_checking:
+            return _resolve_synchronously(path, self.__wrapped__(*args, **options))
+        call: Any = _call_service(loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(options))
 
         # Python shows this name in its warning if the coroutine is never awaited.
         call.__qualname__ = path
@@ -69,15 +69,15 @@ def _has_async_methods(value: object) -> bool:
     )
 
 
-def _copied(value: Any) -> Any:
+def _copy_payload(value: Any) -> Any:
     """Copies ``value``, as a network would.
 
     If processes shared one row object with their database, they could never lose updates.
     """
     if type(value) in (tuple, list):
-        return type(value)(map(_copied, value))
+        return type(value)(map(_copy_payload, value))
     if type(value) is dict:
-        return {key: _copied(each) for key, each in value.items()}
+        return {key: _copy_payload(each) for key, each in value.items()}
     if callable(value) or _has_async_methods(value):
         return value
     try:
@@ -87,7 +87,7 @@ def _copied(value: Any) -> Any:
         return value
 
 
-def _at_once(path: str, result: Any) -> Any:
+def _resolve_synchronously(path: str, result: Any) -> Any:
     """Returns the result of a call without waiting, for a check that can't await."""
     if not inspect.iscoroutine(result):
         return result
@@ -99,26 +99,26 @@ def _at_once(path: str, result: Any) -> Any:
     raise TypeError(f"{path}() waits, but this check can't: read an attribute of the service instead")
 
 
-async def _call(
+async def _call_service(
     service: ProgramLoop,
     path: str,
     method: Callable[..., Any],
     args: tuple[Any, ...],
     options: dict[str, Any],
 ) -> Any:
-    run = run_of(service)
+    run = get_run(service)
     caller = asyncio.get_running_loop()
     world = run.world
     assert isinstance(caller, ProgramLoop)
-    await run.faults.step(caller)
-    text = call_text(path, args, options)
+    await run.faults.on_process_step(caller)
+    text = format_call(path, args, options)
     response = caller.create_future()
-    fault, late_ms = run.faults.of_request(caller)
+    fault, late_ms = run.faults.draw_request_fault(caller)
     lost = ServiceError(f"no response to {text}: it may have been executed", outcome=Outcome.UNKNOWN)
 
     def respond(result: object, error: BaseException | None) -> None:
-        delay_ms = run.sockets.delay_ms(service.name, caller.name)
-        world.after(delay_ms, partial(caller.post, settle, response, result, error))
+        delay_ms = run.sockets.draw_delay_ms(service.name, caller.name)
+        world.call_later(delay_ms, partial(caller.post_callback, resolve_future, response, result, error))
 
     async def execute() -> None:
         result = None
@@ -131,28 +131,30 @@ async def _call(
 
             # A failed assertion fails the test even if the caller never learns of it.
             if isinstance(error, AssertionError):
-                run.raised(service.name, error)
-        outcome = error_text(error) if error else "" if result is None else f" → {short(result)}"
+                run.report_exception(service.name, error)
+        outcome = format_error(error) if error else "" if result is None else f" → {short_repr(result)}"
         line = f"{caller.name} calls {text}{outcome}"
         world.steps.append(StoryStep(round(world.now_ms), caller.name, line, others={service.name: None}))
         if fault == "lose_response":
-            world.tell(service.name, f"responds to {caller.name}, but the response is lost")
+            world.record_step(service.name, f"responds to {caller.name}, but the response is lost")
             error = lost
         run.service_calls -= 1
         respond(
-            ServiceProxy(service, f"{path}()", result) if _has_async_methods(result) else _copied(result),
+            ServiceProxy(service, f"{path}()", result)
+            if _has_async_methods(result)
+            else _copy_payload(result),
             error,
         )
 
     if fault == "lose_request":
-        world.tell(caller.name, f"calls {text}, but the request is lost")
+        world.record_step(caller.name, f"calls {text}, but the request is lost")
         respond(None, lost)
     else:
         if late_ms:
-            world.tell(caller.name, f"sends {text}, which is delayed by {late_ms / 1000:.1f} s")
-        delay_ms = late_ms + run.sockets.delay_ms(caller.name, service.name)
+            world.record_step(caller.name, f"sends {text}, which is delayed by {late_ms / 1000:.1f} s")
+        delay_ms = late_ms + run.sockets.draw_delay_ms(caller.name, service.name)
         run.service_calls += 1
-        world.after(delay_ms, lambda: service.post(service.create_task, execute()))
+        world.call_later(delay_ms, lambda: service.post_callback(service.create_task, execute()))
     result = await response
-    await run.faults.step(caller)
+    await run.faults.on_process_step(caller)
     return result

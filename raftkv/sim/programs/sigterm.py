@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from raftkv.client.runtime.sigterm import LINGER_S
 
 
-class Sigterm:
+class SigtermDispatcher:
     """The handling of SIGTERM in one process, from its start to its end."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -17,7 +17,7 @@ class Sigterm:
         self.handler: Callable[[], object] | None = None
         self._loop = loop
         # Each function stops one running part, such as a worker.
-        self._stops: list[Callable[[], None]] = []
+        self._stop_callbacks: list[Callable[[], None]] = []
 
         # ``_terminate`` is set once SIGTERM has told the running parts to stop. It ends the process when they
         # have stopped.
@@ -30,22 +30,22 @@ class Sigterm:
         """
         if self.handler is not None:
             self.handler()
-        elif self._stops:
+        elif self._stop_callbacks:
             self._terminate = terminate
-            for stop in self._stops.copy():
+            for stop in self._stop_callbacks.copy():
                 stop()
         else:
             terminate()
 
     @contextmanager
-    def stopping(self, stop: Callable[[], None]) -> Iterator[None]:
+    def register_stop_callback(self, stop: Callable[[], None]) -> Iterator[None]:
         """Replaces ``stop_on_sigterm`` of the clients."""
-        self._stops.append(stop)
+        self._stop_callbacks.append(stop)
         try:
             if self._terminate is not None:
                 stop()
             yield
         finally:
-            self._stops.remove(stop)
-            if self._terminate is not None and not self._stops and not self._loop.is_closed():
+            self._stop_callbacks.remove(stop)
+            if self._terminate is not None and not self._stop_callbacks and not self._loop.is_closed():
                 self._loop.call_later(LINGER_S, self._terminate)

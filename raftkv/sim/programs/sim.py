@@ -8,14 +8,14 @@ from random import Random
 from typing import Any, TypeVar
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.sim.programs.conditions import Check
+from raftkv.sim.programs.conditions import ConditionFunction
 from raftkv.sim.programs.host import ProgramLoop
-from raftkv.sim.programs.processes import Process
+from raftkv.sim.programs.processes import SimProcess
 from raftkv.sim.programs.run import ProgramRun
 from raftkv.sim.programs.services import ServiceProxy
 from raftkv.verify.history import Operation
 
-C = TypeVar("C", bound=Check)
+C = TypeVar("C", bound=ConditionFunction)
 
 # The client's timeout is longer than any simulated outage.
 _CLIENT_TIMEOUT_S = 600.0
@@ -44,7 +44,7 @@ class Sim:
         """All gets, puts and deletes so far, for ``raftkv.verify.check``. Keys are left out if they may also
         change in other ways, such as by transactions or expiry.
         """
-        return self._run.history.operations()
+        return self._run.history.to_operations()
 
     def process(
         self, name: str, function: Callable[..., Awaitable[object]], /, *args: Any, **options: Any
@@ -65,8 +65,8 @@ class Sim:
             ValueError: The name is in use.
         """
         _require_function(function, f"sim.process({name!r}, worker), not worker(...)")
-        self._run.add_lane(name)
-        self._run.add_process(Process(self._run, name, lambda client: function(client, *args, **options)))
+        self._run.add_story_lane(name)
+        self._run.add_process(SimProcess(self._run, name, lambda client: function(client, *args, **options)))
 
     def service(self, name: str, fake: object) -> Any:
         """Put a fake of another service, such as a database in memory, behind the simulated network.
@@ -90,7 +90,7 @@ class Sim:
             raise TypeError(
                 f"expected an object, got a class: write sim.service({name!r}, {fake.__name__}())"
             )
-        self._run.add_lane(name)
+        self._run.add_story_lane(name)
         return ServiceProxy(self._run.new_loop(name), name, fake)
 
     def client(self) -> AsyncClient:
@@ -147,10 +147,10 @@ class Sim:
         """
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProgramLoop)
-        loop.tell(str(text))
+        loop.record_step(str(text))
 
 
-Test = Callable[[Sim], Awaitable[object]]
+SimTestFunction = Callable[[Sim], Awaitable[object]]
 
 
 def _require_function(given: object, example: str) -> None:

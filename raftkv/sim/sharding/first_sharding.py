@@ -17,78 +17,82 @@ import msgspec
 from raftkv.client.requests import Request
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError
-from raftkv.sim.node.rest import exchange
+from raftkv.sim.node.rest import send_http_request
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, GroupPlan
-from raftkv.sim.sharding.groups import SimStore
+from raftkv.sim.sharding.group_clusters import ClusterRegistry, GroupBackup, GroupPlan
+from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.state_machine.store.ring import shard_of_key
 
 _KEYS = ["k0", "k1", "k2", "k3"]
-_JSON = {"Accept": "application/json", "Content-Type": "application/json"}
+_JSON_HEADERS = {"Accept": "application/json", "Content-Type": "application/json"}
 _TIMEOUT_S = 2.0
 _MEAN_PAUSE_S = 0.01
 _MAX_LAG_MS = 200.0
-_FINISHED_WITHIN_MS = 120_000.0
+_FINISH_TIMEOUT_MS = 120_000.0
 
 
-class _ThreeNodeClusters(Clusters):
+class _ThreeNodeClusterRegistry(ClusterRegistry):
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
         return replace(super().draw_plan(random, number, backup), size=3, faults=())
 
 
-class FirstShardingRun(SimStore):
+class InitialShardingSimulation(ShardedSimulation):
     """A store with two groups, whose only fault is the partition of the lagging nodes."""
 
-    clusters_type = _ThreeNodeClusters
+    clusters_type = _ThreeNodeClusterRegistry
 
     def _play(self) -> None:
-        self.world.note(f"seed {self.seed}")
+        self.world.trace(f"seed {self.seed}")
         for group in self.groups:
             group.start()
         servers = [server for group in self.groups for server in group.servers.values()]
         task = self._clusters.start_task(self._shard_and_list())
-        self.groups[0].until(_FINISHED_WITHIN_MS, task.done, servers, "the lists didn't succeed")
+        self.groups[0].run_until(_FINISH_TIMEOUT_MS, task.done, servers, "the lists didn't succeed")
         task.result()
 
-    def _disturb_move(self) -> None:
+    def _maybe_disrupt_move(self) -> None:
         """Leave the mover alone: its group has no node to spare."""
 
     async def _shard_and_list(self) -> None:
         random = self.world.random
         home, other = self.groups
         for key in _KEYS:
-            await self._send(home.servers[home.plan.names[0]], "PUT", f"/v1/kv/{key}", "value")
+            await self._send_until_success(home.servers[home.plan.names[0]], "PUT", f"/v1/kv/{key}", "value")
         lagging = [group.servers[group.plan.names[2]] for group in self.groups]
         for group, server in zip(self.groups, lagging, strict=True):
-            await self._send(server, "GET", "/v1/kv")
-            group.network.cut(group.network.links_of(server.name))
+            await self._send_until_success(server, "GET", "/v1/kv")
+            group.network.cut_links(group.network.node_links(server.name))
 
-        while home.table is None or other.name not in home.table.groups:
-            home.ask(
+        while home.shard_table is None or other.name not in home.shard_table.groups:
+            home.send_admin_request(
                 "add a group", lambda admin, deadline: admin.add_group(other.name, other.urls[:2], deadline)
             )
             await asyncio.sleep(_TIMEOUT_S / 4)
         shard = shard_of_key(random.choice(_KEYS).encode())
-        while not other.serving[shard]:
-            home.ask("move a shard", lambda admin, deadline: admin.move_shard(shard, other.name, deadline))
+        while not other.served_shards[shard]:
+            home.send_admin_request(
+                "move a shard", lambda admin, deadline: admin.move_shard(shard, other.name, deadline)
+            )
             await asyncio.sleep(_TIMEOUT_S / 4)
 
         for group in self.groups:
-            self.world.after(random.uniform(0, _MAX_LAG_MS), group.network.heal_all)
+            self.world.call_later(random.uniform(0, _MAX_LAG_MS), group.network.heal_all)
         await asyncio.gather(*map(self._check_list, lagging))
 
     async def _check_list(self, server: SimServer) -> None:
-        page = await self._send(server, "GET", "/v1/kv")
+        page = await self._send_until_success(server, "GET", "/v1/kv")
         if (keys := [item["key"] for item in page["items"]]) != _KEYS:
             raise InvariantBroken(f"{server.name} lists {keys} instead of {_KEYS}")
 
-    async def _send(self, server: SimServer, method: str, path: str, value: str = "") -> Any:
+    async def _send_until_success(self, server: SimServer, method: str, path: str, value: str = "") -> Any:
         """Retry a request until it succeeds, and return the response's document."""
         while True:
             is_unaware = server.node is not None and server.node.database.sharding.shards is None
             has_missed_sharding = is_unaware and self.groups[0].is_member
             with suppress(RaftkvError):
-                reply = await exchange(server, Request(method, path, (), _JSON, value.encode()), _TIMEOUT_S)
+                reply = await send_http_request(
+                    server, Request(method, path, (), _JSON_HEADERS, value.encode()), _TIMEOUT_S
+                )
                 if reply.status < HTTPStatus.MULTIPLE_CHOICES:
                     if has_missed_sharding:
                         self.world.probes["list at a node that missed the sharding"] += 1

@@ -27,16 +27,16 @@ from raftkv.errors import RaftkvError
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.server.environment import FrontEnd
 from raftkv.server.sharding.group_transport import HttpGroupTransport
-from raftkv.sim.checks.reference import Reference
-from raftkv.sim.faults.swarm import draw
+from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.faults.swarm import draw_base_plan
 from raftkv.sim.node.rest import RestFrontEnd
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan
-from raftkv.sim.world.sockets import Sockets
-from raftkv.sim.world.world import World
+from raftkv.sim.world.sockets import SocketNetwork
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
@@ -47,13 +47,13 @@ _FAULTS = (
     *("power_cut", "kill", "mass_power_cut", "leader_churn", "fail_on_progress", "stop", "transfer"),
     *("pause", "pause_all", "isolate", "split", "one_way", "slow_disk", "snapshot"),
 )
-_REQUEST_S = 2.0
+_REQUEST_TIMEOUT_S = 2.0
 
 # A node may have this many connections to other groups, as it may with a low limit of open files.
 _MAX_CONNECTIONS = 64
 
 # The revisions of restored clusters begin this far apart, which is more than any cluster reaches.
-_REVISIONS = 1_000_000
+_RESTORE_REVISION_GAP = 1_000_000
 
 
 class GroupBackup(NamedTuple):
@@ -80,7 +80,7 @@ class GroupPlan(Plan):
 
 def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
     """Draws a group's plan, without small limits and damaged disks, which ``Simulation`` tests."""
-    drawn = draw(random)
+    drawn = draw_base_plan(random)
     per_second = random.uniform(0.1, 1.5) / drawn.timing.election_timeout_max_ms * 1000
     chosen = random.sample(_FAULTS, random.randint(1, 4))
     plan = replace(
@@ -101,7 +101,7 @@ def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> Group
     return GroupPlan(**{each.name: getattr(plan, each.name) for each in fields(plan)}, number=number)
 
 
-class SharedReference(Reference):
+class ReplicaAgreementChecker(ReferenceChecker):
     """A reference without a model: the first node that applies a batch decides what the others must have."""
 
     def __init__(self, machine: KvMachine, on_change: Callable[[], None]) -> None:
@@ -112,26 +112,32 @@ class SharedReference(Reference):
         self._on_change = on_change
 
         # This list has the results of each batch of the log.
-        self._applied: list[ApplyResult | None] = []
+        self._batch_results: list[ApplyResult | None] = []
 
         # Item n is the state after n batches.
-        self._states: list[tuple[Any, ...]] = [self._state_of(self.machine)]
+        self._states: list[tuple[Any, ...]] = [self._summarize_state(self.machine)]
         self._snapshots: dict[int, bytes] = {}
 
-    def _state_of(self, machine: KvMachine) -> tuple[Any, ...]:
+    def _summarize_state(self, machine: KvMachine) -> tuple[Any, ...]:
         return machine.store.revision, machine.checksum, machine.time_ms
 
-    def applied(self, position: int, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
-        if position == len(self._applied):
-            self._applied.append(self.machine.apply(time_ms, data))
-            self._states.append(self._state_of(self.machine))
+    def check_batch_results(
+        self, position: int, time_ms: int, data: bytes, applied: ApplyResult | None
+    ) -> None:
+        if position == len(self._batch_results):
+            self._batch_results.append(self.machine.apply(time_ms, data))
+            self._states.append(self._summarize_state(self.machine))
             self._on_change()
-        if applied != self._applied[position]:
-            raise InvariantBroken(f"batch {position} gave {applied}, but {self._applied[position]} elsewhere")
+        if applied != self._batch_results[position]:
+            raise InvariantBroken(
+                f"batch {position} gave {applied}, but {self._batch_results[position]} elsewhere"
+            )
 
     def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
-        if self._state_of(machine) != self._states[batches]:
-            raise InvariantBroken(f"{name} has {self._state_of(machine)}, expected {self._states[batches]}")
+        if self._summarize_state(machine) != self._states[batches]:
+            raise InvariantBroken(
+                f"{name} has {self._summarize_state(machine)}, expected {self._states[batches]}"
+            )
 
     def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
         digest = blake2b(b"".join(chunks)).digest()
@@ -145,18 +151,20 @@ class SimGroup(Simulation):
     # The nodes know these root tokens. Without any, the store is open.
     root_tokens: Sequence[str] = ()
 
-    def __init__(self, clusters: Clusters, name: str, backup: GroupBackup | None = None) -> None:
-        number = len(clusters.all) + 1
+    def __init__(self, clusters: ClusterRegistry, name: str, backup: GroupBackup | None = None) -> None:
+        number = len(clusters.all_groups) + 1
         self.name = name
 
-        # The site determines the addresses of the group's nodes (see ``Clusters.place``).
+        # The site determines the addresses of the group's nodes (see ``ClusterRegistry.assign_addresses``).
         self.site = 0
         self._sockets = clusters.sockets
         self._chunks = (
-            [] if backup is None else list(convert_for_new_cluster(backup.chunks, number * _REVISIONS))
+            []
+            if backup is None
+            else list(convert_for_new_cluster(backup.chunks, number * _RESTORE_REVISION_GAP))
         )
         self.machine = self.new_machine()
-        self.prepare(self.machine)
+        self.prepare_machine(self.machine)
         self._sharding = ShardLocator(self.machine)
         super().__init__(
             clusters.seed,
@@ -164,7 +172,7 @@ class SimGroup(Simulation):
             clusters.consensus,
             world=clusters.world,
             plan=clusters.draw_plan(clusters.world.random, number, backup),
-            reference=SharedReference(self.machine, clusters.on_change),
+            reference=ReplicaAgreementChecker(self.machine, clusters.on_change),
         )
 
     def new_machine(self) -> KvMachine:
@@ -172,7 +180,7 @@ class SimGroup(Simulation):
         return KvMachine()
 
     @property
-    def table(self) -> ShardOwnerTable | None:
+    def shard_table(self) -> ShardOwnerTable | None:
         return self._sharding.table
 
     @property
@@ -185,7 +193,7 @@ class SimGroup(Simulation):
         return self.machine.shards is not None and self.machine.shards.is_member
 
     @property
-    def serving(self) -> bytes:
+    def served_shards(self) -> bytes:
         return bytes(SHARDS) if self.machine.shards is None else self.machine.shards.serving
 
     @property
@@ -195,7 +203,7 @@ class SimGroup(Simulation):
     def client_host(self, name: NodeId) -> str:
         return f"s{self.site}-{name[-1]}"
 
-    def prepare(self, machine: KvMachine) -> None:
+    def prepare_machine(self, machine: KvMachine) -> None:
         if self._chunks:
             restorer = machine.create_restorer()
             for chunk in self._chunks:
@@ -205,46 +213,46 @@ class SimGroup(Simulation):
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         return NetworkLoop(self._sockets, name, rate, waited_s)  # type: ignore[abstract]
 
-    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
+    def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         database.accounts.set_root_tokens(self.root_tokens)
         return RestFrontEnd(server, self._sockets, config, database)
 
-    def other_groups(self, server: SimServer) -> GroupTransport:
+    def make_group_connections(self, server: SimServer) -> GroupTransport:
         return HttpGroupTransport(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
 
-    def backup(self) -> GroupBackup:
+    def take_backup(self) -> GroupBackup:
         return GroupBackup(list(self.machine.export()), (self.cluster_id, *self.plan.former_ids))
 
     def start(self) -> None:
-        self.world.note(f"{self.name} at {self.urls[0]}: {self.plan}")
+        self.world.trace(f"{self.name} at {self.urls[0]}: {self.plan}")
         for server in self.servers.values():
             server.start()
         self.faults.start([fault for fault in self.schedule if fault.at_ms >= self.world.now_ms])
 
-    def ask(self, what: str, call: Callable[[ShardAdmin, float], Awaitable[object]]) -> None:
+    def send_admin_request(self, what: str, call: Callable[[ShardAdmin, float], Awaitable[object]]) -> None:
         """Asks any running node for a change, as an operator would. ``call`` also gets the deadline."""
-        servers = [server for server in self.servers.values() if server.takes_requests]
+        servers = [server for server in self.servers.values() if server.accepts_requests]
         if not servers:
             return
         server = self.world.random.choice(servers)
         assert server.node is not None
         admin = server.node.database.shard_admin
-        deadline = server.loop.time() + _REQUEST_S
-        self.world.note(f"{server.name} is asked to {what}")
+        deadline = server.loop.time() + _REQUEST_TIMEOUT_S
+        self.world.trace(f"{server.name} is asked to {what}")
 
         async def request() -> None:
             try:
                 await call(admin, deadline)
             except RaftkvError as error:
-                self.world.note(f"{what} refused: {error.detail}")
+                self.world.trace(f"{what} refused: {error.detail}")
 
         server.loop.spawn(request)
 
 
-class Clusters:
+class ClusterRegistry:
     """All clusters of a run.
 
-    ``live`` has the groups that clients use, by name. ``running`` also has copies and former incarnations.
+    ``live_groups`` has the groups that clients use, by name. ``running_groups`` also has copies and former incarnations.
     """
 
     def __init__(
@@ -255,14 +263,14 @@ class Clusters:
         self.only = only
         self.consensus = consensus
         self.on_change = on_change
-        self.world = World(seed)
-        self.sockets = Sockets(self.world)
+        self.world = SimWorld(seed)
+        self.sockets = SocketNetwork(self.world)
 
         # Clients and operators run on this loop.
         self.loop = NetworkLoop(self.sockets, "client")  # type: ignore[abstract]
-        self.all: list[SimGroup] = []
-        self.running: list[SimGroup] = []
-        self.live: dict[str, SimGroup] = {}
+        self.all_groups: list[SimGroup] = []
+        self.running_groups: list[SimGroup] = []
+        self.live_groups: dict[str, SimGroup] = {}
         self._sites = 0
 
     def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -277,25 +285,27 @@ class Clusters:
         return task
 
     @contextmanager
-    def playing(self) -> Iterator[None]:
+    def simulation_context(self) -> Iterator[None]:
         """Keeps real clocks out of the run while the block runs, and then ends the clients."""
         # The two patched functions depend on real clocks: one to share the processor, and one to choose a
         # revision.
         with (
             patch.object(large_requests, "perf_counter", lambda: 0.0),
             patch.object(
-                restore_confirmation, "choose_unused_revision", lambda known, now_s: known + _REVISIONS
+                restore_confirmation,
+                "choose_unused_revision",
+                lambda known, now_s: known + _RESTORE_REVISION_GAP,
             ),
             closing(self.loop),
         ):
             yield
 
-    def create(self, name: str, backup: GroupBackup | None = None, site: int = 0) -> SimGroup:
-        """Returns a new cluster that isn't started yet. ``site`` is as in ``place``."""
+    def create_group(self, name: str, backup: GroupBackup | None = None, site: int = 0) -> SimGroup:
+        """Returns a new cluster that isn't started yet. ``site`` is as in ``assign_addresses``."""
         group = self.new_group(name, backup)
-        self.all.append(group)
-        self.running.append(group)
-        self.place(group, site)
+        self.all_groups.append(group)
+        self.running_groups.append(group)
+        self.assign_addresses(group, site)
         return group
 
     def new_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
@@ -304,13 +314,13 @@ class Clusters:
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
         return _draw_plan(random, number, backup)
 
-    def place(self, group: SimGroup, site: int = 0) -> None:
+    def assign_addresses(self, group: SimGroup, site: int = 0) -> None:
         """Makes the group's next processes listen at the addresses of ``site``, or at new addresses for 0."""
         self._sites += 1
         group.site = site or self._sites
 
-    def destroy(self, group: SimGroup) -> None:
-        self.running.remove(group)
+    def destroy_group(self, group: SimGroup) -> None:
+        self.running_groups.remove(group)
         group.faults.stop()
         for server in group.servers.values():
             server.kill()

@@ -18,10 +18,10 @@ from itertools import groupby
 
 from raftkv.consensus.types import InvariantBroken, NodeId
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.sim.checks.commands import Command, CommandGenerator
+from raftkv.sim.checks.commands import CommandGenerator, GeneratedCommand
 from raftkv.sim.checks.reference import decode_row
-from raftkv.sim.checks.responses import Responses
-from raftkv.sim.node.context import Context
+from raftkv.sim.checks.responses import ResponseChecker
+from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 from raftkv.state_machine.commands.commands import Once, OnceForClient, UserCommand, encode
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
@@ -45,13 +45,13 @@ class ClientRequest:
     key: bytes
     is_read: bool
 
-    # ``floor`` is the highest revision that was acknowledged when the request began.
-    floor: int
+    # ``min_revision`` is the highest revision that was acknowledged when the request began.
+    min_revision: int
 
     # This many entries were committed when the request began.
-    committed: int
+    commit_index: int
     server: SimServer
-    began_ms: float
+    started_ms: float
     timeout_at_ms: float  # by the server's clock
 
     # This marks a read that accepts the leader's lease.
@@ -61,7 +61,7 @@ class ClientRequest:
     value: bytes | None = None
 
     # The command is only set for writes other than plain puts and deletes.
-    command: Command | None = None
+    command: GeneratedCommand | None = None
 
     # The outcome is "ok", "not_applied" or "unknown", and empty while the request is pending.
     outcome: str = ""
@@ -78,14 +78,14 @@ class ClientRequest:
 class SimClients:
     """The clients of one cluster, each with one request at a time."""
 
-    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
         self._servers = servers
         self._world = context.world
         self._plan = context.plan
         self._reference = context.reference
         self.pending: dict[int, ClientRequest] = {}
-        self._count = 0
+        self._request_count = 0
         self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
 
         # Each item is a time, and the highest acknowledged revision from then on.
@@ -93,9 +93,9 @@ class SimClients:
         self._not_applied: list[ClientRequest] = []
 
         # This is the last known mod_revision of each key.
-        self._known: dict[bytes, int] = {}
+        self._mod_revisions: dict[bytes, int] = {}
         self._commands = CommandGenerator(context.world, context.plan)
-        self._responses = Responses(context.world, context.plan, context.reference, self._commands)
+        self._responses = ResponseChecker(context.world, context.plan, context.reference, self._commands)
 
         # The values of plain puts are padded by at most this many bytes.
         self.value_bytes = context.plan.value_bytes
@@ -103,20 +103,20 @@ class SimClients:
 
     def start(self) -> None:
         for client in range(self._plan.clients):
-            self._continue(client)
+            self._schedule_next_request(client)
 
     def stop(self) -> None:
         """Stops sending new requests."""
         self._stopped = True
 
-    def _continue(self, client: int) -> None:
+    def _schedule_next_request(self, client: int) -> None:
         pause_ms = self._world.random.expovariate(1 / self._plan.think_ms)
-        self._world.after(pause_ms, partial(self._next, client))
+        self._world.call_later(pause_ms, partial(self._send_next_request, client))
 
-    def _next(self, client: int) -> None:
+    def _send_next_request(self, client: int) -> None:
         if not self._stopped:
             random = self._world.random
-            servers = [server for server in self._servers.values() if server.takes_requests]
+            servers = [server for server in self._servers.values() if server.accepts_requests]
             if not servers or random.random() < 0.02:
                 servers = list(self._servers.values())
             self.send(client, random.choice(servers), self._plan.timeout_ms)
@@ -129,28 +129,28 @@ class SimClients:
         plan = self._plan
         if is_read is None:
             is_read = random.random() < plan.reads
-        self._count += 1
+        self._request_count += 1
         request = ClientRequest(
-            number=self._count,
+            number=self._request_count,
             client=client,
             key=b"k%d" % random.randrange(plan.keys),
             is_read=is_read,
-            floor=self._acknowledged[-1][1],
-            committed=len(self._context.checks.committed),
+            min_revision=self._acknowledged[-1][1],
+            commit_index=len(self._context.checks.committed),
             server=server,
-            began_ms=self._world.now_ms,
+            started_ms=self._world.now_ms,
             timeout_at_ms=server.clock_ms + timeout_ms,
             by_lease=is_read and plan.lease_reads > 0 and random.random() < plan.lease_reads,
         )
         command = None if is_read else self._draw_write(request)
-        self._world.note(f"{request} at {server.name}")
+        self._world.trace(f"{request} at {server.name}")
         node = server.node
-        if node is None or not server.takes_requests:
-            self._ended(request, "not_applied")
+        if node is None or not server.accepts_requests:
+            self._finish_request(request, "not_applied")
             return request
         if not node.is_as_fresh_as_claimed():
             raise InvariantBroken(f"freshness: {server.name} claims to be more up to date than it is")
-        self._check_confirmed(server)
+        self._check_bounded_staleness(server)
         self.pending[request.number] = request
         try:
             deadline = request.timeout_at_ms / 1000
@@ -159,21 +159,21 @@ class SimClients:
             else:
                 response = node.service.propose(encode(command), deadline)
         except RaftkvError as error:
-            self._answered(request, error)
+            self._handle_result(request, error)
         else:
-            asyncio.ensure_future(response).add_done_callback(partial(self._done, request))
+            asyncio.ensure_future(response).add_done_callback(partial(self._on_response, request))
         return request
 
-    def _check_confirmed(self, server: SimServer) -> None:
+    def _check_bounded_staleness(self, server: SimServer) -> None:
         """Checks that the server has everything that was acknowledged before its last confirmed read."""
         assert server.replica is not None
-        read_confirmed_ms = server.world_ms(server.replica.read_confirmed_ms)
+        read_confirmed_ms = server.to_world_ms(server.replica.read_confirmed_ms)
         place = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda each: each[0]) - 1
         _, acknowledged = self._acknowledged[place]
         if server.machine.store.revision < acknowledged:
             raise InvariantBroken(f"bounded staleness: {server.name} lacks revision {acknowledged}")
 
-    def _acknowledge(self, revision: int) -> None:
+    def _record_acknowledged_revision(self, revision: int) -> None:
         if revision > self._acknowledged[-1][1]:
             self._acknowledged.append((self._world.now_ms, revision))
 
@@ -181,13 +181,13 @@ class SimClients:
         random = self._world.random
         key = request.key
         if random.random() < self._plan.features.share:
-            command = request.command = self._commands.draw(request.floor, self._known)
+            command = request.command = self._commands.draw_command(request.min_revision, self._mod_revisions)
             request.value = command.value
             return command.data
         condition = None
         if random.random() < self._plan.conditions:
             kind = random.choice(list(ConditionKind))
-            revisions = (self._known.get(key, 0),) if "REVISION" in kind.name else ()
+            revisions = (self._mod_revisions.get(key, 0),) if "REVISION" in kind.name else ()
             condition = Condition(kind, revisions)
         if random.random() < 0.2:
             return Delete(key, condition)
@@ -196,45 +196,45 @@ class SimClients:
         request.value = b"%d:" % request.number + padding
         return Put(key, request.value, None, condition)
 
-    def _done(self, request: ClientRequest, response: asyncio.Future[object]) -> None:
+    def _on_response(self, request: ClientRequest, response: asyncio.Future[object]) -> None:
         error = response.exception()
         rejected = error.result if isinstance(error, RaftkvError) else None
-        self._answered(request, rejected or error or response.result())
+        self._handle_result(request, rejected or error or response.result())
 
-    def _answered(self, request: ClientRequest, result: object) -> None:
+    def _handle_result(self, request: ClientRequest, result: object) -> None:
         server = request.server
         if self.pending.pop(request.number, None) is None:
             raise InvariantBroken(f"{request} is answered twice")
         try:
             late_ms = server.clock_ms - request.timeout_at_ms
-            if late_ms > MAX_LATE_MS and server.resumed_ms < request.began_ms:
+            if late_ms > MAX_LATE_MS and server.resumed_ms < request.started_ms:
                 raise InvariantBroken(f"answered {late_ms} ms after its timeout")
-            outcome = self._check(request, result)
+            outcome = self._check_result(request, result)
         except InvariantBroken as broken:
             raise InvariantBroken(f"{request} at {server.name}: {result}: {broken}") from None
-        self._ended(request, outcome)
+        self._finish_request(request, outcome)
 
-    def server_ended(self, server: SimServer) -> None:
+    def on_server_exit(self, server: SimServer) -> None:
         """Ends the requests that are pending at ``server``, with an unknown outcome."""
         for request in list(self.pending.values()):
             if request.server is server:
                 del self.pending[request.number]
-                self._ended(request, "unknown")
+                self._finish_request(request, "unknown")
 
-    def _ended(self, request: ClientRequest, outcome: str) -> None:
+    def _finish_request(self, request: ClientRequest, outcome: str) -> None:
         request.outcome = outcome
         self.outcomes[outcome] += 1
         if outcome == "not_applied" and request.value is not None:
             self._not_applied.append(request)
         if request.command is not None:
-            self._commands.ended(request.command, outcome)
-        self._world.note(f"{request} {outcome}")
+            self._commands.on_attempt_finished(request.command, outcome)
+        self._world.trace(f"{request} {outcome}")
         if request.client != ONE_SHOT_CLIENT:
-            self._continue(request.client)
+            self._schedule_next_request(request.client)
 
-    def _check(self, request: ClientRequest, result: object) -> str:
+    def _check_result(self, request: ClientRequest, result: object) -> str:
         """Checks a result, and returns the request's outcome."""
-        floor = request.floor
+        floor = request.min_revision
         match result:
             case RaftkvError(outcome=Outcome.UNKNOWN):
                 self._world.probes["request unknown"] += 1
@@ -249,26 +249,29 @@ class SimClients:
             case _ if request.command is not None:
                 revision = self._responses.check(request.command, result)
             case PutResult(revision=revision):
-                self._check_changed(request, revision)
-                self._known[request.key] = revision
+                self._check_write(request, revision)
+                self._mod_revisions[request.key] = revision
             case DeleteResult(deleted=1, revision=revision):
-                self._check_changed(request, revision)
+                self._check_write(request, revision)
             case DeleteResult(revision=revision) if revision >= floor:
                 pass
             case ConditionNotMet(mod_revision=modified, revision=revision):
                 self._world.probes["condition refused"] += 1
-                if revision < floor or self._reference.keys.at(request.key, revision).modified != modified:
+                if (
+                    revision < floor
+                    or self._reference.keys.version_at(request.key, revision).modified != modified
+                ):
                     raise InvariantBroken(f"the condition was checked in an older state than {floor}")
-                self._known[request.key] = modified
+                self._mod_revisions[request.key] = modified
             case _:
                 raise InvariantBroken(f"not a result of this request after revision {floor}")
-        self._acknowledge(revision)
+        self._record_acknowledged_revision(revision)
         return "ok"
 
-    def _check_changed(self, request: ClientRequest, revision: int) -> None:
-        if revision <= request.floor:
-            raise InvariantBroken(f"real time: {request.floor} was acknowledged before the request")
-        changed = self._reference.changed(revision)
+    def _check_write(self, request: ClientRequest, revision: int) -> None:
+        if revision <= request.min_revision:
+            raise InvariantBroken(f"real time: {request.min_revision} was acknowledged before the request")
+        changed = self._reference.changes_at(revision)
         if changed != {request.key: request.value}:
             raise InvariantBroken(f"revision {revision} is {changed!r}")
 
@@ -276,20 +279,22 @@ class SimClients:
         """Checks a read, and returns the revision that was read."""
         server = request.server
         store = request.server.machine.store
-        if store.revision < request.floor:
-            raise InvariantBroken(f"linearizable reads: {store.revision} is older than {request.floor}")
+        if store.revision < request.min_revision:
+            raise InvariantBroken(
+                f"linearizable reads: {store.revision} is older than {request.min_revision}"
+            )
         assert server.replica is not None
-        if server.replica.last_applied < request.committed:
-            raise InvariantBroken(f"linearizable reads: entry {request.committed} isn't applied")
+        if server.replica.last_applied < request.commit_index:
+            raise InvariantBroken(f"linearizable reads: entry {request.commit_index} isn't applied")
         item = store.get(request.key)
         found = (0, None) if item is None else (item.mod_revision, item.value)
-        expected = self._reference.keys.at(request.key, store.revision)
+        expected = self._reference.keys.version_at(request.key, store.revision)
         if found != expected[:2]:
             raise InvariantBroken(f"reads {found!r}, but expected is {expected!r}")
-        self._known[request.key] = found[0]
-        self._responses.read_history(server.machine)
-        took_ms = self._world.now_ms - request.began_ms
-        if request.by_lease and server.leads and self._plan.size > 1:
+        self._mod_revisions[request.key] = found[0]
+        self._responses.check_historical_read(server.machine)
+        took_ms = self._world.now_ms - request.started_ms
+        if request.by_lease and server.is_leader and self._plan.size > 1:
             self._world.probes["read under the lease"] += took_ms < IMMEDIATE_MS
         elif request.by_lease:
             self._world.probes["lease read requested"] += 1
@@ -299,66 +304,72 @@ class SimClients:
     def check_not_applied(self) -> None:
         """Checks at the end of a run that writes which were reported as not applied never happened."""
         for request in self._not_applied:
-            if request.value is not None and self._reference.model.wrote(request.value):
+            if request.value is not None and self._reference.model.has_written(request.value):
                 raise InvariantBroken(f"{request} was reported as not applied, but it was")
 
 
 class WatchClient:
     """Watches all changes, resumes at other nodes, and must see each change once, and in order."""
 
-    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
         self._servers = servers
         self._world = context.world
         self._keys = context.reference.keys
 
         # This is the last revision that the client has seen, or None before its first read.
-        self._seen: int | None = None
-        self._last: SimServer | None = None
+        self._last_revision: int | None = None
+        self._last_server: SimServer | None = None
 
     def start(self) -> None:
-        self._world.after(
-            self._world.random.expovariate(1 / self._context.plan.features.watch_ms), self._next
+        self._world.call_later(
+            self._world.random.expovariate(1 / self._context.plan.features.watch_ms), self._on_poll_timer
         )
 
-    def _next(self) -> None:
+    def _on_poll_timer(self) -> None:
         self.start()
         random = self._world.random
-        servers = [server for server in self._servers.values() if server.takes_requests]
+        servers = [server for server in self._servers.values() if server.accepts_requests]
         if servers:
-            server = self._last if self._last in servers and random.random() < 0.5 else random.choice(servers)
+            server = (
+                self._last_server
+                if self._last_server in servers and random.random() < 0.5
+                else random.choice(servers)
+            )
             assert server is not None
-            self.pull(server, random.choice((1, 3, 1000)))
+            self.poll_changes(server, random.choice((1, 3, 1000)))
 
-    def pull(self, server: SimServer, most: int) -> None:
+    def poll_changes(self, server: SimServer, max_revisions: int) -> None:
         """Reads and checks the next changes from ``server``, up to ``most`` revisions."""
         history = server.machine.store.history
-        if self._seen is None:
-            self._seen = history.compacted
-        elif server is not self._last:
+        if self._last_revision is None:
+            self._last_revision = history.compacted
+        elif server is not self._last_server:
             self._world.probes["watch resumed elsewhere"] += 1
-        self._last, before = server, self._seen
+        self._last_server, before = server, self._last_revision
         try:
             found = list(history.changes_since(before))
         except CompactedError as compacted:
             self._world.probes["watch compacted"] += 1
             if not before < compacted.oldest == history.compacted:
                 raise InvariantBroken(f"watch: {server.name} has wrongly compacted {before}") from None
-            self._seen = compacted.oldest
+            self._last_revision = compacted.oldest
             return
         for number, (revision, changes) in enumerate(groupby(found, key=lambda change: change[0])):
-            if number == most:
+            if number == max_revisions:
                 return
             events = [(key, decode_row(old), decode_row(new)) for _, key, old, new in changes]
-            self._check(server, self._seen, revision, events)
-            self._seen = revision
-        if any(self._keys.changes[self._seen : server.machine.store.revision]):
-            raise InvariantBroken(f"watch: {server.name} doesn't send its changes after {self._seen}")
+            self._check_events(server, self._last_revision, revision, events)
+            self._last_revision = revision
+        if any(self._keys.changes[self._last_revision : server.machine.store.revision]):
+            raise InvariantBroken(
+                f"watch: {server.name} doesn't send its changes after {self._last_revision}"
+            )
 
-    def _check(self, server: SimServer, seen: int, revision: int, events: Sequence[object]) -> None:
+    def _check_events(self, server: SimServer, seen: int, revision: int, events: Sequence[object]) -> None:
         """Checks that ``events`` are all changes of the first revision after ``seen`` that has any."""
         if any(self._keys.changes[seen : revision - 1]):
             raise InvariantBroken(f"watch: {server.name} omits changes between {seen} and {revision}")
-        expected = [change[1:] for change in self._keys.between(revision - 1, revision)]
+        expected = [change[1:] for change in self._keys.changes_between(revision - 1, revision)]
         if revision <= seen or events != expected:
             raise InvariantBroken(f"watch: {server.name} sends {events} at {revision}, expected {expected}")

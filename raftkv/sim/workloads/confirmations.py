@@ -14,43 +14,43 @@ from math import inf
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import EntryKind, InvariantBroken, NodeId
-from raftkv.sim.node.context import Context
+from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 
 _PAUSE_MS = 20.0
 
 
-class ConfirmingClient:
-    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+class ReplicationAckClient:
+    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
         self._servers = servers
         self._world = context.world
         self._confirmed_index = 0
 
     def start(self) -> None:
-        self._world.after(self._world.random.expovariate(1 / _PAUSE_MS), self._next)
+        self._world.call_later(self._world.random.expovariate(1 / _PAUSE_MS), self._request_confirmation)
 
-    def _next(self) -> None:
+    def _request_confirmation(self) -> None:
         self.start()
-        self._check()
-        servers = [server for server in self._servers.values() if server.takes_requests]
+        self._check_confirmed_entry_applied()
+        servers = [server for server in self._servers.values() if server.accepts_requests]
         if not servers:
             return
         server = self._world.random.choice(servers)
         assert server.node is not None
         deadline = (server.clock_ms + self._context.plan.timeout_ms) / 1000
         response = server.node.service.unconfirmed_members(deadline)
-        response.add_done_callback(partial(self._done, server.node.replica.last_applied))
+        response.add_done_callback(partial(self._on_response, server.node.replica.last_applied))
 
-    def _done(self, index: int, response: asyncio.Future[list[NodeId]]) -> None:
+    def _on_response(self, index: int, response: asyncio.Future[list[NodeId]]) -> None:
         if response.result():
             self._world.probes["entry not confirmed by all"] += 1
             return
         self._world.probes["entry confirmed by all"] += 1
         self._confirmed_index = max(self._confirmed_index, index)
-        self._check()
+        self._check_confirmed_entry_applied()
 
-    def _check(self) -> None:
+    def _check_confirmed_entry_applied(self) -> None:
         index = self._confirmed_index
         for name, server in self._servers.items():
             replica = server.replica
@@ -59,10 +59,10 @@ class ConfirmingClient:
             if replica is None or server.is_replaced or replica.last_applied >= index:
                 continue
             serves_stale_reads = max(replica.up_to_date_ms, replica.read_confirmed_ms) > -inf
-            if serves_stale_reads and not self._has_missed_its_removal(name, replica.last_applied):
+            if serves_stale_reads and not self._has_unapplied_removal(name, replica.last_applied):
                 raise InvariantBroken(f"all members confirmed entry {index}, but {name} reads without it")
 
-    def _has_missed_its_removal(self, name: NodeId, applied: int) -> bool:
+    def _has_unapplied_removal(self, name: NodeId, applied: int) -> bool:
         """Whether a committed entry after the index ``applied`` removes the node."""
         was_member = name in self._context.plan.membership.members
         for entry in self._context.checks.committed:

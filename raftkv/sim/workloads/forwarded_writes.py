@@ -16,26 +16,26 @@ from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.client.requests import Request, parse_error
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.sim.node.rest import exchange
+from raftkv.sim.node.rest import send_http_request
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.row import unpack_item
 
 _MEAN_PAUSE_S = 0.03
 _TIMEOUT_S = 0.6
-_JSON = {"Accept": "application/json", "Content-Type": "application/json"}
+_JSON_HEADERS = {"Accept": "application/json", "Content-Type": "application/json"}
 
 
-class ForwardedWrites:
-    def __init__(self, world: World, servers: Callable[[], Sequence[SimServer]], keys: int) -> None:
+class ForwardedWriteWorkload:
+    def __init__(self, world: SimWorld, servers: Callable[[], Sequence[SimServer]], keys: int) -> None:
         """``servers`` returns the servers to choose from. The client uses the shards of ``keys`` counters."""
         self._world = world
         self._servers = servers
-        self._keys = keys
+        self._key_count = keys
 
         # This maps each key to the largest value that it may have.
-        self._limits: dict[bytes, int] = {}
+        self._max_values: dict[bytes, int] = {}
 
     async def run(self) -> None:
         """Writes until it is cancelled."""
@@ -43,28 +43,30 @@ class ForwardedWrites:
         while True:
             await asyncio.sleep(random.expovariate(1 / _MEAN_PAUSE_S))
             if servers := self._servers():
-                key = f"{{k{random.randrange(self._keys)}}}/{len(self._limits)}"
+                key = f"{{k{random.randrange(self._key_count)}}}/{len(self._max_values)}"
                 await self._increment(random.choice(servers), key)
 
-    def check(self, name: str, machine: KvMachine) -> None:
+    def check_at_most_once(self, name: str, machine: KvMachine) -> None:
         """Checks the keys in the state machine of the group ``name``. Raises ``InvariantBroken``."""
-        for key, limit in self._limits.items():
+        for key, limit in self._max_values.items():
             row = machine.store.get_row(key)
             value = 0 if row is None else int(unpack_item(row).value)
             if value > limit:
                 raise InvariantBroken(f"{name} has applied the write of {key!r} {value} times, not {limit}")
 
     async def _increment(self, server: SimServer, key: str) -> None:
-        self._limits[key.encode()] = 1
+        self._max_values[key.encode()] = 1
         body = msgspec.json.encode({"then": [{"increment": {"key": key}}]})
         try:
-            reply = await exchange(server, Request("POST", "/v1/txn", (), _JSON, body), _TIMEOUT_S)
+            reply = await send_http_request(
+                server, Request("POST", "/v1/txn", (), _JSON_HEADERS, body), _TIMEOUT_S
+            )
         except RaftkvError:
             return
-        self._world.note(f"{server.name} answers the write of {key} with {reply.status}")
+        self._world.trace(f"{server.name} answers the write of {key} with {reply.status}")
         if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
             raise InvariantBroken(f"{server.name} fails at the write of {key}: {reply.body!r}")
         if reply.status == HTTPStatus.OK:
             self._world.probes["write forwarded"] += FORWARDED_HEADER.lower() in reply.headers
         elif parse_error(reply).outcome is Outcome.NOT_APPLIED:
-            self._limits[key.encode()] = 0
+            self._max_values[key.encode()] = 0

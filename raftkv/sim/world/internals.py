@@ -24,18 +24,18 @@ set_running_loop = events._set_running_loop
 LOOP_LOOKUP = mixins._LoopBoundMixin, "_get_loop"
 """The class and the method by which locks, events and queues bind themselves to one event loop."""
 
-_SUSPENDED = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
+_SUSPENDABLE_TYPES = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
 
 # This bit in the word before an object marks the object as finalized.
-_FINALIZED = 1
+_FINALIZED_BIT = 1
 
 
-def abandon(task: asyncio.Task[Any]) -> None:
+def abandon_task(task: asyncio.Task[Any]) -> None:
     """Lets ``task`` be freed without a warning, although it is pending."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]
 
 
-def unretrieved_error(task: asyncio.Task[Any]) -> BaseException | None:
+def get_unretrieved_error(task: asyncio.Task[Any]) -> BaseException | None:
     """Returns the exception of ``task``, unless other code has retrieved it.
 
     This call doesn't retrieve it.
@@ -50,18 +50,18 @@ def discard_coroutines() -> None:
     Python finalizes an object only once (PEP 442), so this marks them as finalized. On interpreters that
     keep the mark elsewhere, the cleanup of killed processes runs after the end of the simulation.
     """
-    if _has_known_headers():
-        for each in [each for each in gc.get_objects(0) if type(each) in _SUSPENDED]:
-            _header(each).value |= _FINALIZED
+    if _has_known_gc_layout():
+        for each in [each for each in gc.get_objects(0) if type(each) in _SUSPENDABLE_TYPES]:
+            _get_gc_header(each).value |= _FINALIZED_BIT
 
 
-def _header(tracked: object) -> ctypes.c_size_t:
+def _get_gc_header(tracked: object) -> ctypes.c_size_t:
     """Returns the last word of the garbage collector's header, which precedes the object."""
     return ctypes.c_size_t.from_address(id(tracked) - ctypes.sizeof(ctypes.c_size_t))
 
 
 @cache
-def _has_known_headers() -> bool:
+def _has_known_gc_layout() -> bool:
     """Whether the mark is where we expect it. This only reads memory, so it is safe on future releases."""
     if sys.implementation.name != "cpython" or sysconfig.get_config_var("Py_GIL_DISABLED"):
         return False
@@ -76,4 +76,7 @@ def _has_known_headers() -> bool:
 
     fresh = Probe()
     Probe()
-    return [_header(each).value & _FINALIZED for each in (fresh, *finalized)] == [0, _FINALIZED]
+    return [_get_gc_header(each).value & _FINALIZED_BIT for each in (fresh, *finalized)] == [
+        0,
+        _FINALIZED_BIT,
+    ]

@@ -4,8 +4,8 @@ Any asyncio code works on it, except for the loop's own I/O (sockets, signals): 
 locks, timeouts and executors. Time passes only from event to event, so hours take seconds, and a program does
 the same each time.
 
-- Loops share a ``World``, and each has its own clock, which may be fast or slow.
-- A pass of the loop takes ``PASS_MS``, so that time passes even for a program that only yields.
+- Loops share a ``SimWorld``, and each has its own clock, which may be fast or slow.
+- A pass of the loop takes ``ITERATION_MS``, so that time passes even for a program that only yields.
 - ``pause`` and ``resume`` correspond to SIGSTOP and SIGCONT, and ``kill`` to SIGKILL: nothing that was
   scheduled happens any more, and coroutines are closed where they wait.
 - Exceptions in callbacks go to the exception handler. Without one, they end the simulation.
@@ -21,16 +21,16 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
-from raftkv.sim.world.internals import abandon, running_loop, set_running_loop
-from raftkv.sim.world.world import World
+from raftkv.sim.world.internals import abandon_task, running_loop, set_running_loop
+from raftkv.sim.world.world import SimWorld
 
-PASS_MS = 0.01
+ITERATION_MS = 0.01
 
 Callback = Callable[..., object]
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
 
 
-class Handle:
+class CallbackHandle:
     """A scheduled callback. It replaces ``asyncio.TimerHandle``, whose attributes are private."""
 
     __slots__ = ("args", "callback", "context", "when_s")
@@ -44,11 +44,11 @@ class Handle:
         self.when_s = when_s
 
     def cancel(self) -> None:
-        self.callback = _nothing
+        self.callback = _noop
         self.args = ()
 
     def cancelled(self) -> bool:
-        return self.callback is _nothing
+        return self.callback is _noop
 
     def when(self) -> float:
         return self.when_s
@@ -60,7 +60,7 @@ class Handle:
         return f"<Handle {'cancelled' if self.cancelled() else repr(self.callback)}>"
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
@@ -68,7 +68,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     task_class: type[asyncio.Task[Any]] = asyncio.Task
 
     def __init__(
-        self, world: World, name: str = "", rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
+        self, world: SimWorld, name: str = "", rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
     ) -> None:
         """The loop's clock starts at 0, and runs ``rate`` times as fast as virtual time.
 
@@ -80,11 +80,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._waited_s = waited_s
         self._world = world
         self._rate = rate
-        self._began_ms = world.now_ms
-        self._ready: deque[Handle] = deque()
+        self._started_ms = world.now_ms
+        self._ready: deque[CallbackHandle] = deque()
 
         # This is true while a pass is scheduled or running.
-        self._pass_due = False
+        self._iteration_pending = False
 
         # This is the time of the latest timer that was due. Rounding must not make the clock show less.
         self._not_before_s = 0.0
@@ -95,56 +95,58 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
         # When the list has this many tasks, the finished tasks are removed.
         self._max_tasks = 64
-        self._handler: ExceptionHandler | None = None
+        self._exception_handler: ExceptionHandler | None = None
 
     def time(self) -> float:
         """Returns the seconds since the loop was created, by its own clock."""
-        time_s = (self._world.now_ms - self._began_ms) * self._rate / 1000
+        time_s = (self._world.now_ms - self._started_ms) * self._rate / 1000
 
         # max() would take twice as long.
         return time_s if time_s > self._not_before_s else self._not_before_s
 
-    def world_ms(self, time_s: float) -> float:
+    def to_world_ms(self, time_s: float) -> float:
         """Returns the virtual time at which ``time`` returns ``time_s``."""
-        return self._began_ms + time_s * 1000 / self._rate
+        return self._started_ms + time_s * 1000 / self._rate
 
     # -- calls. The types of arguments aren't checked against those of the callback --------------------
 
-    def call_soon(self, callback: Callback, *args: Any, context: Context | None = None) -> Handle:  # type: ignore[override]
-        handle = Handle(callback, args, context)
+    def call_soon(self, callback: Callback, *args: Any, context: Context | None = None) -> CallbackHandle:  # type: ignore[override]
+        handle = CallbackHandle(callback, args, context)
         self._ready.append(handle)
-        if not self._pass_due:
-            self._schedule_pass()
+        if not self._iteration_pending:
+            self._schedule_iteration()
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
 
-    def call_at(self, when: float, callback: Callback, *args: Any, context: Context | None = None) -> Handle:  # type: ignore[override]
-        handle = Handle(callback, args, context, when)
-        at_ms = self.world_ms(when)
+    def call_at(
+        self, when: float, callback: Callback, *args: Any, context: Context | None = None
+    ) -> CallbackHandle:  # type: ignore[override]
+        handle = CallbackHandle(callback, args, context, when)
+        at_ms = self.to_world_ms(when)
 
         # A timer that is due waits for one pass. Otherwise, a timer that is early by a rounding error would
         # loop forever.
         if when <= self.time():
-            at_ms = self._world.now_ms + PASS_MS
-        self._world.at(at_ms, partial(self._timer_due, handle))
+            at_ms = self._world.now_ms + ITERATION_MS
+        self._world.call_at(at_ms, partial(self._on_timer_due, handle))
         return handle
 
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callback, *args: Any, context: Context | None = None
-    ) -> Handle:
+    ) -> CallbackHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
-    def post(self, callback: Callback, *args: Any) -> None:
+    def post_callback(self, callback: Callback, *args: Any) -> None:
         """Calls ``callback`` from outside the loop, such as for a message. An idle loop calls it at once."""
         if not self._closed:
-            self._take(Handle(callback, args, None))
+            self._enqueue_and_wake(CallbackHandle(callback, args, None))
 
     def spawn(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Runs ``function`` as a task, from outside the loop as with ``post``."""
-        self.post(lambda: self.create_task(function()))
+        """Runs ``function`` as a task, from outside the loop as with ``post_callback``."""
+        self.post_callback(lambda: self.create_task(function()))
 
-    def background(self, delay_s: float, call: Callable[[], None]) -> None:
+    def run_in_background(self, delay_s: float, call: Callable[[], None]) -> None:
         """Runs ``call`` in another thread of this process after ``delay_s``."""
 
         def run() -> None:
@@ -155,7 +157,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             else:
                 call()
 
-        self._world.at(self._world.now_ms + delay_s * 1000 / self._rate, run)
+        self._world.call_at(self._world.now_ms + delay_s * 1000 / self._rate, run)
 
     def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Runs ``func`` in a simulated thread. ``executor`` is ignored."""
@@ -168,38 +170,38 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             except BaseException as raised:
                 error = raised
             took_s = self._waited_s() - before_s
-            self.background(took_s, lambda: self.post(settle, future, result, error))
+            self.run_in_background(took_s, lambda: self.post_callback(resolve_future, future, result, error))
 
-        self.background(PASS_MS / 1000, run)
+        self.run_in_background(ITERATION_MS / 1000, run)
         return future
 
-    def _schedule_pass(self) -> None:
-        self._pass_due = True
-        self._world.at(self._world.now_ms + PASS_MS, self._pass)
+    def _schedule_iteration(self) -> None:
+        self._iteration_pending = True
+        self._world.call_at(self._world.now_ms + ITERATION_MS, self._run_iteration)
 
-    def _timer_due(self, handle: Handle) -> None:
+    def _on_timer_due(self, handle: CallbackHandle) -> None:
         if not handle.cancelled() and not self._closed:
             self._not_before_s = max(self._not_before_s, handle.when_s)
-            self._take(handle)
+            self._enqueue_and_wake(handle)
 
-    def _take(self, handle: Handle) -> None:
+    def _enqueue_and_wake(self, handle: CallbackHandle) -> None:
         self._ready.append(handle)
-        if not self._pass_due:
+        if not self._iteration_pending:
             if self._paused:
-                self._schedule_pass()
+                self._schedule_iteration()
             else:
-                self._pass()
+                self._run_iteration()
 
-    def _pass(self) -> None:
+    def _run_iteration(self) -> None:
         if self._closed:
             return
         if self._paused:
-            self._deferred.append(self._pass)
+            self._deferred.append(self._run_iteration)
             return
         ready = self._ready
 
         # Calls from within this pass must not start another pass.
-        self._pass_due = True
+        self._iteration_pending = True
         before = running_loop()
         set_running_loop(self)
         try:
@@ -215,9 +217,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         finally:
             set_running_loop(before)
         if ready:
-            self._schedule_pass()
+            self._schedule_iteration()
         else:
-            self._pass_due = False
+            self._iteration_pending = False
 
     # -- the process ---------------------------------------------------------------------------------------
 
@@ -233,7 +235,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             self._paused = False
             deferred, self._deferred = self._deferred, []
             for call in deferred:
-                self._world.at(self._world.now_ms, call)
+                self._world.call_at(self._world.now_ms, call)
 
     def kill(self) -> None:
         """Ends the process, and closes its coroutines. What they do when they are closed has no effect.
@@ -242,13 +244,13 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """
         if self._closed:
             return
-        self._closed = self._pass_due = True
+        self._closed = self._iteration_pending = True
         self._deferred.clear()
         before = running_loop()
         set_running_loop(self)
         for task in self._tasks:
             if not task.done():
-                abandon(task)
+                abandon_task(task)
                 with suppress(BaseException):
                     task.get_coro().close()
         set_running_loop(before)
@@ -289,18 +291,18 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return False
 
     def set_exception_handler(self, handler: ExceptionHandler | None) -> None:
-        self._handler = handler
+        self._exception_handler = handler
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if self._closed:
             return
-        if self._handler is not None:
-            self._handler(self, context)
+        if self._exception_handler is not None:
+            self._exception_handler(self, context)
         elif "handle" in context:
             raise context["exception"]
 
 
-def settle(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+def resolve_future(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
     """Sets the future's ``error``, or else its ``result``, unless the future was cancelled."""
     if future.done():
         return

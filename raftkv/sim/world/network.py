@@ -30,18 +30,18 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.types import NodeId
 from raftkv.sim.world.plan import NetworkPlan
-from raftkv.sim.world.trace import describe, step_of
-from raftkv.sim.world.world import World
+from raftkv.sim.world.trace import format_envelope, to_story_step
+from raftkv.sim.world.world import SimWorld
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
 # Streams break this many times less often than frames are lost.
-STREAM_LOSS = 10
+STREAM_LOSS_DIVISOR = 10
 # This share of the frames is really encoded and decoded.
-ENCODED = 0.02
+ENCODE_PROBABILITY = 0.02
 
 # This is the size of a message without data. It is less than in reality, as the links are narrower, too.
 MESSAGE_BYTES = 5
-_PERIODIC = (Heartbeat, HeartbeatReply, LeaseGrant)
+_PERIODIC_MESSAGES = (Heartbeat, HeartbeatReply, LeaseGrant)
 
 Link = tuple[NodeId, NodeId]
 """One direction between two nodes: (sender, receiver)."""
@@ -55,7 +55,7 @@ class LinkState:
     connection: int = 0
 
     # This many frames are in flight.
-    frames: int = 0
+    frames_in_flight: int = 0
     clogged_until_ms: float = 0.0
     last_arrival_ms: float = 0.0
 
@@ -63,10 +63,10 @@ class LinkState:
     bytes_per_ms: float = 0.0
 
     # Each connection has sent everything at this time. The key is ``Envelope.bulk``.
-    free_ms: dict[bool, float] = field(default_factory=dict)
+    busy_until_ms: dict[bool, float] = field(default_factory=dict)
 
 
-def size_of(envelope: Envelope) -> int:
+def estimate_wire_bytes(envelope: Envelope) -> int:
     """Returns the approximate number of bytes that ``envelope`` has on the wire."""
     match envelope.message:
         case AppendEntries(entries=entries) | Promise(entries=entries):
@@ -78,8 +78,8 @@ def size_of(envelope: Envelope) -> int:
 
 
 @dataclass(slots=True)
-class Network:
-    world: World
+class SimNetwork:
+    world: SimWorld
     plan: NetworkPlan
     nodes: Sequence[NodeId]
     deliver: Callable[[NodeId, Sequence[Envelope]], None]
@@ -91,10 +91,10 @@ class Network:
     is_reliable: bool = False
 
     # This counts how often each follower has refused entries.
-    refusals: Counter[NodeId] = field(default_factory=Counter)
+    append_rejections: Counter[NodeId] = field(default_factory=Counter)
 
     # This is true if any link has a limited bandwidth.
-    _is_narrow: bool = False
+    _is_bandwidth_limited: bool = False
     links: dict[Link, LinkState] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -104,18 +104,18 @@ class Network:
         frames: dict[tuple[NodeId, bool], list[Envelope]] = {}
         for envelope in envelopes:
             if self.is_traced:
-                self._trace(envelope)
-            is_bulk = self._is_narrow and envelope.bulk
+                self._trace_message(envelope)
+            is_bulk = self._is_bandwidth_limited and envelope.bulk
             frames.setdefault((envelope.receiver, is_bulk), []).append(envelope)
         for (receiver, is_bulk), frame in frames.items():
             link = frame[0].sender, receiver
-            if self.world.random.random() < ENCODED:
+            if self.world.random.random() < ENCODE_PROBABILITY:
                 frame[:] = self._encode_and_decode(frame)
             if self.plan.keeps_order:
-                self._send(link, frame, is_bulk)
+                self._send_frame(link, frame, is_bulk)
             else:
                 for envelope in frame:
-                    self._send(link, [envelope], is_bulk)
+                    self._send_frame(link, [envelope], is_bulk)
 
     def _encode_and_decode(self, frame: list[Envelope]) -> list[Envelope]:
         self.world.probes["frame encoded"] += 1
@@ -124,19 +124,19 @@ class Network:
             raise AssertionError(f"{frame} is decoded as {decoded}")
         return decoded
 
-    def _send(self, link: Link, frame: list[Envelope], is_bulk: bool) -> None:
+    def _send_frame(self, link: Link, frame: list[Envelope], is_bulk: bool) -> None:
         state = self.links[link]
         random = self.world.random
         world = self.world
         if state.cuts:
             world.probes["frame cut off"] += 1
             return
-        if state.frames >= self.plan.max_frames and not (self.is_reliable and state.bytes_per_ms):
+        if state.frames_in_flight >= self.plan.max_frames and not (self.is_reliable and state.bytes_per_ms):
             world.probes["link full"] += 1
             return
         if not self.is_reliable and random.random() < self.plan.loss:
             world.probes["frame lost"] += 1
-            world.note(f"lost {link[0]} → {link[1]}")
+            world.trace(f"lost {link[0]} → {link[1]}")
             return
         self._transmit(link, frame, is_bulk)
         if not self.is_reliable and random.random() < self.plan.duplication:
@@ -153,24 +153,28 @@ class Network:
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
         arrival_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
         if state.bytes_per_ms:
-            took_ms = sum(map(size_of, frame)) / state.bytes_per_ms
-            free_ms = state.free_ms[is_bulk] = max(world.now_ms, state.free_ms.get(is_bulk, 0.0)) + took_ms
+            took_ms = sum(map(estimate_wire_bytes, frame)) / state.bytes_per_ms
+            free_ms = state.busy_until_ms[is_bulk] = (
+                max(world.now_ms, state.busy_until_ms.get(is_bulk, 0.0)) + took_ms
+            )
             arrival_ms = max(free_ms + plan.min_delay_ms, state.clogged_until_ms)
         elif plan.keeps_order:
             arrival_ms = max(arrival_ms, state.last_arrival_ms)
         elif arrival_ms < state.last_arrival_ms:
             world.probes["frame overtaken"] += 1
         state.last_arrival_ms = max(state.last_arrival_ms, arrival_ms)
-        state.frames += 1
-        world.at(arrival_ms, partial(self._arrive, link, state.connection, frame))
+        state.frames_in_flight += 1
+        world.call_at(arrival_ms, partial(self._deliver_frame, link, state.connection, frame))
 
-    def _arrive(self, link: Link, connection: int, frame: list[Envelope]) -> None:
+    def _deliver_frame(self, link: Link, connection: int, frame: list[Envelope]) -> None:
         state = self.links[link]
-        state.frames -= 1
+        state.frames_in_flight -= 1
         if state.connection == connection and not state.cuts:
             self.deliver(link[1], frame)
 
-    def send_piece(self, link: Link, connection: int, slow_ms: float, then: Callable[[], None]) -> None:
+    def send_stream_chunk(
+        self, link: Link, connection: int, slow_ms: float, then: Callable[[], None]
+    ) -> None:
         """Sends a piece of a stream, beside the frames.
 
         ``then`` is called at its arrival, unless connection number ``connection`` has broken. The sender
@@ -179,7 +183,7 @@ class Network:
         state = self.links[link]
         world = self.world
         plan = self.plan
-        breaks = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS
+        breaks = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS_DIVISOR
         if breaks or state.cuts:
             return
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + slow_ms
@@ -188,16 +192,16 @@ class Network:
             if state.connection == connection and not state.cuts:
                 then()
 
-        world.at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
+        world.call_at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
 
-    def _trace(self, envelope: Envelope) -> None:
-        self.world.note(describe(envelope))
+    def _trace_message(self, envelope: Envelope) -> None:
+        self.world.trace(format_envelope(envelope))
 
         # Most messages are periodic, so they skip the rest.
-        if isinstance(envelope.message, _PERIODIC):
+        if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.has_details:
-            self.world.steps.append(step_of(envelope, self.world.now_ms))
+            self.world.steps.append(to_story_step(envelope, self.world.now_ms))
         match envelope.message:
             case PreVoteReply(granted=False):
                 self.world.probes["PreVote refused"] += 1
@@ -207,29 +211,29 @@ class Network:
                 self.world.probes["log promised"] += 1
             case AppendEntriesRefusal():
                 self.world.probes["append refused"] += 1
-                self.refusals[envelope.sender] += 1
+                self.append_rejections[envelope.sender] += 1
             case TimeoutNow():
                 self.world.probes["TimeoutNow sent"] += 1
             case Propose():
                 self.world.probes["batch proposed to a follower"] += 1
 
-    def links_of(self, node: NodeId) -> list[Link]:
+    def node_links(self, node: NodeId) -> list[Link]:
         return [link for link in self.links if node in link]
 
-    def outgoing(self, node: NodeId) -> list[Link]:
+    def outgoing_links(self, node: NodeId) -> list[Link]:
         return [link for link in self.links if link[0] == node]
 
-    def incoming(self, node: NodeId) -> list[Link]:
+    def incoming_links(self, node: NodeId) -> list[Link]:
         return [link for link in self.links if link[1] == node]
 
-    def cut(self, links: Iterable[Link]) -> list[Link]:
-        """Cuts ``links`` without notice, and returns them for ``heal``."""
+    def cut_links(self, links: Iterable[Link]) -> list[Link]:
+        """Cuts ``links`` without notice, and returns them for ``heal_links``."""
         cut = list(links)
         for link in cut:
             self.links[link].cuts += 1
         return cut
 
-    def heal(self, links: Iterable[Link]) -> None:
+    def heal_links(self, links: Iterable[Link]) -> None:
         for link in links:
             self.links[link].cuts -= 1
 
@@ -237,15 +241,15 @@ class Network:
         for state in self.links.values():
             state.cuts = 0
             state.clogged_until_ms = 0.0
-        self.narrow(self.links, 0.0)
+        self.limit_bandwidth(self.links, 0.0)
 
-    def narrow(self, links: Iterable[Link], bytes_per_ms: float) -> None:
+    def limit_bandwidth(self, links: Iterable[Link], bytes_per_ms: float) -> None:
         """Limits the bandwidth of each connection of ``links``. 0 means no limit."""
         for link in links:
             self.links[link].bytes_per_ms = bytes_per_ms
-        self._is_narrow = any(state.bytes_per_ms for state in self.links.values())
+        self._is_bandwidth_limited = any(state.bytes_per_ms for state in self.links.values())
 
-    def clog(self, links: Iterable[Link], until_ms: float) -> None:
+    def clog_links(self, links: Iterable[Link], until_ms: float) -> None:
         for link in links:
             self.links[link].clogged_until_ms = until_ms
 
@@ -254,7 +258,7 @@ class Network:
         for link in ((one, other), (other, one)):
             self.links[link].connection += 1
             self.links[link].last_arrival_ms = 0.0
-            self.links[link].free_ms.clear()
+            self.links[link].busy_until_ms.clear()
         for node in notified:
             lost = other if node == one else one
-            self.world.after(self.world.random.uniform(0, 10), partial(self.on_peer_lost, node, lost))
+            self.world.call_later(self.world.random.uniform(0, 10), partial(self.on_peer_lost, node, lost))

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from raftkv.sim.world.loop import VirtualLoop
-from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.transport import SimulatedTransport
 
 
-class _Task(asyncio.Task[Any]):
+class _DeterministicTask(asyncio.Task[Any]):
     """A task with a fixed hash, so that sets of tasks have the same order in every run.
 
     ``asyncio.wait`` and ``TaskGroup`` use such sets.
@@ -29,10 +29,14 @@ class _Task(asyncio.Task[Any]):
 class NetworkLoop(VirtualLoop):
     """A loop that connects through ``sockets``. So do the real HTTP clients that run on it."""
 
-    task_class = _Task
+    task_class = _DeterministicTask
 
     def __init__(
-        self, sockets: Sockets, name: str, rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
+        self,
+        sockets: SocketNetwork,
+        name: str,
+        rate: float = 1.0,
+        waited_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         super().__init__(sockets.world, name, rate, waited_s)
         self.sockets = sockets
@@ -50,5 +54,5 @@ class NetworkLoop(VirtualLoop):
 
     def kill(self) -> None:
         # The connections end first, so that coroutines can't send anything when they are closed.
-        self.sockets.reset_all(self)
+        self.sockets.reset_connections(self)
         super().kill()

@@ -240,7 +240,7 @@ class ScheduledFault:
         return f"{self.at_ms:.3f} fault {self.number} {self.kind}"
 
 
-def draw_schedule(random: Random, plan: Plan) -> list[ScheduledFault]:
+def draw_fault_schedule(random: Random, plan: Plan) -> list[ScheduledFault]:
     drawn: list[tuple[float, str]] = []
     for kind, per_second in plan.faults:
         at_ms = random.expovariate(per_second / 1000)

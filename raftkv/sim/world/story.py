@@ -14,7 +14,7 @@ from typing import Any, Literal, TypeVar
 FORMAT = "raftkv-trace/1"
 
 T = TypeVar("T")
-State = Literal["", "running", "paused", "down", "finished"]
+LaneState = Literal["", "running", "paused", "down", "finished"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class StoryStep:
     others: Mapping[str, bool | None] = field(default_factory=dict)
 
     # This is the state of ``node`` from now on. It is empty if the state doesn't change.
-    state: State = ""
+    state: LaneState = ""
 
 
 @dataclass(slots=True)
@@ -79,44 +79,48 @@ def decode_stories(data: bytes) -> list[Story]:
         document = json.loads(data)
         if document["format"] != FORMAT:
             raise ValueError(f"its format is {document['format']!r}, not {FORMAT!r}")
-        return [_story(each) for each in document["stories"]]
+        return [_decode_story(each) for each in document["stories"]]
     except KeyError as error:
         raise ValueError(f"the field {error} is missing") from None
     except (TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"a field has the wrong type: {error}") from None
 
 
-def _story(fields: Any) -> Story:
-    lanes = [_typed(lane, str) for lane in fields["lanes"]]
-    steps = [_step(each) for each in fields["steps"]]
+def _decode_story(fields: Any) -> Story:
+    lanes = [_require_type(lane, str) for lane in fields["lanes"]]
+    steps = [_decode_step(each) for each in fields["steps"]]
     if unknown := {name for step in steps for name in (step.node, *step.others)} - {"", *lanes}:
         raise ValueError(f"there is no lane for {min(unknown)!r}")
     return Story(
-        title=_typed(fields["title"], str),
+        title=_require_type(fields["title"], str),
         lanes=lanes,
         steps=steps,
-        first_logs=_logs(fields["first_logs"]),
-        last_logs=_logs(fields["last_logs"]),
-        omitted_steps=_typed(fields["omitted_steps"], int),
-        failure=_typed(fields["failure"], str),
-        end_ms=_typed(fields["end_ms"], int),
+        first_logs=_decode_logs(fields["first_logs"]),
+        last_logs=_decode_logs(fields["last_logs"]),
+        omitted_steps=_require_type(fields["omitted_steps"], int),
+        failure=_require_type(fields["failure"], str),
+        end_ms=_require_type(fields["end_ms"], int),
     )
 
 
-def _step(fields: Any) -> StoryStep:
-    texts: dict[str, Any] = {name: _typed(fields[name], str) for name in ("node", "text", "message", "state")}
-    others = _typed(fields["others"], dict)
-    return StoryStep(_typed(fields["at_ms"], int), logs=_logs(fields["logs"]), others=others, **texts)
+def _decode_step(fields: Any) -> StoryStep:
+    texts: dict[str, Any] = {
+        name: _require_type(fields[name], str) for name in ("node", "text", "message", "state")
+    }
+    others = _require_type(fields["others"], dict)
+    return StoryStep(
+        _require_type(fields["at_ms"], int), logs=_decode_logs(fields["logs"]), others=others, **texts
+    )
 
 
-def _logs(logs: Any) -> dict[str, LogView]:
+def _decode_logs(logs: Any) -> dict[str, LogView]:
     return {
-        node: LogView(tuple(log["terms"]), _typed(log["committed"], int), bool(log.get("leads")))
+        node: LogView(tuple(log["terms"]), _require_type(log["committed"], int), bool(log.get("leads")))
         for node, log in logs.items()
     }
 
 
-def _typed(value: object, kind: type[T]) -> T:
+def _require_type(value: object, kind: type[T]) -> T:
     if not isinstance(value, kind):
         raise TypeError(f"expected {kind.__name__}, got {value!r:.40}")
     return value

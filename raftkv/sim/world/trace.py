@@ -13,30 +13,30 @@ from raftkv.consensus import messages
 from raftkv.sim.world.story import StoryStep
 
 
-def _log(message: Any) -> str:
+def _format_last_log(message: Any) -> str:
     return f" log {message.last_log_index}@{message.last_log_term}"
 
 
-def _commit(message: Any) -> str:
+def _format_commit(message: Any) -> str:
     return f" commit {message.commit_index}@{message.commit_term}"
 
 
-def _granted(message: Any) -> str:
+def _format_granted(message: Any) -> str:
     return " yes" if message.granted else " no"
 
 
-def _transfer(message: Any) -> str:
+def _format_transfer_flag(message: Any) -> str:
     return " for a transfer" if message.transfer else ""
 
 
-_CONTENTS: dict[type, Callable[[Any], str]] = {
-    messages.PreVote: lambda m: f" for {m.next_term}{_log(m)}",
-    messages.PreVoteReply: lambda m: f" for {m.next_term}{_granted(m)}",
-    messages.RequestVote: lambda m: f"{_log(m)}{_transfer(m)}",
-    messages.RequestVoteReply: _granted,
-    messages.WouldPromise: lambda m: f" for {m.next_term}{_log(m)}{_commit(m)}",
-    messages.Prepare: lambda m: f"{_log(m)}{_commit(m)}{_transfer(m)}",
-    messages.Promise: lambda m: f"{_granted(m)} +{len(m.entries)}",
+_MESSAGE_FORMATTERS: dict[type, Callable[[Any], str]] = {
+    messages.PreVote: lambda m: f" for {m.next_term}{_format_last_log(m)}",
+    messages.PreVoteReply: lambda m: f" for {m.next_term}{_format_granted(m)}",
+    messages.RequestVote: lambda m: f"{_format_last_log(m)}{_format_transfer_flag(m)}",
+    messages.RequestVoteReply: _format_granted,
+    messages.WouldPromise: lambda m: f" for {m.next_term}{_format_last_log(m)}{_format_commit(m)}",
+    messages.Prepare: lambda m: f"{_format_last_log(m)}{_format_commit(m)}{_format_transfer_flag(m)}",
+    messages.Promise: lambda m: f"{_format_granted(m)} +{len(m.entries)}",
     messages.AppendEntries: lambda m: (
         f" {m.prev_log_index}@{m.prev_log_term} +{len(m.entries)} commit {m.leader_commit}"
     ),
@@ -60,15 +60,15 @@ _CONTENTS: dict[type, Callable[[Any], str]] = {
 }
 
 
-def step_of(envelope: messages.Envelope, at_ms: float) -> StoryStep:
+def to_story_step(envelope: messages.Envelope, at_ms: float) -> StoryStep:
     kind = type(envelope.message)
-    text = f"{_CONTENTS[kind](envelope.message)} (term {envelope.term})".strip()
+    text = f"{_MESSAGE_FORMATTERS[kind](envelope.message)} (term {envelope.term})".strip()
     return StoryStep(
         round(at_ms), envelope.sender, text, message=kind.__name__, others={envelope.receiver: None}
     )
 
 
-def describe(envelope: messages.Envelope) -> str:
+def format_envelope(envelope: messages.Envelope) -> str:
     kind = type(envelope.message)
-    content = _CONTENTS[kind](envelope.message)
+    content = _MESSAGE_FORMATTERS[kind](envelope.message)
     return f"{envelope.sender}@{envelope.term} → {envelope.receiver} {kind.__name__}{content}"

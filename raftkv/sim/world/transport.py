@@ -23,10 +23,10 @@ from raftkv.client.http.transport import (
 )
 from raftkv.client.requests import Request
 
-_PIECE_BYTES = 64 << 10
+_CHUNK_BYTES = 64 << 10
 
 
-class _Connection(asyncio.StreamReader):
+class _HttpConnection(asyncio.StreamReader):
     """A connection: responses are read from this reader, and requests are written to its ``transport``."""
 
     transport: asyncio.WriteTransport
@@ -42,18 +42,18 @@ class SimulatedTransport:
     """A ``transport.Transport`` on the running event loop."""
 
     def __init__(self) -> None:
-        self._open: list[_Connection] = []
-        self._idle: dict[str, list[_Connection]] = {}  # by endpoint
+        self._open: list[_HttpConnection] = []
+        self._idle: dict[str, list[_HttpConnection]] = {}  # by endpoint
 
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> StreamingResponse:
-        idle = self._take_idle(endpoint) if request.repeatable else None
+        idle = self._pop_idle_connection(endpoint) if request.repeatable else None
         connection = idle or await self._connect(endpoint)
         progress.is_connected, progress.is_reused = True, idle is not None
         try:
-            connection.transport.write(_encoded(request, endpoint))
-            status, headers, is_kept = await _head(connection)
+            connection.transport.write(_encode_request(request, endpoint))
+            status, headers, is_kept = await _read_response_head(connection)
         except BaseException:
             connection.transport.abort()
             raise
@@ -62,7 +62,7 @@ class SimulatedTransport:
         async def pieces() -> AsyncGenerator[bytes]:
             nonlocal is_complete
             if request.method != "HEAD":
-                async for piece in _body(connection, status, headers):
+                async for piece in _read_response_body(connection, status, headers):
                     yield piece
             is_complete = True
 
@@ -83,7 +83,7 @@ class SimulatedTransport:
         for connection in self._open:
             connection.transport.abort()
 
-    def _take_idle(self, endpoint: str) -> _Connection | None:
+    def _pop_idle_connection(self, endpoint: str) -> _HttpConnection | None:
         oldest_s = asyncio.get_running_loop().time() - MAX_IDLE_S
         while idle := self._idle.get(endpoint):
             found = idle.pop()
@@ -93,9 +93,9 @@ class SimulatedTransport:
             found.transport.abort()
         return None
 
-    async def _connect(self, endpoint: str) -> _Connection:
+    async def _connect(self, endpoint: str) -> _HttpConnection:
         url = urlsplit(endpoint)
-        connection = _Connection()
+        connection = _HttpConnection()
         try:
             connection.transport, _ = await asyncio.get_running_loop().create_connection(
                 lambda: asyncio.StreamReaderProtocol(connection), str(url.hostname), url.port or 80
@@ -106,7 +106,7 @@ class SimulatedTransport:
         return connection
 
 
-def _encoded(request: Request, endpoint: str) -> bytes:
+def _encode_request(request: Request, endpoint: str) -> bytes:
     body = request.body or b""
     headers = {"Host": urlsplit(endpoint).netloc, **request.headers, "Content-Length": str(len(body))}
     if not request.repeatable:
@@ -115,7 +115,7 @@ def _encoded(request: Request, endpoint: str) -> bytes:
     return f"{request.method} {build_request_target(request)} HTTP/1.1\r\n{lines}\r\n".encode() + body
 
 
-async def _head(connection: _Connection) -> tuple[int, Mapping[str, str], bool]:
+async def _read_response_head(connection: _HttpConnection) -> tuple[int, Mapping[str, str], bool]:
     """Reads a response's head. Returns the status, the headers, and whether the connection stays open."""
     try:
         head = await connection.readuntil(b"\r\n\r\n")
@@ -126,7 +126,9 @@ async def _head(connection: _Connection) -> tuple[int, Mapping[str, str], bool]:
     return int(first.split()[1]), headers, headers.get("connection") != "close"
 
 
-async def _body(connection: _Connection, status: int, headers: Mapping[str, str]) -> AsyncGenerator[bytes]:
+async def _read_response_body(
+    connection: _HttpConnection, status: int, headers: Mapping[str, str]
+) -> AsyncGenerator[bytes]:
     if status in (204, 304):
         return
     try:
@@ -137,7 +139,7 @@ async def _body(connection: _Connection, status: int, headers: Mapping[str, str]
         elif "content-length" in headers:
             yield await connection.readexactly(int(headers["content-length"]))
         else:
-            while piece := await connection.read(_PIECE_BYTES):
+            while piece := await connection.read(_CHUNK_BYTES):
                 yield piece
     except asyncio.IncompleteReadError:
         raise NoResponse(TRUNCATED_MESSAGE) from None

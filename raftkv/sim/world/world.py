@@ -12,15 +12,15 @@ from collections.abc import Callable
 from hashlib import blake2b
 from random import Random
 
-from raftkv.sim.world.story import State, StoryStep
+from raftkv.sim.world.story import LaneState, StoryStep
 
 Callback = Callable[[], None]
 
 # This many lines at the end of the trace are kept. Of earlier lines, only a hash is kept.
-SHOWN_LINES = 60
+TRACE_TAIL_LINES = 60
 
 
-class World:
+class SimWorld:
     """The clock, the random numbers and the events of one run, with its trace and its story."""
 
     def __init__(self, seed: int) -> None:
@@ -44,22 +44,22 @@ class World:
         # These lines of the trace aren't in the hash yet.
         self._lines: list[str] = []
 
-    def at(self, at_ms: float, call: Callback) -> None:
+    def call_at(self, at_ms: float, call: Callback) -> None:
         """Schedules ``call`` at ``at_ms``, or now if that time has passed. The call can't be canceled."""
         self._scheduled += 1
         heapq.heappush(self._heap, (at_ms if at_ms > self.now_ms else self.now_ms, self._scheduled, call))
 
-    def after(self, delay_ms: float, call: Callback) -> None:
-        self.at(self.now_ms + delay_ms, call)
+    def call_later(self, delay_ms: float, call: Callback) -> None:
+        self.call_at(self.now_ms + delay_ms, call)
 
-    def note(self, line: str) -> None:
+    def trace(self, line: str) -> None:
         """Adds a line to the trace."""
         self._lines.append(f"{self.now_ms:.3f} {line}\n")
 
-    def tell(self, name: str, what: str, state: State = "") -> None:
+    def record_step(self, name: str, what: str, state: LaneState = "") -> None:
         """Adds an event to the trace and the story. ``what`` is a sentence without its subject, ``name``."""
         text = f"{name} {what}".lstrip()
-        self.note(text)
+        self.trace(text)
         self.steps.append(StoryStep(round(self.now_ms), name, text, state=state))
 
     def fail(self, error: BaseException) -> None:
@@ -80,9 +80,9 @@ class World:
         self.now_ms = until_ms
 
         # Hashing many lines at once is much faster than hashing line by line.
-        if len(self._lines) > 10 * SHOWN_LINES:
-            self._hash.update("".join(self._lines[:-SHOWN_LINES]).encode())
-            del self._lines[:-SHOWN_LINES]
+        if len(self._lines) > 10 * TRACE_TAIL_LINES:
+            self._hash.update("".join(self._lines[:-TRACE_TAIL_LINES]).encode())
+            del self._lines[:-TRACE_TAIL_LINES]
 
     def step(self) -> bool:
         """Executes the next event, for a caller that decides when to stop. Returns whether there was one."""
@@ -102,5 +102,5 @@ class World:
         return whole.hexdigest()
 
     @property
-    def end_of_trace(self) -> str:
-        return "".join(self._lines[-SHOWN_LINES:]).removesuffix("\n")
+    def trace_tail(self) -> str:
+        return "".join(self._lines[-TRACE_TAIL_LINES:]).removesuffix("\n")

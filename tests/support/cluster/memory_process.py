@@ -73,7 +73,7 @@ class MemoryProcess(VirtualLoop):
         sockets = self._host.sockets
         for port in [port for port, (owner, _) in sockets.listeners.items() if owner is self]:
             del sockets.listeners[port]
-        sockets.reset_all(self)
+        sockets.reset_connections(self)
         if self._config.data_dir.exists():
             shutil.copytree(self._config.data_dir, self._at_kill)
         self.resume()
@@ -92,7 +92,7 @@ class MemoryProcess(VirtualLoop):
 
     def _end(self, main: asyncio.Task[None]) -> None:
         self.has_ended = True
-        self._host.sockets.reset_all(self)
+        self._host.sockets.reset_connections(self)
         if self._at_kill.exists():
             shutil.rmtree(self._config.data_dir)
             self._at_kill.rename(self._config.data_dir)

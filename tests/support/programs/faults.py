@@ -12,10 +12,10 @@ without_faults = simulate(replay="0:none", duration=4)
 
 def only(monkeypatch: pytest.MonkeyPatch, occasion: str, kind: str) -> None:
     """Each seed has one fault, at the first such occasion."""
-    monkeypatch.setattr(faults, "_KINDS", {occasion: (kind,)})
-    monkeypatch.setattr(faults, "_DEPLOYED_AT", ())
-    monkeypatch.setattr(faults, "_WITH_BALANCER", 0)
-    monkeypatch.setattr(faults, "_WITH_FOREIGN_SERVER", 0)
-    monkeypatch.setattr(faults, "_WITH_REFUSAL", 0)
-    monkeypatch.setattr(faults, "_COUNTS", (1,))
-    monkeypatch.setattr(faults, "_LAST_OCCASIONS", (1,))
+    monkeypatch.setattr(faults, "_FAULTS_BY_TRIGGER", {occasion: (kind,)})
+    monkeypatch.setattr(faults, "_DEPLOY_TRIGGERS", ())
+    monkeypatch.setattr(faults, "_BALANCER_PROBABILITY", 0)
+    monkeypatch.setattr(faults, "_FOREIGN_SERVER_PROBABILITY", 0)
+    monkeypatch.setattr(faults, "_REJECTION_PROBABILITY", 0)
+    monkeypatch.setattr(faults, "_FAULT_COUNTS", (1,))
+    monkeypatch.setattr(faults, "_MAX_TRIGGER_COUNTS", (1,))

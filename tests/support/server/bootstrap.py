@@ -19,7 +19,7 @@ from raftkv.server.bootstrap.rules import (
     decode_bootstrap_message,
     encode_bootstrap_message,
 )
-from raftkv.sim.world.files import SimFiles
+from raftkv.sim.world.files import SimFileSystem
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.identity import NodeIdentity, random_id
 from raftkv.storage.startup import open_storage
@@ -53,7 +53,7 @@ class Machine:
         self.lose_disk()
 
     def lose_disk(self) -> None:
-        self.files = SimFiles(Random(self.seed.random()))
+        self.files = SimFileSystem(Random(self.seed.random()))
         self.files.make_directory(DIRECTORY)
 
     @property

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv.consensus.types import Index, StorageWrite
 from raftkv.server.os_environment import OsEnvironment
-from raftkv.sim.world.loop import settle
+from raftkv.sim.world.loop import resolve_future
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor
@@ -40,9 +40,9 @@ class MemoryWorker:
 
         def run() -> None:
             try:
-                settle(done, call(), None)
+                resolve_future(done, call(), None)
             except Exception as error:
-                settle(done, None, error)
+                resolve_future(done, None, error)
 
         self.submit(run)
         return await done

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from random import Random
 
-from raftkv.sim.world.files import SimFiles, Tear, split
+from raftkv.sim.world.files import SimFileSystem, TornWriteMode, split_into_sectors
 
-__all__ = ["FaultyFiles", "Tear", "split"]
+__all__ = ["FaultyFiles", "TornWriteMode", "split_into_sectors"]
 
 
-class FaultyFiles(SimFiles):
+class FaultyFiles(SimFileSystem):
     """Counters start at 1, anew in each life; -1 never fails."""
 
     def __init__(self, seed: int = 0) -> None:
@@ -32,26 +32,26 @@ class FaultyFiles(SimFiles):
         self.writes = self.syncs = 0
         self.fail_write_at = self.fail_sync_at = -1
 
-    def repair(self) -> None:
-        super().repair()
+    def clear_faults(self) -> None:
+        super().clear_faults()
         self.is_full = False
 
-    def copy(self) -> FaultyFiles:
+    def copy_durable_files(self) -> FaultyFiles:
         """The same files, all durable."""
         other = FaultyFiles()
         for path in self.paths:
-            other.put(path, self.read(path))
+            other.put_durable_file(path, self.read(path))
         return other
 
-    def write_error(self) -> int:
+    def next_write_errno(self) -> int:
         self.writes += 1
         if self.writes == self.fail_write_at:
             return self.write_errno
-        return errno.ENOSPC if self.is_full else super().write_error()
+        return errno.ENOSPC if self.is_full else super().next_write_errno()
 
-    def sync_error(self) -> int:
+    def next_sync_errno(self) -> int:
         self.syncs += 1
-        return self.sync_errno if self.syncs == self.fail_sync_at else super().sync_error()
+        return self.sync_errno if self.syncs == self.fail_sync_at else super().next_sync_errno()
 
 
 class Room(FaultyFiles):

@@ -18,7 +18,7 @@ from raftkv.replica import interfaces
 from raftkv.storage.disk import OsFileSystem, WalWriterThread
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import HEADER_BYTES
-from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
+from tests.support.storage.faulty_files import FaultyFiles, Room, TornWriteMode
 from tests.support.storage.samples import DIRECTORY, apply, entry, indexes, open_wal, write
 from tests.support.waiting import DEADLINE_S, block_until
 
@@ -32,11 +32,11 @@ class Gate(FaultyFiles):
         self.reached: SimpleQueue[None] = SimpleQueue()
         self.go: SimpleQueue[None] = SimpleQueue()
 
-    def sync_error(self) -> int:
+    def next_sync_errno(self) -> int:
         if self.shut:
             self.reached.put(None)
             self.go.get(timeout=DEADLINE_S)
-        return super().sync_error()
+        return super().next_sync_errno()
 
 
 class Owner:
@@ -166,7 +166,7 @@ def test_close_finishes_what_is_queued_and_takes_nothing_more() -> None:
     owner.write(50)
     owner.run_rest()
     assert owner.done == list(range(1, 50))
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == list(range(1, 50))
 
 
@@ -178,9 +178,9 @@ def test_close_finishes_what_is_queued_and_takes_nothing_more() -> None:
     ],
 )
 @pytest.mark.parametrize("nth", [1, 2, 5])
-@pytest.mark.parametrize("tear", Tear)
+@pytest.mark.parametrize("tear", TornWriteMode)
 def test_after_the_first_failure_nothing_is_acknowledged(
-    fault: str, code: int, message: str, nth: int, tear: Tear
+    fault: str, code: int, message: str, nth: int, tear: TornWriteMode
 ) -> None:
     files = FaultyFiles(seed=nth)
     owner = Owner(files)
@@ -291,7 +291,7 @@ def test_a_closed_loop_is_no_failure() -> None:
     disk = WalWriterThread(wal, closed, failures.append)
     disk.write(write(entry(1)), lambda: None)
     disk.close()
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == [1]
     assert failures == []
 
@@ -354,7 +354,7 @@ def test_a_node_that_stops_does_not_wait_for_room() -> None:
     owner.disk.close()
     owner.run_rest()
     assert owner.done == [1]
-    files.repair()
+    files.clear_faults()
     files.kill()
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1]

@@ -15,8 +15,8 @@ from rich.console import Console
 from raftkv.cli import main
 from raftkv.cli.lab.side_by_side import render_comparison
 from raftkv.consensus.types import Timing
-from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
-from raftkv.sim.explain.recording import Recording
+from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play_scenario
+from raftkv.sim.explain.recording import ProtocolRecording
 
 SHOWN = Path(__file__).parent / "compare"
 DOC = Path(__file__).parents[3] / "docs" / "internals" / "paxos.md"
@@ -27,8 +27,8 @@ def run(*arguments: str) -> Result:
 
 
 @cache
-def recordings(scenario: str) -> dict[str, Recording]:
-    return {algorithm: play(SCENARIOS[scenario], algorithm) for algorithm in ALGORITHMS}
+def recordings(scenario: str) -> dict[str, ProtocolRecording]:
+    return {algorithm: play_scenario(SCENARIOS[scenario], algorithm) for algorithm in ALGORITHMS}
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)

@@ -371,7 +371,7 @@ def test_what_needs_no_lease_keeps_running(
     async def program() -> None:
         await advance(1_000)
         fail_with(node, error)
-        loop.sockets.reset_all(loop)
+        loop.sockets.reset_connections(loop)
         await advance(7_000)
         fail_with(node, None)
 
@@ -422,7 +422,7 @@ def test_exec_follows_its_keys_again_after_any_error(
         if len(children) == 1:
             await advance(1_000)
             fail_with(node, PermissionDenied("the role was changed"))
-            loop.sockets.reset_all(loop)
+            loop.sockets.reset_connections(loop)
             await advance(5_000)
             fail_with(node, None)
             await put(node, "shop/colour", "blue")

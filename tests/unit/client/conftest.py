@@ -44,7 +44,7 @@ def clock(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 @pytest.fixture
 async def node(loop: MemoryLoop) -> AsyncIterator[RestNode]:
     # The timers of leases never end, so the loop can't tell that a test hangs.
-    loop.world.after(DEADLINE_S * 1000, lambda: pytest.fail(f"It still waits after {DEADLINE_S:g} s"))
+    loop.world.call_later(DEADLINE_S * 1000, lambda: pytest.fail(f"It still waits after {DEADLINE_S:g} s"))
     async with RestNode(loop, ROOMY_LIMITS) as node, passing_time(node.service):
         yield node
 

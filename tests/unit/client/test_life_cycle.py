@@ -639,7 +639,7 @@ async def test_a_job_is_done_once_if_its_lease_outlasts_an_outage(
         await own.queue("part", ttl=30).work(lambda _: work())
 
     async with running(Kind(patient_worker, put_job), node, takes(0.5)) as process:
-        loop.sockets.reset_all(loop)  # or an open connection would deliver the first request later
+        loop.sockets.reset_connections(loop)  # or an open connection would deliver the first request later
         await outage(loop, node, 2 * process.client.timeout_s)
         await asyncio.sleep(5)
         assert process.finished == 1

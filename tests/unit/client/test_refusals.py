@@ -56,7 +56,7 @@ async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
     known = account.node.service.cluster_id
     async with account.client() as client, client.view("k") as view:
         client._executor.cluster.id = "another"
-        loop.sockets.reset_all(loop)
+        loop.sockets.reset_connections(loop)
         with pytest.raises(WrongCluster):
             await view.changed(60)
         client._executor.cluster.id = known

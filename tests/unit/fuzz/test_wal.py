@@ -84,7 +84,9 @@ def check(files: FaultyFiles) -> bool:
 
 def segment(content: bytes, header: bytes | None = None) -> FaultyFiles:
     files = FaultyFiles()
-    files.put(DIRECTORY / HEADER.name, (encode_header(HEADER) if header is None else header) + content)
+    files.put_durable_file(
+        DIRECTORY / HEADER.name, (encode_header(HEADER) if header is None else header) + content
+    )
     return files
 
 
@@ -154,7 +156,7 @@ def test_records_with_broken_bytes(content: bytes) -> None:
 @examples(50)
 def test_arbitrary_files(content: bytes) -> None:
     files = FaultyFiles()
-    files.put(DIRECTORY / HEADER.name, content)
+    files.put_durable_file(DIRECTORY / HEADER.name, content)
     assert not check(files)
     check(segment(content))
 
@@ -189,7 +191,7 @@ def test_names_of_any_number(contents: dict[str, bytes]) -> None:
     files = segment(encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0)))
     for name, content in contents.items():
         if name != HEADER.name:
-            files.put(DIRECTORY / name, content)
+            files.put_durable_file(DIRECTORY / name, content)
     opened = check(files)
     assert opened == all(name.endswith(".tmp") or name == HEADER.name for name in contents)
 
@@ -204,7 +206,7 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
     wal.commit([write(entry(1, term=3), term=3)])
     (path,) = segments_in(files)
     data = written(files, path)
-    return files.copy(), data, decode_header(data, path).salt
+    return files.copy_durable_files(), data, decode_header(data, path).salt
 
 
 @pytest.mark.parametrize(
@@ -221,7 +223,7 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
 def test_records_that_no_node_wrote(record: Any, words: str) -> None:
     files, data, salt = small_log()
     (path,) = segments_in(files)
-    files.put(path, data + record(salt) + encode_commit(salt, CommitPayload(3, 1, 0)))
+    files.put_durable_file(path, data + record(salt) + encode_commit(salt, CommitPayload(3, 1, 0)))
     with pytest.raises(FatalNodeError, match=words) as refused:
         open_wal(files)
     assert refused.value.exit_code == 65

@@ -68,7 +68,7 @@ def test_a_new_process_follows(program: Program, between: list[str], within_s: f
 
         sim.process("a", main)
         await asyncio.sleep(0.5)
-        sim._run.processes["a"].deploy()
+        sim._run.processes["a"].redeploy()
         await asyncio.sleep(within_s)
         assert steps[: len(between) + 2] == ["started", *between, "started"]
 

@@ -151,7 +151,9 @@ def test_a_retry_after_an_outage_between_commit_and_response_counts_twice(
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("kind", sorted({*faults._KINDS["step"], *faults._KINDS["commit"]}))
+@pytest.mark.parametrize(
+    "kind", sorted({*faults._FAULTS_BY_TRIGGER["step"], *faults._FAULTS_BY_TRIGGER["commit"]})
+)
 def test_each_fault_delays_requests(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     only(monkeypatch, "step", kind)
     limit_s = 0.03 if kind in ("kill_node", "kill_leader") else 0.2

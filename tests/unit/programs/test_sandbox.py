@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import raftkv
-from raftkv.sim.programs.sandbox import is_users
+from raftkv.sim.programs.sandbox import is_user_file
 from raftkv.testing import Sim, simulate
 
 once = simulate(seeds=1)
@@ -66,5 +66,5 @@ def test_random_numbers_depend_on_the_seed_only() -> None:
 
 
 def test_the_code_of_raftkv_is_not_the_users() -> None:
-    assert is_users(__file__)
-    assert not is_users(raftkv.__file__)
+    assert is_user_file(__file__)
+    assert not is_user_file(raftkv.__file__)

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import AsyncClient, LockHeld, NoQuorum, Unreachable
 from raftkv.sim.programs import faults
-from raftkv.sim.world.sockets import Manner, Proxy
+from raftkv.sim.world.sockets import IdleTimeoutProxy, ProxyIdleAction
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tests.support.programs.faults import only
 from tests.support.scale import scaled, spread_rows
@@ -24,18 +24,18 @@ SOON_S = 10  # without faults, or with a single one that the cluster tolerates
 without_faults = simulate(replay="0:none", duration="1h")
 behind_proxies = pytest.mark.parametrize(
     ("idle_s", "manner"),
-    spread_rows([(idle_s, manner) for idle_s in (2, 15) for manner in get_args(Manner)], 4),
+    spread_rows([(idle_s, manner) for idle_s in (2, 15) for manner in get_args(ProxyIdleAction)], 4),
 )
 
 
-def use_proxy(sim: Sim, idle_s: float, manner: Manner) -> None:
-    sim._run.sockets.proxy = Proxy(sim._run.processes, idle_s * 1000, manner)
+def use_proxy(sim: Sim, idle_s: float, manner: ProxyIdleAction) -> None:
+    sim._run.sockets.proxy = IdleTimeoutProxy(sim._run.processes, idle_s * 1000, manner)
 
 
 async def restart_one_by_one(sim: Sim) -> None:
     for server in sim._run.cluster.servers.values():
-        sim._run.world.after(0.0, server.kill)
-        sim._run.world.after(1000.0, server.start)
+        sim._run.world.call_later(0.0, server.kill)
+        sim._run.world.call_later(1000.0, server.start)
         await asyncio.sleep(6)
 
 
@@ -144,7 +144,7 @@ async def change_everything(client: AsyncClient) -> None:
 @behind_proxies
 @without_faults
 async def test_waiters_keep_their_places_through_proxies_and_restarts(
-    sim: Sim, idle_s: float, manner: Manner
+    sim: Sim, idle_s: float, manner: ProxyIdleAction
 ) -> None:
     use_proxy(sim, idle_s, manner)
     async with sim.client().lock("job", ttl=60) as lock:
@@ -171,7 +171,7 @@ async def test_a_waiter_is_not_overtaken_however_long_it_waits(sim: Sim) -> None
 @without_faults
 async def test_a_waiter_learns_of_its_turn_although_its_node_does_not(sim: Sim, fault: str) -> None:
     cluster, got = sim._run.cluster, list[int]()
-    node = next(each for each in cluster.servers.values() if not each.leads)
+    node = next(each for each in cluster.servers.values() if not each.is_leader)
     others = [url for url in cluster.endpoints if node.name not in url]
 
     async def waiter(_: AsyncClient) -> None:
@@ -185,14 +185,14 @@ async def test_a_waiter_learns_of_its_turn_although_its_node_does_not(sim: Sim, 
         if fault == "hangs":
             node.pause()
         else:
-            cluster.network.cut(cluster.network.links_of(node.name))
+            cluster.network.cut_links(cluster.network.node_links(node.name))
     await within(SOON_S, lambda: got)
 
 
 @behind_proxies
 @without_faults
 async def test_a_limited_wait_ends_in_time_and_leaves_the_queue(
-    sim: Sim, idle_s: float, manner: Manner
+    sim: Sim, idle_s: float, manner: ProxyIdleAction
 ) -> None:
     waited_s = []
 
@@ -217,8 +217,8 @@ async def test_a_waiter_outlasts_an_outage_that_its_lease_does(sim: Sim) -> None
         got = queue_up(sim, "a")
         await asyncio.sleep(21)
         for server in sim._run.cluster.servers.values():
-            world.after(0.0, server.kill)
-            world.after(15_000.0, server.start)
+            world.call_later(0.0, server.kill)
+            world.call_later(15_000.0, server.start)
         await asyncio.sleep(25)
         assert (await sim.client().read("k")).revision == lock.fencing_token + 1
     await within(SOON_S, lambda: got)
@@ -226,7 +226,9 @@ async def test_a_waiter_outlasts_an_outage_that_its_lease_does(sim: Sim) -> None
 
 @behind_proxies
 @without_faults
-async def test_followers_go_on_through_proxies_and_restarts(sim: Sim, idle_s: float, manner: Manner) -> None:
+async def test_followers_go_on_through_proxies_and_restarts(
+    sim: Sim, idle_s: float, manner: ProxyIdleAction
+) -> None:
     done = set()
 
     async def follow(client: AsyncClient, how: str) -> None:
@@ -278,13 +280,13 @@ def test_seeds_have_proxies_that_end_idle_connections() -> None:
     async def test(sim: Sim) -> None:
         async def idle(_: AsyncClient) -> None:
             proxy = sim._run.sockets.proxy
-            if proxy is not None and proxy.manner == "answers":
+            if proxy is not None and proxy.idle_action == "answers":
                 reader, writer = await asyncio.open_connection("n1", 2)
                 writer.write(b"GET /v1/kv/k?wait=60s HTTP/1.1\r\nHost: n1\r\n\r\n")
                 assert b"<html>" not in await reader.read(1000)
 
         sim.process("a", idle)
-        await asyncio.sleep(0 if sim._run.faults._due.get(("start", 1)) is None else 61)
+        await asyncio.sleep(0 if sim._run.faults._scheduled.get(("start", 1)) is None else 61)
 
     with pytest.raises(SimulationFailed, match=r"(?s)with 1 fault.*A proxy answers 504 on connections"):
         test()
@@ -296,7 +298,7 @@ def test_counters_stay_exact_behind_load_balancers_and_with_other_servers(
 ) -> None:
     only(monkeypatch, "commit", "kill_leader")
     monkeypatch.setattr(faults, f"_WITH_{kind.upper()}", 1)
-    monkeypatch.setattr(faults, "_FOREIGN_AT", ("step",))
+    monkeypatch.setattr(faults, "_FOREIGN_SERVER_TRIGGERS", ("step",))
     injected = set[str]()
 
     @simulate(seeds=scaled(3), duration=10)

@@ -16,7 +16,7 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from raftkv.sim.checks.checks import check_transfer_target
+from raftkv.sim.checks.safety_checks import check_transfer_target
 from raftkv.sim.world.durable import DurableState
 
 TOLD = Envelope(NodeId("n1"), NodeId("n2"), Term(1), TimeoutNow())

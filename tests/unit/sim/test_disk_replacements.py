@@ -12,26 +12,26 @@ from raftkv.sim import play
 from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
     DISK_REPLACEMENTS,
-    draw,
+    draw_base_plan,
     with_bootstrap,
     with_disk_replacements,
 )
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.durable import DurableState
-from raftkv.sim.world.files import SimFiles, Tear
+from raftkv.sim.world.files import SimFileSystem, TornWriteMode
 
 NAME = Path("/data/wal-1.log")
 
 
 def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
-    plans = [with_disk_replacements(draw(Random(seed)), Random(seed)) for seed in range(200)]
+    plans = [with_disk_replacements(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
     swapping = [plan for plan in plans if {kind for kind, _ in plan.faults} & set(DISK_REPLACEMENTS)]
     assert 30 < len(swapping) < 100
     assert min(plan.size for plan in swapping) == 3
 
 
 def test_the_others_are_as_they_were_drawn() -> None:
-    plans = [draw(Random(seed)) for seed in range(50)]
+    plans = [draw_base_plan(Random(seed)) for seed in range(50)]
     assert sum(with_disk_replacements(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
     assert sum(with_bootstrap(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
@@ -46,27 +46,27 @@ def test_initial_members_create_their_cluster_under_faults() -> None:
 
 
 def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     file = files.create(NAME)
     file.append(b"one")
     file.sync()
     files.sync_directory(NAME.parent)
     file.append(b" and two")
-    backup = files.copy()
+    backup = files.copy_durable_files()
     file.sync()
     files.kill()
-    files.replace(backup)
-    files.crash(Tear.KEPT)
+    files.replace_all_files(backup)
+    files.crash(TornWriteMode.KEPT)
     assert files.read(NAME) == b"one"
-    files.replace({})
-    files.crash(Tear.KEPT)
+    files.replace_all_files({})
+    files.crash(TornWriteMode.KEPT)
     assert files.list_directory(NAME.parent) == []
 
 
 def test_what_was_lost_counts_only_while_its_node_must_not_act() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.NOOP, 0, b"")
     disk = DurableState([], entries=[entry])
-    disk.replace_by(DurableState([]), lost=disk.entries)
-    assert disk.log_up_to(entry) == [entry]
-    disk.replace_by(DurableState([]))
-    assert disk.log_up_to(entry) == []
+    disk.replace_with(DurableState([]), lost=disk.entries)
+    assert disk.get_durable_entries(entry) == [entry]
+    disk.replace_with(DurableState([]))
+    assert disk.get_durable_entries(entry) == []

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftkv.sim.world.files import PowerCut, SimFile, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFile, SimFileSystem, TornWriteMode
 from raftkv.storage.files import LockHeldError
 from tests.support.scale import scaled
 
@@ -15,7 +15,7 @@ DIRECTORY = Path("/data")
 NAME = DIRECTORY / "wal-1.log"
 
 
-def written(files: SimFiles, data: bytes = b"durable") -> SimFile:
+def written(files: SimFileSystem, data: bytes = b"durable") -> SimFile:
     file = files.create(NAME)
     file.append(data)
     file.sync()
@@ -23,10 +23,10 @@ def written(files: SimFiles, data: bytes = b"durable") -> SimFile:
     return file
 
 
-@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("seed", range(scaled(20)))
-def test_what_was_synced_stays(tear: Tear, seed: int) -> None:
-    files = SimFiles(Random(seed))
+def test_what_was_synced_stays(tear: TornWriteMode, seed: int) -> None:
+    files = SimFileSystem(Random(seed))
     file = written(files)
     file.append(b"x" * 2000)
     files.crash(tear)
@@ -36,8 +36,8 @@ def test_what_was_synced_stays(tear: Tear, seed: int) -> None:
 def test_unsynced_bytes_are_lost_kept_or_torn() -> None:
     left = set()
     for seed in range(40):
-        for tear in Tear:
-            files = SimFiles(Random(seed))
+        for tear in TornWriteMode:
+            files = SimFileSystem(Random(seed))
             written(files).append(b"x" * 2000)
             files.crash(tear)
             left.add(files.read(NAME)[7:])
@@ -48,15 +48,15 @@ def test_unsynced_bytes_are_lost_kept_or_torn() -> None:
 def test_an_unsynced_name_may_be_lost() -> None:
     found = set()
     for seed in range(20):
-        files = SimFiles(Random(seed))
+        files = SimFileSystem(Random(seed))
         files.create(NAME).sync()
-        files.crash(Tear.KEPT)
+        files.crash(TornWriteMode.KEPT)
         found.add(bool(files.list_directory(DIRECTORY)))
     assert found == {False, True}
 
 
 def test_a_killed_process_loses_nothing_and_its_handles() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     file = written(files)
     file.append(b"!")
     files.kill()
@@ -66,7 +66,7 @@ def test_a_killed_process_loses_nothing_and_its_handles() -> None:
 
 
 def test_after_a_failed_sync_the_page_cache_lies() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     file = written(files)
     file.append(b"!")
     files.fail_syncs = 1
@@ -74,21 +74,21 @@ def test_after_a_failed_sync_the_page_cache_lies() -> None:
         file.sync()
     file.sync()  # says nothing, writes nothing
     assert files.read(NAME) == b"durable!"
-    files.crash(Tear.KEPT)
+    files.crash(TornWriteMode.KEPT)
     assert files.read(NAME) == b"durable"
 
 
 def test_a_full_disk_takes_a_part() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     file = written(files)
-    files.fill(50)
+    files.fill_disk(50)
     with pytest.raises(OSError, match="No space"):
         file.append(b"x" * 100)
     assert 7 <= len(files.read(NAME)) <= 57
 
 
 def test_a_failed_read_fails_once() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     written(files)
     files.fail_reads = 1
     with pytest.raises(OSError, match="Input/output"):
@@ -97,7 +97,7 @@ def test_a_failed_read_fails_once() -> None:
 
 
 def test_the_fuse_cuts_the_power_once() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     file = written(files)
     files.calls_until_power_cut = 1
     file.append(b"1")
@@ -107,7 +107,7 @@ def test_the_fuse_cuts_the_power_once() -> None:
 
 
 def test_a_lock_is_held_until_it_is_released_or_its_process_ends() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     lock = files.lock(NAME)
     with pytest.raises(LockHeldError):
         files.lock(NAME)
@@ -118,10 +118,10 @@ def test_a_lock_is_held_until_it_is_released_or_its_process_ends() -> None:
 
 
 def test_what_is_put_there_stays_as_it_is_read() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     written(files).append(b"not synced")
-    files.put(NAME, b"another")
-    files.crash(Tear.LOST)
+    files.put_durable_file(NAME, b"another")
+    files.crash(TornWriteMode.LOST)
     assert files.read(NAME) == b"another"
     file = files.open(NAME)
     assert (file.read(3), file.read(9), file.read(1)) == (b"ano", b"ther", b"")
@@ -130,7 +130,7 @@ def test_what_is_put_there_stays_as_it_is_read() -> None:
 
 
 def test_one_bit_flips_in_what_was_synced() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     written(files).append(b"not synced")
     files.flip_bit()
     data = files.read(NAME)

@@ -11,19 +11,19 @@ import pytest
 from raftkv.consensus.messages import AppendEntries, Envelope, Heartbeat
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.sim import play
-from raftkv.sim.faults.swarm import GRAY_FAULTS, TRIALS, draw, with_gray_failures
+from raftkv.sim.faults.swarm import GRAY_FAULTS, TRIALS, draw_base_plan, with_gray_failures
 from raftkv.sim.run import Simulation
-from raftkv.sim.world.files import SimFiles
-from raftkv.sim.world.network import Network
+from raftkv.sim.world.files import SimFileSystem
+from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import NetworkPlan
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 DIRECTORY = Path("/data")
 
 
 def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
-    plans = [draw(Random(seed)) for seed in range(200)]
+    plans = [draw_base_plan(Random(seed)) for seed in range(200)]
     gray = [with_gray_failures(plan, Random(seed)) for seed, plan in enumerate(plans)]
     changed = [one for one, plan in zip(gray, plans, strict=True) if one is not plan]
     assert 30 < len(changed) < 90
@@ -41,10 +41,10 @@ def test_a_cluster_with_one_gray_failure_serves(trial: str) -> None:
 
 
 def test_a_disk_is_full_up_to_a_size() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     file = files.create(DIRECTORY / "a")
     file.append(b"x" * 100)
-    files.fill(50)
+    files.fill_disk(50)
     assert files.disk_usage(DIRECTORY).free_bytes == 50
     file.append(b"x" * 50)
     with pytest.raises(OSError, match="No space") as caught:
@@ -55,12 +55,12 @@ def test_a_disk_is_full_up_to_a_size() -> None:
     files.unlink(DIRECTORY / "a")
     files.allocate(DIRECTORY / "b", 150)
     assert files.disk_usage(DIRECTORY).free_bytes == 0
-    files.empty()
+    files.restore_free_space()
     assert files.disk_usage(DIRECTORY).free_bytes > 1_000_000
 
 
 def test_on_a_narrow_link_a_large_message_holds_up_its_own_kind_only() -> None:
-    world = World(1)
+    world = SimWorld(1)
     came: list[tuple[float, str]] = []
 
     def deliver(receiver: NodeId, frame: object) -> None:
@@ -68,8 +68,8 @@ def test_on_a_narrow_link_a_large_message_holds_up_its_own_kind_only() -> None:
         came.extend((round(world.now_ms), type(each.message).__name__) for each in frame)
 
     plan = NetworkPlan(0.1, 0.1, 0.0, 0.0, False, 1.0, 1000)
-    network = Network(world, plan, (N1, N2), deliver, lambda told, lost: None)
-    network.narrow(network.links, 10.0)
+    network = SimNetwork(world, plan, (N1, N2), deliver, lambda told, lost: None)
+    network.limit_bandwidth(network.links, 10.0)
     entry = Entry(Index(1), Term(1), EntryKind.BATCH, 0, b"x" * 1_000)
     large, small = (AppendEntries(Index(0), Term(0), entries, Index(0)) for entries in ((entry,), ()))
     for message, is_bulk in ((large, True), (small, True), (Heartbeat(1, Index(0), Index(0), 0), False)):

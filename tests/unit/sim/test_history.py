@@ -13,35 +13,41 @@ from raftkv.cli import main
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RevisionCompacted
 from raftkv.sim import play
-from raftkv.sim.history.clients import Age
-from raftkv.sim.history.model import Event, HistoryModel, Rollback, Shown, Version
+from raftkv.sim.history.clients import RelativeTime
+from raftkv.sim.history.model import (
+    HistoryModel,
+    ModelVersion,
+    ObservedVersion,
+    ObservedWatchEvent,
+    PendingRollback,
+)
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.history.run import HistoryRun
+from raftkv.sim.history.run import HistorySimulation
 from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS
 from raftkv.sim.probes import HISTORY_PROBES, PROBES
-from raftkv.sim.report import report
-from raftkv.sim.world.world import World
+from raftkv.sim.report import play_and_report
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.operations import Put
 from tests.support.scale import scaled
 
 KEY = b"color"
-RED, BLUE = Shown(1, b"red"), Shown(2, b"blue")
+RED, BLUE = ObservedVersion(1, b"red"), ObservedVersion(2, b"blue")
 
 
 @pytest.fixture
 def model() -> HistoryModel:
     """The key became red at 10 ms, and blue at 20 ms. It is 30 ms now."""
-    world = World(0)
+    world = SimWorld(0)
     model = HistoryModel(world)
     for revision, value in (RED, BLUE):
         world.run(10.0 * revision)
-        model.add(KEY, "cluster", Version(revision, value, "ada", proposed_ms=world.now_ms))
+        model.record_version(KEY, "cluster", ModelVersion(revision, value, "ada", proposed_ms=world.now_ms))
     world.run(30.0)
     return model
 
 
 def test_healthy_members_know_the_past() -> None:
-    done = report(HistoryRun(0, plan=HistoryPlan(duration_ms=4_000.0)))
+    done = play_and_report(HistorySimulation(0, plan=HistoryPlan(duration_ms=4_000.0)))
     assert done.failure is None, done.trace
     assert done.probes["member knows the past"]
     assert not done.outcomes["compacted"]
@@ -70,83 +76,91 @@ def test_the_command_gives_archives_to_every_eighth_seed() -> None:
     assert hash_of() == hash_of("--history") != hash_of("--no-history")
 
 
-@pytest.mark.parametrize("shown", [None, BLUE, Shown(1, b"rod")])
-def test_a_wrong_version_is_noticed(model: HistoryModel, shown: Shown | None) -> None:
-    model.check_key("n1", model.between("then", 15, 15), KEY, RED, 30)
+@pytest.mark.parametrize("shown", [None, BLUE, ObservedVersion(1, b"rod")])
+def test_a_wrong_version_is_noticed(model: HistoryModel, shown: ObservedVersion | None) -> None:
+    model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, RED, 30)
     with pytest.raises(InvariantBroken, match="at then, not"):
-        model.check_key("n1", model.between("then", 15, 15), KEY, shown, 30)
+        model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, shown, 30)
 
 
 def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) -> None:
-    moment = model.between("then", 15, 25)
+    moment = model.resolve_time_range("then", 15, 25)
     model.check_key("n1", moment, KEY, BLUE, 30)
     with pytest.raises(InvariantBroken, match="others"):
         model.check_key("n2", moment, KEY, RED, 30)
 
 
 def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -> None:
-    model.purged(KEY, 25)
-    model.check_key("n1", model.between("then", 15, 15), KEY, RED, 29)  # asked before the purge had ended
+    model.record_purge(KEY, 25)
+    model.check_key(
+        "n1", model.resolve_time_range("then", 15, 15), KEY, RED, 29
+    )  # asked before the purge had ended
     model.check_erased("n1", b"..blue..")
     with pytest.raises(InvariantBroken, match="purged"):
-        model.check_key("n1", model.between("then", 15, 15), KEY, RED, 31)
+        model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, RED, 31)
     with pytest.raises(InvariantBroken, match="purged"):
         model.check_erased("n1", b"..red..")
 
 
 def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
-    model.check_versions("n1", KEY, [Version(*BLUE)], 30, since_ms=15)
+    model.check_versions("n1", KEY, [ModelVersion(*BLUE)], 30, since_ms=15)
     with pytest.raises(InvariantBroken, match="lists"):
-        model.check_versions("n1", KEY, [Version(*BLUE)], 30, since_ms=5)
+        model.check_versions("n1", KEY, [ModelVersion(*BLUE)], 30, since_ms=5)
     with pytest.raises(InvariantBroken, match="no change"):
-        model.check_unchanged("n1", (model.between("then", 15, 15), model.during("now", 30)), KEY)
+        model.check_unchanged(
+            "n1", (model.resolve_time_range("then", 15, 15), model.resolve_now("now", 30)), KEY
+        )
     with pytest.raises(InvariantBroken, match="a watch"):
-        model.check_watched("n1", KEY, model.versions(KEY)[1], [Event(2, RED, BLUE)], 30)
+        model.check_watch_events(
+            "n1", KEY, model.get_versions(KEY)[1], [ObservedWatchEvent(2, RED, BLUE)], 30
+        )
     with pytest.raises(InvariantBroken, match="was deleted"):
         model.check_deleted("n1", KEY, 2, 30)
 
 
 def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryModel) -> None:
-    rollback = Rollback(KEY.__eq__, model.between("then", 15, 15), model.during("now", 30), 30)
+    rollback = PendingRollback(
+        KEY.__eq__, model.resolve_time_range("then", 15, 15), model.resolve_now("now", 30), 30
+    )
     model.rollbacks += [rollback] * 3
     model.check_rolled_back("n1", rollback, skipped=[KEY])
     with pytest.raises(InvariantBroken, match="reports a rollback"):
         model.check_rolled_back("n1", rollback, skipped=[])
     with pytest.raises(InvariantBroken, match="wrongly changes"):
-        model.add(KEY, "cluster", Version(3, None))
-    model.add(KEY, "cluster", Version(3, b"red", proposed_ms=30))
+        model.record_version(KEY, "cluster", ModelVersion(3, None))
+    model.record_version(KEY, "cluster", ModelVersion(3, b"red", proposed_ms=30))
     model.check_rolled_back("n1", rollback, skipped=[])
 
 
-class GroupRemoved(HistoryRun):
+class GroupRemoved(HistorySimulation):
     """A group joins, changes settings and leaves. The clocks are set back before it leaves, or afterwards."""
 
     def __init__(self, *, is_set_back_first: bool) -> None:
         super().__init__(0, plan=HistoryPlan(size=1, joins=True, duration_ms=0.0))
         self._is_set_back_first = is_set_back_first
 
-    async def story(self) -> None:
-        home, operators, server = self.groups[0], self.operators, self.clusters.members()[0]
-        set_back = partial(home.faults.history.set_clocks, [server], -3_600_000.0)
+    async def run_scenario(self) -> None:
+        home, operators, server = self.groups[0], self.operators, self.clusters.member_servers()[0]
+        set_back = partial(home.faults.history.set_clock_skew, [server], -3_600_000.0)
         await asyncio.sleep(0.5)
-        before = (await self.clients.preview(server, SETTINGS, Age(1))).until
-        await operators.join()
-        await operators.move()
+        before = (await self.clients.preview_diff(server, SETTINGS, RelativeTime(1))).until
+        await operators.add_second_group()
+        await operators.move_settings()
         if self._is_set_back_first:
             set_back()
         for key in SETTING_KEYS:
-            self.workload.write(key, Put(key, self.workload.value()))
+            self.workload.write(key, Put(key, self.workload.next_unique_value()))
         await asyncio.sleep(1.0)
-        await operators.remove()
+        await operators.remove_second_group()
         if not self._is_set_back_first:
             set_back()
         await asyncio.sleep(1.0)
         with pytest.raises(RevisionCompacted, match="a group was removed"):
-            await self.clients.preview(server, SETTINGS, before)
-        await self.examine()
+            await self.clients.preview_diff(server, SETTINGS, before)
+        await self.run_final_checks()
 
 
 @pytest.mark.parametrize("is_set_back_first", [True, False])
 def test_the_removal_of_a_group_ends_exactly_the_history_before_it(is_set_back_first: bool) -> None:
-    done = report(GroupRemoved(is_set_back_first=is_set_back_first))
+    done = play_and_report(GroupRemoved(is_set_back_first=is_set_back_first))
     assert done.failure is None, done.trace

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from raftkv.sim.world.loop import VirtualLoop
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 
 
 async def virtually(seconds: float) -> None:
     await asyncio.sleep(seconds)
 
 
-def start(program: Coroutine[Any, Any, Any], rate: float = 1.0) -> tuple[World, VirtualLoop]:
-    world = World(0)
+def start(program: Coroutine[Any, Any, Any], rate: float = 1.0) -> tuple[SimWorld, VirtualLoop]:
+    world = SimWorld(0)
     loop = VirtualLoop(world, rate=rate)
-    loop.post(loop.create_task, program)
+    loop.post_callback(loop.create_task, program)
     return world, loop
 
 
@@ -45,7 +45,7 @@ def test_a_clock_has_its_own_rate() -> None:
     world, loop = start(program(), rate=2.0)
     world.run(1_000)
     assert loop.time() == pytest.approx(2.0)
-    assert loop.world_ms(2.0) == pytest.approx(1_000)
+    assert loop.to_world_ms(2.0) == pytest.approx(1_000)
 
 
 def test_timeouts_locks_and_executors_work() -> None:
@@ -114,7 +114,7 @@ def test_a_killed_process_does_nothing_more() -> None:
 
 
 def test_an_exception_in_a_callback_ends_the_simulation() -> None:
-    world = World(0)
+    world = SimWorld(0)
     VirtualLoop(world).call_soon(lambda: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         world.run(10)

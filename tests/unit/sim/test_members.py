@@ -9,15 +9,15 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Term
 from raftkv.sim import play
-from raftkv.sim.checks.checks import Checks
-from raftkv.sim.faults.operators import draw_change
-from raftkv.sim.faults.swarm import MEMBER_CHANGE, draw, with_spares
+from raftkv.sim.checks.safety_checks import SafetyChecker
+from raftkv.sim.faults.operators import draw_membership_change
+from raftkv.sim.faults.swarm import MEMBER_CHANGE, draw_base_plan, with_spare_servers
 from raftkv.sim.run import Simulation
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 
 
 def test_some_seeds_have_spares_and_damage_nothing() -> None:
-    plans = [with_spares(draw(Random(seed)), Random(seed)) for seed in range(200)]
+    plans = [with_spare_servers(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
     changing = [plan for plan in plans if plan.spares]
     assert 30 < len(changing) < 90
     for plan in plans:
@@ -29,8 +29,8 @@ def test_some_seeds_have_spares_and_damage_nothing() -> None:
 
 
 def test_a_seed_without_spares_is_as_it_was_drawn() -> None:
-    plans = [draw(Random(seed)) for seed in range(50)]
-    assert sum(with_spares(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
+    plans = [draw_base_plan(Random(seed)) for seed in range(50)]
+    assert sum(with_spare_servers(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
 
 def test_what_is_committed_last_counts() -> None:
@@ -40,14 +40,14 @@ def test_what_is_committed_last_counts() -> None:
         Entry(Index(2), Term(1), EntryKind.CONFIG, 0, encode_membership(other)),
         Entry(Index(3), Term(1), EntryKind.NOOP, 0, b""),
     ]
-    assert Checks(World(0), {}, log, one).membership == other
-    assert Checks(World(0), {}, log[:1], one).membership == one
-    assert Checks(World(0), {}, [], other).membership == other
+    assert SafetyChecker(SimWorld(0), {}, log, one).membership == other
+    assert SafetyChecker(SimWorld(0), {}, log[:1], one).membership == one
+    assert SafetyChecker(SimWorld(0), {}, [], other).membership == other
 
 
 def test_every_change_is_drawn() -> None:
     random, names = Random(1), [NodeId("n1"), NodeId("n2")]
-    drawn = {type(draw_change(random, names)).__name__ for _ in range(100)}
+    drawn = {type(draw_membership_change(random, names)).__name__ for _ in range(100)}
     assert drawn == {"AddLearner", "Promote", "Remove", "Move"}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.sim.checks.reference import Reference
+from raftkv.sim.checks.reference import ReferenceChecker
 from raftkv.state_machine.commands import cost
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
@@ -80,12 +80,12 @@ STEPS = (  # (cluster time, command): each changes something
 )  # fmt: skip
 
 
-def played(steps: int) -> tuple[Reference, KvMachine]:
+def played(steps: int) -> tuple[ReferenceChecker, KvMachine]:
     """A reference that knows all of ``STEPS``, and a machine that has done the first of them."""
-    reference, whole, machine = Reference(), KvMachine(), KvMachine()
+    reference, whole, machine = ReferenceChecker(), KvMachine(), KvMachine()
     for position, (time_ms, command) in enumerate(STEPS):
         data = whole.encode_batch(BatchId("n1", 1, position + 1, position + 1), [command])
-        reference.applied(position, time_ms, data, whole.apply(time_ms, data))
+        reference.check_batch_results(position, time_ms, data, whole.apply(time_ms, data))
         if position < steps:
             machine.apply(time_ms, data)
     return reference, machine
@@ -144,14 +144,14 @@ COSTLY = [
 @pytest.mark.parametrize("together", [1, 3, len(COSTLY)])
 def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
     """... to the step, by themselves and with others in their entry."""
-    reference, machine = Reference(), KvMachine()
+    reference, machine = ReferenceChecker(), KvMachine()
     beginning = [encode_level(FEATURE_LEVEL), encode_grant(1000, 7)]
     entries = [[each] for each in beginning]
     entries += [COSTLY[at : at + together] for at in range(0, len(COSTLY), together)]
     for position, commands in enumerate(entries):
         machine.work_limit = 1000 if position < len(beginning) else work_limit
         data = machine.encode_batch(BatchId("n1", 1, position + 1, position + 1), commands)
-        reference.applied(position, 10, data, machine.apply(10, data))
+        reference.check_batch_results(position, 10, data, machine.apply(10, data))
         reference.check_machine("n1", position + 1, machine)
 
 
@@ -163,10 +163,10 @@ def test_a_change_that_differs_is_seen_at_once() -> None:
 
 
 def test_time_that_goes_back_is_seen() -> None:
-    reference, machine = Reference(), KvMachine()
+    reference, machine = ReferenceChecker(), KvMachine()
     first, second = (
         machine.encode_batch(BatchId("n1", 1, seq, seq), [encode_delete(b"k")]) for seq in (1, 2)
     )
-    reference.applied(0, 10, first, machine.apply(10, first))
+    reference.check_batch_results(0, 10, first, machine.apply(10, first))
     with pytest.raises(InvariantBroken, match="goes back"):
-        reference.applied(1, 9, second, machine.apply(9, second))
+        reference.check_batch_results(1, 9, second, machine.apply(9, second))

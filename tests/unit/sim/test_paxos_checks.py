@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.types import Entry, EntryKind, Index, InvariantBroken, NodeId, Term
-from raftkv.sim.checks.paxos_checks import PaxosChecks
-from raftkv.sim.world.world import World
+from raftkv.sim.checks.paxos_checks import PaxosChecker
+from raftkv.sim.world.world import SimWorld
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 VOTERS = [(A, B, C)]
@@ -20,30 +20,30 @@ OF_TERM_2, OF_TERM_3, OF_TERM_4 = entry(1, 2), entry(1, 3), entry(2, 4)
 
 
 @pytest.fixture
-def checks() -> PaxosChecks:
+def checks() -> PaxosChecker:
     """Slot 1 has had values of the terms 2 and 3. The leader of term 4 has that of term 2, and its no-op."""
     entries = {(1, 2): (OF_TERM_2, 1), (1, 3): (OF_TERM_3, 1), (2, 4): (OF_TERM_4, 2)}
-    return PaxosChecks(World(1), entries)
+    return PaxosChecker(SimWorld(1), entries)
 
 
-def test_an_entry_of_an_older_term_is_not_chosen_by_copies(checks: PaxosChecks) -> None:
-    checks.acknowledged(B, Term(4), 1)
+def test_an_entry_of_an_older_term_is_not_chosen_by_copies(checks: PaxosChecker) -> None:
+    checks.record_ack(B, Term(4), 1)
     with pytest.raises(InvariantBroken, match="a commits 1 in 4, but it wasn't chosen"):
-        checks.committed(A, Term(4), 1, [OF_TERM_2], VOTERS)
+        checks.check_commit(A, Term(4), 1, [OF_TERM_2], VOTERS)
 
 
-def test_an_entry_of_the_own_term_chooses_all_before_it(checks: PaxosChecks) -> None:
-    checks.acknowledged(B, Term(4), 2)
-    checks.committed(A, Term(4), 2, [OF_TERM_2, OF_TERM_4], VOTERS)
+def test_an_entry_of_the_own_term_chooses_all_before_it(checks: PaxosChecker) -> None:
+    checks.record_ack(B, Term(4), 2)
+    checks.check_commit(A, Term(4), 2, [OF_TERM_2, OF_TERM_4], VOTERS)
 
 
-def test_the_leader_counts_what_its_disk_has(checks: PaxosChecks) -> None:
-    checks.acknowledged(B, Term(4), 2)
+def test_the_leader_counts_what_its_disk_has(checks: PaxosChecker) -> None:
+    checks.record_ack(B, Term(4), 2)
     with pytest.raises(InvariantBroken, match="wasn't chosen"):
-        checks.committed(A, Term(4), 2, [OF_TERM_2], VOTERS)
+        checks.check_commit(A, Term(4), 2, [OF_TERM_2], VOTERS)
 
 
-def test_who_has_promised_a_later_term_accepts_nothing_of_an_older_one(checks: PaxosChecks) -> None:
-    checks.promised(B, Term(5))
+def test_who_has_promised_a_later_term_accepts_nothing_of_an_older_one(checks: PaxosChecker) -> None:
+    checks.record_promise(B, Term(5))
     with pytest.raises(InvariantBroken, match="b accepts 2 in 4 after 5"):
-        checks.acknowledged(B, Term(4), 2)
+        checks.record_ack(B, Term(4), 2)

@@ -8,9 +8,9 @@ import pytest
 
 from raftkv.archive.archive import Archive
 from raftkv.sim import play
-from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, HistoryPlan
-from raftkv.sim.history.run import HistoryRun
-from raftkv.sim.report import report
+from raftkv.sim.history.plan import SETTINGS_ARCHIVE_BYTES, HistoryPlan
+from raftkv.sim.history.run import HistorySimulation
+from raftkv.sim.report import play_and_report
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.plan import Plan
 
@@ -24,7 +24,7 @@ QUIET = Plan(duration_ms=3_000.0, outage_ms=200.0, timeout_ms=1_000.0, clients=1
 def test_only_members_that_cannot_repair_their_data_are_replaced(
     fault: str, repairs: bool, replacements: int
 ) -> None:
-    done = report(Simulation(0, plan=replace(QUIET, faults=((fault, 5.0),), repairs=repairs)))
+    done = play_and_report(Simulation(0, plan=replace(QUIET, faults=((fault, 5.0),), repairs=repairs)))
     assert done.failure is None, done.trace
     assert done.probes[f"fault {fault}"]
     assert done.probes["member replaced after the faults"] == replacements
@@ -32,13 +32,15 @@ def test_only_members_that_cannot_repair_their_data_are_replaced(
 
 @pytest.mark.deep
 def test_an_ailment_in_a_sharded_store_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.sim.run.ailments", lambda server: ["it is ill"] * (server.name == "n21"))
-    monkeypatch.setattr("raftkv.sim.sharding.groups._SETTLED_WITHIN_MS", 15_000.0)
+    monkeypatch.setattr(
+        "raftkv.sim.run.find_health_problems", lambda server: ["it is ill"] * (server.name == "n21")
+    )
+    monkeypatch.setattr("raftkv.sim.sharding.groups._SETTLE_TIMEOUT_MS", 15_000.0)
     assert "n21: it is ill" in str(play(1, groups=2).failure)
 
 
 @pytest.mark.deep
 def test_a_small_archive_may_not_warn_without_a_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Archive, "_evicted_change_age_ms", 1_000)
-    plan = HistoryPlan(duration_ms=2_000.0, size=1, archives=(FOR_SETTINGS_BYTES,))
-    assert "lacks space for its history" in str(report(HistoryRun(0, plan=plan)).failure)
+    plan = HistoryPlan(duration_ms=2_000.0, size=1, archives=(SETTINGS_ARCHIVE_BYTES,))
+    assert "lacks space for its history" in str(play_and_report(HistorySimulation(0, plan=plan)).failure)

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from raftkv.sim.faults.swarm import draw
-from raftkv.sim.report import Report, report
+from raftkv.sim.faults.swarm import draw_base_plan
+from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.run import Simulation
 from tests.support.scale import scaled
 from tools.mutants.damage import SCENARIOS
@@ -21,9 +21,9 @@ def test_a_scenario(name: str) -> None:
         assert played.failure is None, f"seed {seed}: {played.failure}\n{played.trace}"
 
 
-def play_with_repairs(seed: int) -> Report:
+def play_with_repairs(seed: int) -> SimulationReport:
     """A random run in which bits flip often. In every other one, nodes also scrub their files."""
-    plan = draw(Random(f"repairs of {seed}"))
+    plan = draw_base_plan(Random(f"repairs of {seed}"))
     faults = {**dict(plan.faults), "flipped_bit": 6_000 / plan.duration_ms}
     plan = replace(
         plan,
@@ -32,7 +32,7 @@ def play_with_repairs(seed: int) -> Report:
         repairs=True,
         scrub_ms=plan.duration_ms / 5 * (seed % 2),
     )
-    return report(Simulation(seed, consensus=("raft", "paxos", "mixed")[seed % 3], plan=plan))
+    return play_and_report(Simulation(seed, consensus=("raft", "paxos", "mixed")[seed % 3], plan=plan))
 
 
 @pytest.mark.deep

@@ -9,26 +9,28 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.sim import Report, play
+from raftkv.sim import SimulationReport, play
 from raftkv.sim.shrink import shrink
 from raftkv.sim.world.plan import ScheduledFault
 from tools.mutants.table import MUTANTS
 
 
-def report(numbers: Iterable[int], failure: str | None) -> Report:
+def report(numbers: Iterable[int], failure: str | None) -> SimulationReport:
     faults = tuple(ScheduledFault(number, 0.0, "kill", 0) for number in numbers)
-    return Report(0, failure, "", 0, 0.0, {}, 3, faults)
+    return SimulationReport(0, failure, "", 0, 0.0, {}, 3, faults)
 
 
-def numbers_in(report: Report) -> tuple[int, ...]:
+def numbers_in(report: SimulationReport) -> tuple[int, ...]:
     return tuple(fault.number for fault in report.faults)
 
 
-def fails_with(*needed: int, total: int = 40, failure: str = "Broken: by {}") -> tuple[Report, list[int]]:
+def fails_with(
+    *needed: int, total: int = 40, failure: str = "Broken: by {}"
+) -> tuple[SimulationReport, list[int]]:
     """What shrinking makes of a run that fails whenever the ``needed`` faults strike; sizes it tried."""
     tried: list[int] = []
 
-    def play_only(seed: int, only: frozenset[int]) -> Report:
+    def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
         tried.append(len(only))
         return report(sorted(only), failure.format(sorted(only)) if only >= set(needed) else None)
 
@@ -48,7 +50,7 @@ def test_few_runs_are_enough() -> None:
 
 
 def test_another_failure_is_not_the_same() -> None:
-    def play_only(seed: int, only: frozenset[int]) -> Report:
+    def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
         return report(sorted(only), "Other: something else")
 
     assert numbers_in(shrink(report((1, 2), "Broken: a"), play_only=play_only)) == (1, 2)
@@ -57,7 +59,7 @@ def test_another_failure_is_not_the_same() -> None:
 def test_it_gives_up_after_its_runs() -> None:
     runs = []
 
-    def play_only(seed: int, only: frozenset[int]) -> Report:
+    def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
         runs.append(only)
         return report(sorted(only), None)
 

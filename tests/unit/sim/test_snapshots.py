@@ -18,12 +18,12 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from raftkv.sim.checks.reference import Reference
+from raftkv.sim.checks.reference import ReferenceChecker
 from raftkv.sim.world.durable import DurableState
-from raftkv.sim.world.files import SimFiles, Tear
-from raftkv.sim.world.network import Network
+from raftkv.sim.world.files import SimFileSystem, TornWriteMode
+from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import NetworkPlan
-from raftkv.sim.world.world import World
+from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.segment import FileOwner
@@ -55,12 +55,12 @@ BATCHES = (
 )
 
 
-def played(batches: int) -> tuple[Reference, KvMachine]:
+def played(batches: int) -> tuple[ReferenceChecker, KvMachine]:
     """A reference that knows all of ``BATCHES``, and a machine that has applied the first of them."""
-    reference, whole, machine = Reference(), KvMachine(), KvMachine()
+    reference, whole, machine = ReferenceChecker(), KvMachine(), KvMachine()
     for position, (name, commands) in enumerate(BATCHES):
         data = whole.encode_batch(name, commands)
-        reference.applied(position, 0, data, whole.apply(0, data))
+        reference.check_batch_results(position, 0, data, whole.apply(0, data))
         if position < batches:
             machine.apply(0, data)
     return reference, machine
@@ -103,18 +103,18 @@ def test_a_value_that_differs_is_seen(value: bytes) -> None:
 
 def test_an_installed_snapshot_replaces_a_log_that_does_not_hold_its_end() -> None:
     durable = DurableState(entries(1, 1, 2, 2, 2), entries=entries(1, 1, 1))
-    durable.confirm([StorageWrite(None, (), meta(4, 2))])
+    durable.confirm_writes([StorageWrite(None, (), meta(4, 2))])
     assert durable.entries == entries(1, 1, 2, 2)
-    durable.confirm([StorageWrite(None, (), meta(3, 2))])
+    durable.confirm_writes([StorageWrite(None, (), meta(3, 2))])
     assert durable.entries == entries(1, 1, 2, 2), "what follows that entry stays"
 
 
 def test_a_log_must_not_rest_on_a_snapshot_that_is_not_durable() -> None:
     durable = DurableState(entries(1, 1, 1))
     write = StorageWrite(None, (), meta(2))
-    assert not durable.is_backed(write)
+    assert not durable.is_backed_by_snapshot(write)
     durable.add_snapshot(meta(2))
-    assert durable.is_backed(write)
+    assert durable.is_backed_by_snapshot(write)
 
 
 def test_of_the_newest_two_snapshots_none_may_go() -> None:
@@ -122,16 +122,16 @@ def test_of_the_newest_two_snapshots_none_may_go() -> None:
     for index in (4, 8, 6):
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 6, 8)]
-    durable.check_kept(set(names[1:]))
+    durable.check_snapshots_retained(set(names[1:]))
     with pytest.raises(InvariantBroken, match="of the newest 2"):
-        durable.check_kept(set(names[2:]))
+        durable.check_snapshots_retained(set(names[2:]))
 
 
 def test_a_start_from_a_snapshot_that_the_log_does_not_reach() -> None:
     durable = DurableState(entries(1, 2, 2), HardState(Term(1), N1), entries(1))
-    assert durable.recovered(None) == (HardState(Term(1), N1), entries(1))
-    assert durable.recovered(meta(1)) == (HardState(Term(1), N1), entries(1))
-    assert durable.recovered(meta(3, 2)) == (HardState(Term(2), None), entries(1, 2, 2))
+    assert durable.predict_recovery(None) == (HardState(Term(1), N1), entries(1))
+    assert durable.predict_recovery(meta(1)) == (HardState(Term(1), N1), entries(1))
+    assert durable.predict_recovery(meta(3, 2)) == (HardState(Term(2), None), entries(1, 2, 2))
 
 
 def test_a_start_uses_the_newest_sound_snapshot() -> None:
@@ -140,8 +140,8 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
     with pytest.raises(InvariantBroken, match="at 8 was durable"):
-        durable.check_start(names, [], meta(4))
-    durable.check_start(names, names[1:], meta(4))
+        durable.check_startup_snapshot(names, [], meta(4))
+    durable.check_startup_snapshot(names, names[1:], meta(4))
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
 def test_when_a_start_must_succeed(
     floor: int, dropped: int, sound: list[int], damaged: list[int], must: bool
 ) -> None:
-    durable = DurableState(entries(*[1] * 9), floor=Index(floor), dropped=Index(dropped))
+    durable = DurableState(entries(*[1] * 9), installed_index=Index(floor), dropped_index=Index(dropped))
     names = [snapshot_name(meta(index)) for index in sorted(sound + damaged)]
     bad = [snapshot_name(meta(index)) for index in damaged]
     assert durable.can_start(names, bad) is must
@@ -167,20 +167,20 @@ def test_when_a_start_must_succeed(
 
 
 def test_a_start_that_was_interrupted_may_have_given_up_the_older_one() -> None:
-    durable = DurableState(entries(*[1] * 9), dropped=Index(4))
+    durable = DurableState(entries(*[1] * 9), dropped_index=Index(4))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
     assert durable.can_start(names, names[1:])
-    durable.start_interrupted(names, [])
+    durable.record_interrupted_startup(names, [])
     assert not durable.can_start(names, names[1:])
 
 
 # -- its files ---------------------------------------------------------------------------------------------
 
 
-def with_a_flipped_bit(seed: int) -> tuple[SimFiles, SnapshotStore]:
+def with_a_flipped_bit(seed: int) -> tuple[SimFileSystem, SnapshotStore]:
     """Of a segment and two snapshots."""
-    files = SimFiles(Random(seed))
-    files.put(DIRECTORY / "wal-1.log", b"durable")
+    files = SimFileSystem(Random(seed))
+    files.put_durable_file(DIRECTORY / "wal-1.log", b"durable")
     snapshots = SnapshotStore(files, DIRECTORY, FileOwner("5" * 16, N1))
     for index in (4, 8):
         writer = snapshots.create_writer(meta(index), b"")
@@ -191,34 +191,34 @@ def with_a_flipped_bit(seed: int) -> tuple[SimFiles, SnapshotStore]:
 
 
 def test_any_durable_file_is_damaged() -> None:
-    hit = {tuple(with_a_flipped_bit(seed)[0].damaged_names()) for seed in range(60)}
+    hit = {tuple(with_a_flipped_bit(seed)[0].list_corrupt_files()) for seed in range(60)}
     assert hit == {("wal-1.log",), (snapshot_name(meta(4)),), (snapshot_name(meta(8)),)}
 
 
 def test_a_snapshot_is_damaged_until_it_is_set_aside() -> None:
     newest = snapshot_name(meta(8))
     tried = map(with_a_flipped_bit, range(60))
-    files, snapshots = next(each for each in tried if each[0].damaged_names() == [newest])
+    files, snapshots = next(each for each in tried if each[0].list_corrupt_files() == [newest])
     with pytest.raises(CorruptSnapshotError):
         snapshots.verify(meta(8))
     snapshots.quarantine(DIRECTORY / newest)
-    assert not files.damaged_names()
-    assert not files.has_damage
+    assert not files.list_corrupt_files()
+    assert not files.has_corruption
 
 
 def test_damage_that_was_removed_may_come_back() -> None:
     came_back = set()
     for seed in range(20):
-        files = SimFiles(Random(seed))
+        files = SimFileSystem(Random(seed))
         name = DIRECTORY / "wal-1.log"
-        files.put(name, b"durable")
+        files.put_durable_file(name, b"durable")
         files.flip_bit()
         files.unlink(name)
-        assert not files.damaged_names()
-        assert files.has_damage
-        files.crash(Tear.LOST)
-        came_back.add(bool(files.damaged_names()))
-        assert files.has_damage == bool(files.damaged_names())
+        assert not files.list_corrupt_files()
+        assert files.has_corruption
+        files.crash(TornWriteMode.LOST)
+        came_back.add(bool(files.list_corrupt_files()))
+        assert files.has_corruption == bool(files.list_corrupt_files())
     assert came_back == {False, True}
 
 
@@ -226,29 +226,29 @@ def test_damage_that_was_removed_may_come_back() -> None:
 
 
 def test_a_piece_comes_unless_its_connection_has_broken() -> None:
-    world = World(0)
+    world = SimWorld(0)
     plan = NetworkPlan(0.5, 0.5, 0.0, 0.0, True, 1.0, 10)
-    network = Network(world, plan, [N1, N2], lambda *_: None, lambda *_: None)
+    network = SimNetwork(world, plan, [N1, N2], lambda *_: None, lambda *_: None)
     came: list[str] = []
     link = N1, N2
 
     def carry(name: str) -> None:
-        network.send_piece(link, 0, 1.0, lambda: came.append(name))
+        network.send_stream_chunk(link, 0, 1.0, lambda: came.append(name))
 
     carry("first")
     world.run(100)
     carry("cut on its way")
-    network.cut([link])
+    network.cut_links([link])
     carry("cut before")
     world.run(200)
-    network.heal([link])
+    network.heal_links([link])
     carry("of the old connection")
     network.disconnect(N1, N2, [])
     carry("of the old connection, too")
     world.run(300)
-    network.send_piece(link, 1, 1.0, lambda: came.append("of the new connection"))
-    network.clog([link], 1000)
-    network.send_piece(link, 1, 1.0, lambda: came.append("clogged"))
+    network.send_stream_chunk(link, 1, 1.0, lambda: came.append("of the new connection"))
+    network.clog_links([link], 1000)
+    network.send_stream_chunk(link, 1, 1.0, lambda: came.append("clogged"))
     world.run(500)
     assert came == ["first", "of the new connection"]
     world.run(1100)

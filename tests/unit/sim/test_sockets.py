@@ -6,8 +6,8 @@ import asyncio
 from math import inf
 
 from raftkv.sim.world.network_loop import NetworkLoop
-from raftkv.sim.world.sockets import LATEST_MS, SocketFaults, Sockets
-from raftkv.sim.world.world import World
+from raftkv.sim.world.sockets import MAX_LATE_DELIVERY_MS, SocketFaults, SocketNetwork
+from raftkv.sim.world.world import SimWorld
 
 
 class End(asyncio.Protocol):
@@ -15,7 +15,7 @@ class End(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, sockets: Sockets, name: str) -> None:
+    def __init__(self, sockets: SocketNetwork, name: str) -> None:
         self.loop = NetworkLoop(sockets, name)
         self.world = sockets.world
         self.data = b""
@@ -33,9 +33,9 @@ class End(asyncio.Protocol):
         self.ended_ms = self.world.now_ms
 
 
-def connected(faults: SocketFaults | None) -> tuple[World, End, End]:
-    world = World(0)
-    sockets = Sockets(world)
+def connected(faults: SocketFaults | None) -> tuple[SimWorld, End, End]:
+    world = SimWorld(0)
+    sockets = SocketNetwork(world)
     sockets.faults = faults
     client, server = End(sockets, "client"), End(sockets, "server")
     sockets.listeners["server"] = server.loop, lambda: server
@@ -55,7 +55,7 @@ def test_lost_data_ends_the_connection_at_both_ends() -> None:
 def test_late_data_arrives_after_its_sender_has_seen_the_end() -> None:
     world, client, server = connected(SocketFaults(late=1.0))
     client.transport.write(b"request")
-    world.run(3 * LATEST_MS)
+    world.run(3 * MAX_LATE_DELIVERY_MS)
     assert server.data == b"request"
     assert client.ended_ms < server.received_ms < server.ended_ms < inf
 

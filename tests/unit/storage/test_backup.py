@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import SimFiles
+from raftkv.sim.world.files import SimFileSystem
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
 from raftkv.storage.backup import BackupSummary, CorruptBackupError, check_backup, read_backup_chunks
@@ -42,13 +42,13 @@ def backup_of(chunks: Iterable[bytes], meta: SnapshotMeta = META) -> bytes:
     return b"".join([*parts, encoder.encode_trailer()])
 
 
-def files_with(content: bytes, seed: int = 1) -> SimFiles:
-    files = SimFiles(Random(seed))
-    files.put(FILE, content)
+def files_with(content: bytes, seed: int = 1) -> SimFileSystem:
+    files = SimFileSystem(Random(seed))
+    files.put_durable_file(FILE, content)
     return files
 
 
-def checked(files: SimFiles) -> tuple[BackupSummary, SnapshotChecker]:
+def checked(files: SimFileSystem) -> tuple[BackupSummary, SnapshotChecker]:
     survey = SnapshotChecker()
     summary = check_backup(FILE, files.open(FILE), survey.feed)
     survey.finish()
@@ -119,6 +119,6 @@ def test_a_backup_that_changed_since_it_was_checked_is_refused() -> None:
     assert b"".join(read_backup_chunks(FILE, files.open(FILE), summary.digest)) == b"".join(
         machine().export()
     )
-    files.put(FILE, backup_of(machine(2_499).export()))
+    files.put_durable_file(FILE, backup_of(machine(2_499).export()))
     with pytest.raises(CorruptBackupError, match="the file was changed"):
         list(read_backup_chunks(FILE, files.open(FILE), summary.digest))

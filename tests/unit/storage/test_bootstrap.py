@@ -11,7 +11,7 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import EntryKind, HardState, Index, Membership, NodeId, Term
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import (
     SEED_DATA_NAME,
@@ -38,19 +38,19 @@ BEGINNING = InitialClusterState(
 )
 
 
-def new_files(seed: int = 1) -> SimFiles:
-    files = SimFiles(Random(seed))
+def new_files(seed: int = 1) -> SimFileSystem:
+    files = SimFileSystem(Random(seed))
     files.make_directory(DIRECTORY)
     return files
 
 
-def restored(files: SimFiles, keys: int = 300) -> NodeIdentity:
+def restored(files: SimFileSystem, keys: int = 300) -> NodeIdentity:
     return write_seed_data(
         files, DIRECTORY, N1, last=META, cluster_ids=(OLD_ID,), chunks=machine(keys).export()
     )
 
 
-def start(files: SimFiles) -> tuple[NodeIdentity, OpenedStorage]:
+def start(files: SimFileSystem) -> tuple[NodeIdentity, OpenedStorage]:
     identity = read_identity(files, DIRECTORY)
     assert identity is not None
     opened = open_storage(files, DIRECTORY, identity.cluster_id, identity.node_id)
@@ -63,7 +63,7 @@ def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
     for seed in range(20):
         files = new_files(seed)
         identity = load_or_create_identity(files, DIRECTORY, N1)
-        files.crash(Tear.LOST)
+        files.crash(TornWriteMode.LOST)
         assert load_or_create_identity(files, DIRECTORY, N1) == identity
         ids.add(identity.directory)
         assert load_or_create_identity(files, DIRECTORY, N2).directory != identity.directory, (
@@ -75,7 +75,7 @@ def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
 def test_the_log_begins_alike_for_all_initial_members() -> None:
     files = new_files()
     initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     identity, opened = start(files)
     assert (identity.cluster_id, identity.contacts) == (CLUSTER_ID, {N1: "a:1", N2: "b:2"})
     log = opened.recovery.log
@@ -91,7 +91,7 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
     assert identity.starting_data is not None
     assert identity.starting_data.cluster_ids == (OLD_ID,)
     initialize_log(files, DIRECTORY, identity, BEGINNING)
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     _, opened = start(files)
     assert opened.snapshot == META
     log = opened.recovery.log
@@ -110,12 +110,12 @@ def test_checksums_differ_with_the_data_and_nothing_else() -> None:
     assert [None if each is None else each.checksum for each in sums].count(sums[0].checksum) == 2  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
-    is_restored: bool, tear: Tear
+    is_restored: bool, tear: TornWriteMode
 ) -> None:
-    def prepared(seed: int) -> tuple[SimFiles, NodeIdentity]:
+    def prepared(seed: int) -> tuple[SimFileSystem, NodeIdentity]:
         files = new_files(seed)
         return files, restored(files, 30) if is_restored else load_or_create_identity(files, DIRECTORY, N1)
 
@@ -152,9 +152,9 @@ def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() ->
     assert not has_empty_log(files, DIRECTORY, identity, any_term=True)
 
 
-@pytest.mark.parametrize("tear", list(Tear))
-def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: Tear) -> None:
-    def prepared(seed: int) -> SimFiles:
+@pytest.mark.parametrize("tear", list(TornWriteMode))
+def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: TornWriteMode) -> None:
+    def prepared(seed: int) -> SimFileSystem:
         files = new_files(seed)
         initialize_log(
             files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), InitialClusterState(OLD_ID, {})
@@ -162,7 +162,7 @@ def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: Tear) ->
         start(files)
         return files
 
-    def change(files: SimFiles) -> None:
+    def change(files: SimFileSystem) -> None:
         identity = load_or_create_identity(files, DIRECTORY, N1)
         if identity.cluster_id == OLD_ID:
             assert has_empty_log(files, DIRECTORY, identity)
@@ -184,8 +184,8 @@ def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: Tear) ->
         assert start(files)[0].cluster_id == CLUSTER_ID
 
 
-@pytest.mark.parametrize("tear", list(Tear))
-def test_no_node_starts_from_half_a_restore(tear: Tear) -> None:
+@pytest.mark.parametrize("tear", list(TornWriteMode))
+def test_no_node_starts_from_half_a_restore(tear: TornWriteMode) -> None:
     files = new_files()
     files.calls_until_power_cut = 1_000
     restored(files, 30)
@@ -216,9 +216,9 @@ def test_a_log_without_an_identity_is_not_taken_for_an_empty_directory() -> None
 def test_only_an_empty_directory_is_taken() -> None:
     files = new_files()
     for name in ("LOCK", "lost+found"):
-        files.put(DIRECTORY / name, b"")
+        files.put_durable_file(DIRECTORY / name, b"")
     check_directory_empty(files, DIRECTORY)
-    files.put(DIRECTORY / "notes.txt", b"")
+    files.put_durable_file(DIRECTORY / "notes.txt", b"")
     with pytest.raises(FatalNodeError, match=r"isn't empty \(it has 'notes.txt'\)") as refused:
         check_directory_empty(files, DIRECTORY)
     assert refused.value.exit_code == 73
@@ -231,10 +231,10 @@ def test_a_leftover_that_cannot_be_removed_is_named(monkeypatch: pytest.MonkeyPa
     for path in (first, second):
         files.create(path).close()
 
-    def unlink(self: SimFiles, path: Path) -> None:
+    def unlink(self: SimFileSystem, path: Path) -> None:
         if path == second:
             raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(SimFiles, "unlink", unlink)
+    monkeypatch.setattr(SimFileSystem, "unlink", unlink)
     with pytest.raises(FatalNodeError, match=f"{second}: removing the file failed"):
         initialize_log(files, DIRECTORY, identity, BEGINNING)

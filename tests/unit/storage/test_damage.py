@@ -35,7 +35,7 @@ from raftkv.storage.record import (
 from raftkv.storage.recovery import WalRecovery, recover
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import HEADER_BYTES, FileOwner, decode_header, encode_header
-from tests.support.storage.faulty_files import FaultyFiles, split
+from tests.support.storage.faulty_files import FaultyFiles, split_into_sectors
 from tests.support.storage.samples import (
     CLUSTER,
     DIRECTORY,
@@ -68,7 +68,7 @@ def small_log(last: StorageWrite, segment_bytes: int = 64 << 10, before: int = 2
     for index in range(1, before + 1):
         wal.commit([write(entry(index, DENSE[:40] + bytes(60)))])
     wal.commit([last])
-    return files.copy()
+    return files.copy_durable_files()
 
 
 def last_segment(files: FaultyFiles) -> tuple[Path, bytes]:
@@ -108,7 +108,7 @@ def test_the_last_batch_cut_at_every_byte(value: bytes) -> None:
     files = small_log(write(entry(3, value), entry(4, b"x" * 30)))
     path, data, start = last_batch(files)
     for cut in range(start, len(data)):
-        files.put(path, data[:cut])
+        files.put_durable_file(path, data[:cut])
         recovered = recovery_of(files)
         assert indexes(recovered) == [1, 2], cut
         assert recovered.torn_tail_bytes == cut - start
@@ -124,7 +124,7 @@ def test_every_byte_of_every_segment_flipped_is_refused(value: bytes) -> None:
         data = written(files, path)
         for at in range(len(data)):
             for byte in flips(data[at]):
-                files.put(path, data[:at] + bytes((byte,)) + data[at + 1 :])
+                files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
                 error = refusal(files)
                 assert error.exit_code in (65, 78), (at, byte)
                 found = re.search(rf"^{path}: damaged at byte (\d+): .*Replace this member", str(error))
@@ -132,7 +132,7 @@ def test_every_byte_of_every_segment_flipped_is_refused(value: bytes) -> None:
                 assert "\n" not in str(error)
                 # The offset is that of the record, the header, that holds the bad byte.
                 assert 0 <= at - int(found[1]) < max(HEADER_BYTES, len(value) + 96)
-        files.put(path, data)
+        files.put_durable_file(path, data)
     assert indexes(recovery_of(files)) == [1, 2, 3, 4]
 
 
@@ -143,11 +143,11 @@ def test_the_first_batch_after_a_header_is_never_torn() -> None:
     path, data, start = last_batch(files)
     assert start == HEADER_BYTES
     for cut in range(len(data)):
-        files.put(path, data[:cut])
+        files.put_durable_file(path, data[:cut])
         assert refusal(files).exit_code == 65
     for at in range(len(data)):
         for byte in flips(data[at]):
-            files.put(path, data[:at] + bytes((byte,)) + data[at + 1 :])
+            files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
             assert refusal(files).exit_code == 65
 
 
@@ -156,9 +156,9 @@ def test_a_cut_segment_that_is_not_the_last_is_refused() -> None:
     first = segments_in(files)[0]
     data = written(files, first)
     for cut in (*range(HEADER_BYTES - 2, HEADER_BYTES + 3), len(data) - 33, len(data) - 32, len(data) - 1):
-        files.put(first, data[:cut])
+        files.put_durable_file(first, data[:cut])
         assert refusal(files).exit_code == 65
-    files.put(first, data + b"more")
+    files.put_durable_file(first, data + b"more")
     assert "damaged at byte" in str(refusal(files))
 
 
@@ -176,10 +176,10 @@ def test_every_set_of_lost_sectors_of_the_last_batch(name: str, before: int) -> 
     none is all zeros by nature."""
     files = small_log(write(entry(before + 1, VALUES[name]), entry(before + 2, b"x" * 30)), before=before)
     path, data, start = last_batch(files)
-    sectors = split(start, len(data))
+    sectors = split_into_sectors(start, len(data))
     for count in range(1, len(sectors) + 1):
         for lost in itertools.combinations(sectors, count):
-            files.put(path, lose(data, lost))
+            files.put_durable_file(path, lose(data, lost))
             recovered = recovery_of(files)
             earlier = list(range(1, before + 1))
             assert indexes(recovered) == earlier, lost
@@ -189,8 +189,8 @@ def test_a_sector_that_reads_as_zeros_before_a_later_commit_is_refused() -> None
     """Not torn: when the later batch was written, this one was durable."""
     files = small_log(write(entry(5, DENSE)), before=4)
     path, data, start = last_batch(files)
-    for sector in split(HEADER_BYTES, start):
-        files.put(path, lose(data, (sector,)))
+    for sector in split_into_sectors(HEADER_BYTES, start):
+        files.put_durable_file(path, lose(data, (sector,)))
         error = refusal(files)
         assert error.exit_code == 65
         assert str(error).startswith(f"{path}: damaged at byte ")
@@ -206,14 +206,14 @@ def test_a_value_that_defeats_the_mask_is_still_safe() -> None:
     value = DEFEATS_THE_MASK[:512] + b"\1" + DEFEATS_THE_MASK[512:]
     files = small_log(write(entry(3, value)))
     path, data, start = last_batch(files)
-    sparse = [s for s in split(start, len(data)) if sum(map(bool, data[slice(*s)])) <= 1]
+    sparse = [s for s in split_into_sectors(start, len(data)) if sum(map(bool, data[slice(*s)])) <= 1]
     assert len(sparse) == 2
     assert [c.sparse_sectors for _, c in find_commits(data, start, decode_header(data, path).salt)] == [2]
     for at in range(*sparse[0]) if any(data[slice(*sparse[0])]) else range(*sparse[1]):
         for byte in flips(data[at]):
-            files.put(path, data[:at] + bytes((byte,)) + data[at + 1 :])
+            files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
             assert refusal(files).exit_code == 65
-    files.put(path, lose(data, tuple(split(start, len(data))[10:20])))
+    files.put_durable_file(path, lose(data, tuple(split_into_sectors(start, len(data))[10:20])))
     assert indexes(recovery_of(files)) == [1, 2]
 
 
@@ -230,10 +230,10 @@ def test_a_value_that_imitates_the_log_does_not_make_a_torn_batch_look_damaged()
     batches = [commit.batch for _, commit in find_commits(data, start, decode_header(data, path).salt)]
     assert batches == [1, 2, 3, 4, 5], "the copied ones, well aligned, and the batch's own"
     for cut in range(start + 32, len(data), 7):
-        files.put(path, data[:cut])
+        files.put_durable_file(path, data[:cut])
         assert indexes(recovery_of(files)) == [1, 2]
     for at in range(start, len(data), 3):
-        files.put(path, data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :])
+        files.put_durable_file(path, data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :])
         assert refusal(files).exit_code == 65
 
 
@@ -241,9 +241,9 @@ def test_garbage_after_the_last_batch_is_refused_and_zeros_are_the_end() -> None
     """What a crash leaves is a prefix with zeros in it, never something else."""
     files = small_log(write(entry(3)))
     path, data, _ = last_batch(files)
-    files.put(path, data + b"\xee" * 64)
+    files.put_durable_file(path, data + b"\xee" * 64)
     assert refusal(files).exit_code == 65
-    files.put(path, data + bytes(5000))
+    files.put_durable_file(path, data + bytes(5000))
     recovered = recovery_of(files)
     assert (indexes(recovered), recovered.torn_tail_bytes) == ([1, 2, 3], 0)
 
@@ -257,7 +257,7 @@ def test_zeros_after_a_whole_batch_are_the_end_of_any_segment(zeros: int) -> Non
     paths = segments_in(files)
     assert len(paths) > 2
     for path in paths:
-        files.put(path, written(files, path) + bytes(zeros))
+        files.put_durable_file(path, written(files, path) + bytes(zeros))
     recovered = recovery_of(files)
     assert (indexes(recovered), recovered.torn_tail_bytes) == ([1, 2, 3, 4, 5, 6], 0)
 
@@ -272,7 +272,7 @@ def test_zeros_where_batches_were_are_no_end_while_a_later_segment_tells_of_them
     starts = [record.end for record, _ in find_commits(data, HEADER_BYTES, decode_header(data, path).salt)]
     assert len(starts) > 1
     for start in starts[:-1]:
-        files.put(path, data[:start] + bytes(len(data) - start))
+        files.put_durable_file(path, data[:start] + bytes(len(data) - start))
         assert refusal(files).exit_code == 65
 
 
@@ -303,7 +303,7 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
         (encoded(data, encode_boot_record(salt, 2), 5 + 2, salt), "batch 6 expected, found 7"),
         (encoded(data, encode_boot_record(salt, 2), 5 + 1, salt, records=2), "commit record says 2"),
     ]:
-        files.put(path, content)
+        files.put_durable_file(path, content)
         error = refusal(files)
         assert message in str(error)
         assert error.exit_code == 65
@@ -314,14 +314,18 @@ def test_a_segment_that_skips_batches_is_refused() -> None:
     path, data = last_segment(files)
     header = dataclasses.replace(decode_header(data, path), number=2, first_index=4, first_batch=9)
     second = path.with_name(header.name)
-    files.put(second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 9, header.salt))
+    files.put_durable_file(
+        second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 9, header.salt)
+    )
     assert f"{second}: damaged at byte 0: begins with batch 9, but the previous segment ends at 5" in str(
         refusal(files)
     )
     header = dataclasses.replace(header, first_batch=6, first_index=5)
     files.unlink(second)
     second = path.with_name(header.name)
-    files.put(second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 6, header.salt))
+    files.put_durable_file(
+        second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 6, header.salt)
+    )
     assert "begins at index 5, but the previous segment ends at 3" in str(refusal(files))
 
 
@@ -342,7 +346,7 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
         (encoded(data, unknown_type, 6, salt), "a record of type 77"),
         (encoded(data, unknown_kind, 6, salt), "an entry of kind 99"),
     ]:
-        files.put(path, content)
+        files.put_durable_file(path, content)
         error = refusal(files)
         assert f"byte {len(data)}: {what} was written by a newer version" in str(error)
         assert error.exit_code == 78
@@ -362,7 +366,7 @@ def test_a_header_that_is_whole_and_wrong(at: int, new: bytes, message: str, exi
     path, data = last_segment(files)
     header = data[:at] + new + data[at + len(new) : HEADER_BYTES - 4]
     checksum = google_crc32c.value(header).to_bytes(4, "little")
-    files.put(path, header + checksum + data[HEADER_BYTES:])
+    files.put_durable_file(path, header + checksum + data[HEADER_BYTES:])
     error = refusal(files)
     assert message in str(error)
     assert error.exit_code == exit_code

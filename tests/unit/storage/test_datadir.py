@@ -12,7 +12,7 @@ from typing import BinaryIO
 import pytest
 
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import SimLock
+from raftkv.sim.world.files import SimFileLock
 from raftkv.storage.datadir import lock_data_dir, renew_data_dir_lock
 from raftkv.storage.disk import OsFileSystem
 from tests.support.storage.faulty_files import FaultyFiles
@@ -128,7 +128,7 @@ def test_a_file_in_its_place_is_refused(tmp_path: Path) -> None:
 
 
 class Forbidden(FaultyFiles):
-    def lock(self, path: Path) -> SimLock:
+    def lock(self, path: Path) -> SimFileLock:
         raise PermissionError(13, "Permission denied", str(path))
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.consensus.types import NodeId
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import PowerCut, SimFiles
+from raftkv.sim.world.files import PowerCut, SimFileSystem
 from raftkv.storage.bootstrap import (
     InitialClusterState,
     initialize_log,
@@ -24,14 +24,14 @@ from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.segment import HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, disk_failure_error
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import open_storage
-from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
+from tests.support.storage.faulty_files import FaultyFiles, Room, TornWriteMode
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, indexes, open_wal, position, write
 
 
-@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("segment_bytes", [1 << 20, HEADER_BYTES], ids=["in a segment", "at its end"])
 def test_what_finds_no_room_is_written_once_there_is(
-    tear: Tear, segment_bytes: int, monkeypatch: pytest.MonkeyPatch
+    tear: TornWriteMode, segment_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing of the attempts is left: neither a gap nor a second copy."""
     files = FaultyFiles()
@@ -55,8 +55,8 @@ def test_what_finds_no_room_is_written_once_there_is(
     assert recovered.log.entries[1].data == b"x" * 3000
 
 
-@pytest.mark.parametrize("tear", list(Tear))
-def test_a_start_without_room_for_a_second_file_loses_nothing(tear: Tear) -> None:
+@pytest.mark.parametrize("tear", list(TornWriteMode))
+def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMode) -> None:
     """Wherever the power goes while the last segment is written over itself."""
     calls, went = 0, True
     while went:
@@ -64,7 +64,7 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: Tear) -> Non
         wal, _ = open_wal(files)
         wal.commit([write(entry(1), entry(2))])
         wal.append([write(entry(3, b"never acknowledged"))])
-        files.crash(Tear.SECTORS)
+        files.crash(TornWriteMode.SECTORS)
         files.write_errno, files.fail_write_at, files.calls_until_power_cut = (
             errno.ENOSPC,
             1,
@@ -140,7 +140,7 @@ def test_a_lock_is_held_though_its_owner_finds_no_room(
     OsFileSystem().lock(tmp_path / "LOCK").release()
 
 
-class RunningOut(SimFiles):
+class RunningOut(SimFileSystem):
     """A disk that has space for ``appends`` more writes, and then fails with ``code``."""
 
     def __init__(self, code: int, appends: int) -> None:
@@ -149,15 +149,15 @@ class RunningOut(SimFiles):
         self._appends = appends
 
     def make_directory(self, path: Path) -> None:
-        if code := self.write_error():
+        if code := self.next_write_errno():
             raise OSError(code, os.strerror(code))
 
-    def write_error(self) -> int:
+    def next_write_errno(self) -> int:
         self._appends -= 1
         return self._code if self._appends < 0 else 0
 
 
-def restore_and_start(files: SimFiles) -> None:
+def restore_and_start(files: SimFileSystem) -> None:
     lock_data_dir(files, DIRECTORY)
     write_seed_data(files, DIRECTORY, NODE, last=position(1), cluster_ids=(), chunks=[b"data"])
     initialize_log(
@@ -186,11 +186,11 @@ def test_only_a_failed_disk_has_the_exit_code_that_prevents_a_restart(code: int,
 
 
 def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     snapshots = SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NODE))
     snapshots.space_reserve.allocate()
     file_bytes = snapshots.space_reserve.file_sizes()[0]
-    files.fill(0)
+    files.fill_disk(0)
     writer = snapshots.create_writer(position(1), b"")
     writer.append(bytes(2 * file_bytes))
     writer.finish()
@@ -202,7 +202,7 @@ def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
 
 
 def test_an_incomplete_file_of_the_reserve_is_completed() -> None:
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     files.allocate(DIRECTORY / "RESERVE.0", 1)
     reserve = DiskSpaceReserve(files, DIRECTORY)
     reserve.allocate()

@@ -15,7 +15,7 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import NO_MEMBERS, Entry, Index, LogEnd, NodeId, Term
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.force_new_cluster import read_surviving_node
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.bootstrap import (
     InitialClusterState,
     has_empty_log,
@@ -41,7 +41,7 @@ from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, posit
 MANIFEST, IDENTITY = DIRECTORY / MANIFEST_NAME, DIRECTORY / IDENTITY_NAME
 SEGMENT_BYTES = 1_500
 LATE_TERM = 2 * TERMS_AHEAD
-ENDS = [*Tear, None]  # None: the process is killed
+ENDS = [*TornWriteMode, None]  # None: the process is killed
 
 
 @dataclass
@@ -97,7 +97,7 @@ class Node:
     def on(self, contents: Mapping[Path, bytes], seed: int = 0) -> Node:
         """The same node on a disk with ``contents``."""
         files = FaultyFiles(seed)
-        files.replace(contents)
+        files.replace_all_files(contents)
         return Node(files, DIRECTORY, self.term, list(self.entries))
 
     @property
@@ -107,14 +107,14 @@ class Node:
 
     @property
     def contents(self) -> dict[Path, bytes]:
-        return SimFiles.copy(self.disk)
+        return SimFileSystem.copy_durable_files(self.disk)
 
-    def end(self, tear: Tear | None) -> None:
+    def end(self, tear: TornWriteMode | None) -> None:
         if tear is None:
             self.disk.kill()
         else:
             self.disk.crash(tear)
-        self.disk.repair()
+        self.disk.clear_faults()
 
     def check_intact(self) -> None:
         opened = self.start()
@@ -195,7 +195,7 @@ def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
     last, size_bytes = node.opened.wal.durable_position
     node.append(10)
     node.end(None)
-    node.disk.lose_end(last, size_bytes, leaves_zeros=True)
+    node.disk.lose_file_tail(last, size_bytes, leaves_zeros=True)
     assert all_of(node.start()) == node.entries[:-1]
 
 
@@ -332,7 +332,7 @@ def test_a_log_that_has_lost_all_entries_is_not_a_new_one() -> None:
     node = Node()
     last, size_bytes = node.start().wal.durable_position
     node.vote(1)
-    node.disk.lose_end(last, size_bytes)
+    node.disk.lose_file_tail(last, size_bytes)
     identity = read_identity(node.files, DIRECTORY)
     assert identity is not None
     assert not has_empty_log(node.files, DIRECTORY, identity)
@@ -359,7 +359,7 @@ def test_scrubbing_finds_what_a_start_would() -> None:
     for path in (last, MANIFEST, IDENTITY):
         node = written(is_stopped=False)
         assert found(node) == []
-        node.disk.lose_end(path, size_bytes - 32 if path == last else 100)
+        node.disk.lose_file_tail(path, size_bytes - 32 if path == last else 100)
         assert found(node) == [path]
         node.files.unlink(path)
         assert found(node) == [path]
@@ -386,7 +386,7 @@ def live_on_a_full_disk(node: Node) -> None:
     """Starts have no space for a second file, and writes have to wait for space."""
 
     def make_room() -> bool:
-        node.disk.fill(node.disk.free_bytes + 700)
+        node.disk.fill_disk(node.disk.free_bytes + 700)
         return True
 
     node.start()
@@ -397,10 +397,10 @@ def live_on_a_full_disk(node: Node) -> None:
             node.opened.wal.close_cleanly()
         else:
             node.opened.wal.close()
-        node.disk.fill(700)
+        node.disk.fill_disk(700)
         pytest.MonkeyPatch().setattr(node.start().wal, "wait_for_space", make_room)
         node.append(900)
-    node.disk.fill(0)
+    node.disk.fill_disk(0)
     assert node.opened.wal.close_cleanly()
 
 
@@ -422,9 +422,12 @@ def new_node(seed: int) -> Node:
 @pytest.mark.parametrize("script", [live, pytest.param(live_on_a_full_disk, marks=pytest.mark.deep)])
 @pytest.mark.parametrize(
     "tear",
-    [Tear.BOTH, *(pytest.param(each, marks=pytest.mark.deep) for each in ENDS if each is not Tear.BOTH)],
+    [
+        TornWriteMode.BOTH,
+        *(pytest.param(each, marks=pytest.mark.deep) for each in ENDS if each is not TornWriteMode.BOTH),
+    ],
 )
-def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: Tear | None) -> None:
+def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: TornWriteMode | None) -> None:
     for node in interrupted(script, new_node):
         node.end(tear)
         node.check_intact()
@@ -432,13 +435,13 @@ def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: 
 
 @pytest.mark.deep
 @pytest.mark.parametrize(("script", "is_full"), [(live, False), (live_on_a_full_disk, True)])
-@pytest.mark.parametrize("first", [None, Tear.SECTORS])
+@pytest.mark.parametrize("first", [None, TornWriteMode.SECTORS])
 def test_a_second_crash_at_any_call_of_the_next_start_is_no_damage(
-    script: Callable[[Node], None], is_full: bool, first: Tear | None
+    script: Callable[[Node], None], is_full: bool, first: TornWriteMode | None
 ) -> None:
     def start(node: Node) -> None:
         if is_full:
-            node.disk.fill(700)
+            node.disk.fill_disk(700)
         with suppress(FatalNodeError):
             node.start()
 
@@ -453,7 +456,7 @@ def test_a_second_crash_at_any_call_of_the_next_start_is_no_damage(
             return node
 
         for node in interrupted(start, crashed):
-            node.end(node.disk.random.choice(list(Tear)))
+            node.end(node.disk.random.choice(list(TornWriteMode)))
             node.check_intact()
 
 
@@ -471,14 +474,16 @@ def test_a_failure_of_any_call_is_no_damage(call: str, restarts: bool) -> None:
         if restarts:
             node.end(None)
             node.check_intact()
-        node.end(Tear.LOST)
+        node.end(TornWriteMode.LOST)
         node.check_intact()
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("script", [live, live_on_a_full_disk])
-@pytest.mark.parametrize("tear", Tear)
-def test_the_end_may_be_lost_after_a_crash_at_any_call(script: Callable[[Node], None], tear: Tear) -> None:
+@pytest.mark.parametrize("tear", TornWriteMode)
+def test_the_end_may_be_lost_after_a_crash_at_any_call(
+    script: Callable[[Node], None], tear: TornWriteMode
+) -> None:
     for node in interrupted(script, new_node):
         node.end(tear)
         if node.entries:
@@ -486,9 +491,9 @@ def test_the_end_may_be_lost_after_a_crash_at_any_call(script: Callable[[Node], 
                 node.on(contents).check_keeps_promises()
 
 
-@pytest.mark.parametrize("tear", Tear)
-def test_a_crash_at_any_call_of_a_repair_forgets_nothing(tear: Tear) -> None:
-    whole = written(is_stopped=tear is Tear.LOST)
+@pytest.mark.parametrize("tear", TornWriteMode)
+def test_a_crash_at_any_call_of_a_repair_forgets_nothing(tear: TornWriteMode) -> None:
+    whole = written(is_stopped=tear is TornWriteMode.LOST)
     for contents in lost_ends(whole):
         for node in interrupted(lambda node: node.start(repairs=True), lambda seed: whole.on(contents, seed)):  # noqa: B023
             node.end(tear)

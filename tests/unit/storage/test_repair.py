@@ -14,7 +14,7 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import NO_MEMBERS, Entry, HardState, Index, LogEnd, NodeId, Term
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.manifest import MANIFEST_NAME
@@ -42,7 +42,7 @@ TERM, END = 5, LogEnd(Term(3), Index(10))
 PLACES = 1_200  # of about 3,300 bytes, at full scale
 
 
-def start(files: SimFiles, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
+def start(files: SimFileSystem, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
     """As a node does."""
     with suppress(CorruptionError):
         return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
@@ -50,9 +50,9 @@ def start(files: SimFiles, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
     return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
 
 
-def written() -> tuple[SimFiles, OpenedStorage]:
+def written() -> tuple[SimFileSystem, OpenedStorage]:
     """Several segments. Entries are replaced, and the last vote is in a term without entries."""
-    files = SimFiles(Random(0))
+    files = SimFileSystem(Random(0))
     opened = start(files)
     write_identity(files, DIRECTORY, IDENTITY)
     opened.wal.commit([write(term=1, vote="n2")])
@@ -71,13 +71,13 @@ def intact() -> Mapping[Path, bytes]:
     """The segments, without a manifest and without unused space."""
     files, opened = written()
     opened.wal.close_cleanly()
-    *full, last = sorted(path for path in files.copy() if path.suffix == ".log")
+    *full, last = sorted(path for path in files.copy_durable_files() if path.suffix == ".log")
     return {path: files.read(path)[:-32] for path in full} | {last: files.read(last)}
 
 
-def disk(contents: Mapping[Path, bytes], seed: int = 0) -> SimFiles:
-    files = SimFiles(Random(seed))
-    files.replace(contents)
+def disk(contents: Mapping[Path, bytes], seed: int = 0) -> SimFileSystem:
+    files = SimFileSystem(Random(seed))
+    files.replace_all_files(contents)
     return files
 
 
@@ -86,17 +86,19 @@ def places() -> list[tuple[Path, int]]:
     return Random(0).sample(every, min(len(every), scaled(PLACES)))
 
 
-def damage(files: SimFiles, needle: bytes, suffix: str = ".log") -> SimFiles:
-    path, data = next(each for each in files.copy().items() if each[0].suffix == suffix and needle in each[1])
+def damage(files: SimFileSystem, needle: bytes, suffix: str = ".log") -> SimFileSystem:
+    path, data = next(
+        each for each in files.copy_durable_files().items() if each[0].suffix == suffix and needle in each[1]
+    )
     files.flip_bit_at(path, data.index(needle), 0)
     return files
 
 
-def with_snapshot(index: int) -> SimFiles:
+def with_snapshot(index: int) -> SimFileSystem:
     files, opened = written()
     last = ENTRIES[index - 1]
     take(opened.snapshots, position(index, last.term), ENTRIES[:index], encode_membership(NO_MEMBERS))
-    return disk(files.copy())
+    return disk(files.copy_durable_files())
 
 
 def check_repaired(opened: OpenedStorage) -> None:
@@ -113,13 +115,13 @@ def test_any_flipped_bit_is_repaired_unless_it_may_hide_a_vote() -> None:
     for path, at in places():
         files = disk(intact())
         files.flip_bit_at(path, at, at % 8)
-        before = files.copy()
+        before = files.copy_durable_files()
         try:
             check_repaired(start(files))
         except NotRepairable:
             assert path == last
             assert at < 512 or at >= last_batch
-            assert files.copy() == before
+            assert files.copy_durable_files() == before
 
 
 def test_a_lost_sector_or_segment_is_repaired() -> None:
@@ -140,10 +142,10 @@ def test_damage_that_a_snapshot_covers_needs_no_other_node(needle: bytes) -> Non
 
 def test_a_node_without_other_voters_changes_nothing() -> None:
     files = damage(disk(intact()), b"<3@1>")
-    before = files.copy()
+    before = files.copy_durable_files()
     with pytest.raises(NotRepairable, match="no other voter"):
         start(files, ALONE)
-    assert files.copy() == before
+    assert files.copy_durable_files() == before
 
 
 def test_an_older_copy_is_not_repaired() -> None:
@@ -169,25 +171,25 @@ def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
     files.unlink(DIRECTORY / MANIFEST_NAME)
     files.sync_directory(DIRECTORY)
     with pytest.raises(NotRepairable, match="voted"):
-        start(disk(files.copy()))
+        start(disk(files.copy_durable_files()))
 
 
 def test_the_lost_end_lasts_until_the_log_reaches_it() -> None:
     files = damage(disk(intact()), b"<3@1>")
     opened = start(files)
     for each in ENTRIES[2:]:
-        assert start(disk(files.copy())).recovery.log.is_repairing
-        assert start(damage(disk(files.copy()), b"<2@1>")).recovery.log.lost_end >= END
+        assert start(disk(files.copy_durable_files())).recovery.log.is_repairing
+        assert start(damage(disk(files.copy_durable_files()), b"<2@1>")).recovery.log.lost_end >= END
         opened.wal.commit([write(each)])
-    assert not start(disk(files.copy())).recovery.log.is_repairing
+    assert not start(disk(files.copy_durable_files())).recovery.log.is_repairing
     remove_replaced_segments(files, DIRECTORY)
     assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.list_directory(DIRECTORY))
 
 
-@pytest.mark.parametrize("tear", Tear)
-def test_a_power_cut_at_any_step_of_a_repair(tear: Tear) -> None:
+@pytest.mark.parametrize("tear", TornWriteMode)
+def test_a_power_cut_at_any_step_of_a_repair(tear: TornWriteMode) -> None:
     for covered, needle in ((2, b"<1@1>"), (2, b"<4@1>"), (0, b"<1@1>")):
-        damaged = damage(with_snapshot(covered) if covered else disk(intact()), needle).copy()
+        damaged = damage(with_snapshot(covered) if covered else disk(intact()), needle).copy_durable_files()
         for calls in range(100):
             files = disk(damaged, calls)
             files.calls_until_power_cut = calls
@@ -239,7 +241,7 @@ def test_scrubbing_finds_any_flipped_bit() -> None:
 def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
     for path, data in intact().items():
         files, opened = written()
-        files.put(path, data[:-128] + bytes(128))
+        files.put_durable_file(path, data[:-128] + bytes(128))
         assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == [path]
     files, opened = written()
     steps = scrub(files, opened.snapshots, opened.wal.durable_position)
@@ -273,11 +275,11 @@ def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
 
 def test_a_repair_without_space_changes_nothing_and_succeeds_later() -> None:
     files = damage(disk(intact()), b"<9@3>")
-    before = files.copy()
-    files.fill(700)
+    before = files.copy_durable_files()
+    files.fill_disk(700)
     with pytest.raises(FatalNodeError, match="more disk space") as refusal:
         start(files)
     assert refusal.value.exit_code == 73
-    assert files.copy() == before
-    files.empty()
+    assert files.copy_durable_files() == before
+    files.restore_free_space()
     assert all_of(start(files)) == ENTRIES[:8]

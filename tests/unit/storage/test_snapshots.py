@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import (
@@ -36,7 +36,7 @@ LARGE = [bytes(SYNC_BYTES), b"small"]
 META = SnapshotMeta(Index(7), Term(3), 1234)
 
 
-def snapshots(files: SimFiles | OsFileSystem, directory: Path = DIRECTORY) -> SnapshotStore:
+def snapshots(files: SimFileSystem | OsFileSystem, directory: Path = DIRECTORY) -> SnapshotStore:
     return SnapshotStore(files, directory, OWNER)
 
 
@@ -54,10 +54,10 @@ def content(found: SnapshotStore, meta: SnapshotMeta = META) -> tuple[SnapshotMe
 
 @pytest.mark.parametrize("chunks", [[], CHUNKS, [bytes(SYNC_BYTES + 1)] * 2])
 def test_what_was_written_is_read(chunks: list[bytes]) -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     path = taken(snapshots(files), chunks=chunks)
     assert path.name == "snapshot-00000000000000000007-00000000000000000003.snap"
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     found = snapshots(files)
     assert content(found) == (META, EXTRA, chunks)
     assert found.list_metadata() == [META]
@@ -82,7 +82,7 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
 
 
 def test_metas_are_by_index_and_then_by_term() -> None:
-    found = snapshots(SimFiles(Random(1)))
+    found = snapshots(SimFileSystem(Random(1)))
     metas = [position(index, term) for index, term in [(100, 2), (9, 30), (9, 4)]]
     for meta in reversed(metas):
         taken(found, meta)
@@ -92,34 +92,34 @@ def test_metas_are_by_index_and_then_by_term() -> None:
 
 
 def test_every_cut_is_refused() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     path = taken(found)
     data = files.read(path)
     for cut in range(len(data)):
-        files.put(path, data[:cut])
+        files.put_durable_file(path, data[:cut])
         with pytest.raises(CorruptSnapshotError) as refused:
             found.verify(META)
         assert refused.value.exit_code == 65
         assert re.match(rf"{path}: damaged at byte \d+: the file ends ", str(refused.value))
         assert refused.value.offset <= cut
     for more in (b"\0", data):
-        files.put(path, data + more)
+        files.put_durable_file(path, data + more)
         with pytest.raises(CorruptSnapshotError, match="continues after its end"):
             found.verify(META)
-    files.put(path, data)
+    files.put_durable_file(path, data)
     assert content(found) == (META, EXTRA, CHUNKS)
 
 
 def test_every_flipped_byte_is_refused() -> None:
     """... and what was read before it is what was written."""
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     path = taken(found)
     data = files.read(path)
     for at in range(len(data)):
         for byte in {data[at] ^ 1, data[at] ^ 0x80, 0, 255} - {data[at]}:
-            files.put(path, data[:at] + bytes((byte,)) + data[at + 1 :])
+            files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
             read: list[bytes] = []
             with pytest.raises(CorruptSnapshotError) as refused, found.open(META) as reader:
                 read.extend(reader)
@@ -130,7 +130,7 @@ def test_every_flipped_byte_is_refused() -> None:
 
 def test_records_that_are_moved_repeated_or_left_out_are_refused() -> None:
     """Each is sound by itself: only the chain of checksums tells."""
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     same = [b"a" * 20, b"b" * 20, b"b" * 20]
     path = taken(found, chunks=same)
@@ -141,7 +141,7 @@ def test_records_that_are_moved_repeated_or_left_out_are_refused() -> None:
     )  # fmt: skip
     assert head + one + two + three + end == data
     for parts in ([two, one, three], [one, three, two], [one, two, two], [one, two], [one, three], []):
-        files.put(path, b"".join((head, *parts, end)))
+        files.put_durable_file(path, b"".join((head, *parts, end)))
         with pytest.raises(CorruptSnapshotError, match="doesn't match its checksum"):
             found.verify(META)
 
@@ -157,7 +157,7 @@ def encoded(data: bytes, *records: tuple[int, bytes]) -> bytes:
 
 
 def test_sound_records_that_make_no_sense_are_refused() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     path = taken(found, chunks=[])
     data = files.read(path)
@@ -179,7 +179,7 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
             65,
         ),
     ]:
-        files.put(path, content_)
+        files.put_durable_file(path, content_)
         if message is None:
             found.verify(META)
             continue
@@ -200,18 +200,18 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
     ],
 )
 def test_a_header_that_is_whole_and_wrong(at: int, new: bytes, message: str, exit_code: int) -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     path = taken(snapshots(files))
     data = files.read(path)
     header = data[:at] + new + data[at + len(new) : 508]
-    files.put(path, header + google_crc32c.value(header).to_bytes(4, "little") + data[512:])
+    files.put_durable_file(path, header + google_crc32c.value(header).to_bytes(4, "little") + data[512:])
     with pytest.raises(FatalNodeError, match=message) as refused:
         snapshots(files).verify(META)
     assert refused.value.exit_code == exit_code
 
 
 def test_anybody_may_look() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     path = taken(snapshots(files))
     with SnapshotStore(files, path.parent, None).open_path(path) as reader:
         assert reader.owner == OWNER
@@ -221,7 +221,7 @@ def test_anybody_may_look() -> None:
 
 def calls_to_take_one(before: list[SnapshotMeta]) -> int:
     """How many calls of ``FileSystem`` that change anything a snapshot takes."""
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     for meta in before:
         taken(snapshots(files), meta)
     files.calls_until_power_cut = 1000
@@ -229,14 +229,16 @@ def calls_to_take_one(before: list[SnapshotMeta]) -> int:
     return 1000 - files.calls_until_power_cut
 
 
-@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("before", spread([[], [position(4)], [META]], 3), ids=["first", "second", "again"])
-def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[SnapshotMeta], tear: Tear) -> None:
+def test_a_crash_at_every_call_leaves_it_whole_or_not_there(
+    before: list[SnapshotMeta], tear: TornWriteMode
+) -> None:
     needed = calls_to_take_one(before)
     # create; header and extra, chunk; sync; chunk, end; sync; rename; and the directory's sync
     assert needed == 9
     for seed, calls in product(range(3), range(needed + 1)):
-        files = SimFiles(Random(seed))
+        files = SimFileSystem(Random(seed))
         for meta in before:
             taken(snapshots(files), meta, [b"before"])
         files.calls_until_power_cut = calls
@@ -257,7 +259,7 @@ def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[Snapsho
 
 @pytest.mark.parametrize("nth", range(len(CHUNKS)))
 def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     taken(found, position(4))
     writer = found.create_writer(META, EXTRA)
@@ -288,7 +290,7 @@ def test_one_that_can_t_be_begun_leaves_nothing() -> None:
 
 
 def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     for chunks in ([b"small"], [bytes(SYNC_BYTES)]):
         files.fail_syncs = 1
@@ -298,7 +300,7 @@ def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
 
 
 def test_an_aborted_snapshot_leaves_nothing_and_a_finished_one_stays() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     writer = found.create_writer(META, EXTRA)
     writer.append(b"one")
@@ -314,7 +316,7 @@ def test_an_aborted_snapshot_leaves_nothing_and_a_finished_one_stays() -> None:
 
 
 def test_two_of_one_position_don_t_meet_in_one_file() -> None:
-    found = snapshots(SimFiles(Random(1)))
+    found = snapshots(SimFileSystem(Random(1)))
     one, two = found.create_writer(META, b"1"), found.create_writer(META, b"2")
     one.append(b"one")
     two.append(b"two")
@@ -325,31 +327,31 @@ def test_two_of_one_position_don_t_meet_in_one_file() -> None:
 
 
 def test_a_chunk_too_large_is_refused_before_it_is_written() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     writer = snapshots(files).create_writer(META, EXTRA)
     with pytest.raises(ValueError, match="a chunk has at most"):
         writer.append(bytes(MAX_CHUNK_BYTES + 1))
 
 
 def test_one_that_was_set_aside_stays_so() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
     aside = found.quarantine(taken(found))
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     assert (found.list_paths(), files.list_directory(DIRECTORY)) == ([], [aside.name])
 
 
 def test_the_newest_are_kept_and_what_isn_t_ours_too() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     found = snapshots(files)
-    files.put(DIRECTORY / "snapshot-notes.snap", b"not ours")
+    files.put_durable_file(DIRECTORY / "snapshot-notes.snap", b"not ours")
     for index in range(1, 6):
         taken(found, position(index))
     found.quarantine(found.list_paths()[0])
     found.quarantine(found.list_paths()[3])
     assert found.retain_newest(4) == 0, "there are three"
     assert found.retain_newest(2) == 2
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     assert found.list_metadata() == [position(4), position(3)]
     assert [name[-30:] for name in files.list_directory(DIRECTORY)][2:] == [
         "0000000000000000001.snap.damaged"[-30:], "snapshot-notes.snap"
@@ -358,7 +360,7 @@ def test_the_newest_are_kept_and_what_isn_t_ours_too() -> None:
 
 
 def test_a_read_that_fails_is_not_damage() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     taken(snapshots(files))
     with snapshots(files).open(META) as reader:
         files.fail_reads = 1
@@ -369,14 +371,14 @@ def test_a_read_that_fails_is_not_damage() -> None:
 
 
 def test_another_node_s_snapshot_is_refused() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     taken(snapshots(files))
     with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'"):
         SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NodeId("n2"))).open(META)
 
 
 def test_a_stream_is_the_file_byte_for_byte() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     encoder = SnapshotEncoder(OWNER, META)
     stream = b"".join(
         [encoder.encode_header(EXTRA), *map(encoder.encode_chunk, CHUNKS), encoder.encode_trailer()]
@@ -385,9 +387,9 @@ def test_a_stream_is_the_file_byte_for_byte() -> None:
 
 
 def test_a_file_of_any_name_can_be_read() -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     path = Path("any-name")
-    files.put(path, files.read(taken(snapshots(files))))
+    files.put_durable_file(path, files.read(taken(snapshots(files))))
     with SnapshotReader(files.open(path), path) as reader:
         assert (reader.owner, reader.meta, list(reader)) == (OWNER, META, CHUNKS)
     with pytest.raises(CorruptSnapshotError, match="the file's name is snapshot-0"):
@@ -396,11 +398,11 @@ def test_a_file_of_any_name_can_be_read() -> None:
 
 @pytest.mark.parametrize(("at", "value"), [(44, 65), (45, 0xFF), (44, 0)])
 def test_a_header_without_a_name_is_damaged(at: int, value: int) -> None:
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     path = taken(snapshots(files))
     data = bytearray(files.read(path))
     data[at] = value
     data[508:512] = struct.pack("<I", google_crc32c.value(bytes(data[:508])))
-    files.put(path, bytes(data))
+    files.put_durable_file(path, bytes(data))
     with pytest.raises(CorruptSnapshotError, match="byte 44: the node id is invalid"):
         snapshots(files).verify(META)

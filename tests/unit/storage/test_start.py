@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import FileOwner
@@ -27,9 +27,9 @@ def large(index: int) -> Entry:
     return entry(index, b"%d" % index + bytes(300))
 
 
-def node(last: int, *snapshots: int, drop: int = 0) -> SimFiles:
+def node(last: int, *snapshots: int, drop: int = 0) -> SimFileSystem:
     """Entries 1 to ``last``, a segment each, snapshots, and what was dropped. Its process has ended."""
-    files = SimFiles(Random(1))
+    files = SimFileSystem(Random(1))
     opened = start(files)
     entries = [large(index) for index in range(1, last + 1)]
     opened.wal.commit([write(term=1)])
@@ -38,11 +38,11 @@ def node(last: int, *snapshots: int, drop: int = 0) -> SimFiles:
     for index in snapshots:
         take(opened.snapshots, position(index), entries[:index])
     opened.wal.drop_before(Index(drop))
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     return files
 
 
-def snapshots_in(files: SimFiles) -> SnapshotStore:
+def snapshots_in(files: SimFileSystem) -> SnapshotStore:
     return SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NODE))
 
 
@@ -50,19 +50,19 @@ def indexes(opened: OpenedStorage) -> list[int]:
     return [each.index for each in all_of(opened)]
 
 
-def names(files: SimFiles, begin: str = "") -> list[str]:
+def names(files: SimFileSystem, begin: str = "") -> list[str]:
     return [name for name in files.list_directory(DIRECTORY) if name.startswith(begin)]
 
 
-def newest(files: SimFiles) -> Path:
+def newest(files: SimFileSystem) -> Path:
     return DIRECTORY / names(files, "snapshot-")[-1]
 
 
-def contents(files: SimFiles) -> dict[str, bytes]:
+def contents(files: SimFileSystem) -> dict[str, bytes]:
     return {name: files.read(DIRECTORY / name) for name in files.list_directory(DIRECTORY)}
 
 
-def refusal(files: SimFiles) -> FatalNodeError:
+def refusal(files: SimFileSystem) -> FatalNodeError:
     """... which changes nothing."""
     before = contents(files)
     with pytest.raises(FatalNodeError) as refused:
@@ -95,7 +95,7 @@ def test_the_newest_snapshot_and_the_log_after_it(
 
 
 def test_a_new_directory() -> None:
-    opened = start(SimFiles(Random(1)))
+    opened = start(SimFileSystem(Random(1)))
     assert (opened.snapshot, opened.recovery.log, opened.wal.incarnation) == (None, RecoveredLog(), 1)
 
 
@@ -110,7 +110,7 @@ def test_every_cut_and_every_flipped_byte_of_the_newest_is_passed_over() -> None
     path = newest(sound)
     for content in cut_and_flipped(sound.read(path)):
         files = deepcopy(sound)
-        files.put(path, content)
+        files.put_durable_file(path, content)
         opened = start(files)
         assert (opened.snapshot, indexes(opened)) == (position(2), [1, 2, 3, 4])
         (aside,) = opened.quarantined
@@ -124,7 +124,7 @@ def test_every_cut_and_every_flipped_byte_is_refused_where_the_older_one_does_no
     path = newest(files)
     data = files.read(path)
     for content in cut_and_flipped(data):
-        files.put(path, content)
+        files.put_durable_file(path, content)
         error = refusal(files)
         assert error.exit_code == 65
         assert str(error).startswith(f"{path}: damaged at byte ")
@@ -132,13 +132,13 @@ def test_every_cut_and_every_flipped_byte_is_refused_where_the_older_one_does_no
             error
         )
         assert "Replace this member" in str(error)
-    files.put(path, data)
+    files.put_durable_file(path, data)
     assert indexes(start(files)) == [1, 2, 3, 4]
 
 
 def test_a_whole_log_needs_no_snapshot() -> None:
     files = node(4, 3)
-    files.put(newest(files), b"nothing")
+    files.put_durable_file(newest(files), b"nothing")
     opened = start(files)
     assert (opened.snapshot, indexes(opened)) == (None, [1, 2, 3, 4])
     assert names(files, "snapshot-") == [f"snapshot-{3:020}-{1:020}.snap.damaged"]
@@ -175,7 +175,7 @@ def test_a_newer_version_s_snapshot_is_not_passed_over() -> None:
     data = bytearray(files.read(path))
     data[8] += 1
     data[508:512] = google_crc32c.value(bytes(data[:508])).to_bytes(4, "little")
-    files.put(path, bytes(data))
+    files.put_durable_file(path, bytes(data))
     assert refusal(files).exit_code == 78
 
 
@@ -193,11 +193,11 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
     files = node(4, 3, drop=3)
     path = newest(files)
     temporary = path.with_name(path.name + ".1.tmp")
-    files.put(temporary, b"half")
+    files.put_durable_file(temporary, b"half")
     data = files.read(path)
-    files.put(path, data[:-1])
+    files.put_durable_file(path, data[:-1])
     refusal(files)
-    files.put(path, data)
+    files.put_durable_file(path, data)
     start(files)
     assert temporary.name not in files.list_directory(DIRECTORY)
 
@@ -225,7 +225,7 @@ def test_a_snapshot_that_is_ahead_of_the_log(last: int, at: SnapshotMeta, expect
         assert opened.wal.incarnation == life + 2
         opened.wal.commit([write(entry(expected[-1] + 1, term=at.term))])
         expected = [*expected, expected[-1] + 1]
-        files.crash(Tear.LOST)
+        files.crash(TornWriteMode.LOST)
 
 
 def test_a_vote_of_a_later_term_than_the_snapshot_s_stays() -> None:
@@ -248,11 +248,13 @@ def snapshot_and_drop(opened: OpenedStorage) -> None:
     opened.wal.drop_before(Index(2))
 
 
-@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize(
     ("work", "after"), [(install, [1, 2, 3, 4, 5, 6]), (snapshot_and_drop, [1, 2, 3, 4])]
 )
-def test_a_crash_at_every_call(work: Callable[[OpenedStorage], None], after: list[int], tear: Tear) -> None:
+def test_a_crash_at_every_call(
+    work: Callable[[OpenedStorage], None], after: list[int], tear: TornWriteMode
+) -> None:
     calls, is_done = 0, False
     while not is_done:
         files = node(4, 1, 2, drop=1)
@@ -281,7 +283,7 @@ def test_an_installed_snapshot_that_is_gone_or_damaged_is_refused() -> None:
     install(start(files))
     path = newest(files)
     data = files.read(path)
-    files.put(path, data[:-1])
+    files.put_durable_file(path, data[:-1])
     error = refusal(files)
     assert error.exit_code == 65
     assert f"{path}: damaged at byte " in str(error)
@@ -293,14 +295,14 @@ def test_an_installed_snapshot_that_is_gone_or_damaged_is_refused() -> None:
 
 
 @pytest.mark.parametrize("calls", range(12))
-@pytest.mark.parametrize("tear", list(Tear))
-def test_a_crash_at_every_call_of_a_start(calls: int, tear: Tear) -> None:
+@pytest.mark.parametrize("tear", list(TornWriteMode))
+def test_a_crash_at_every_call_of_a_start(calls: int, tear: TornWriteMode) -> None:
     """... that has a damaged snapshot to set aside, one ahead of the log, and a half-written one."""
     files = node(2, 1)
     found = snapshots_in(files)
     take(found, position(5), [entry(n) for n in range(1, 6)])
     take(found, position(7), [])
-    files.put(newest(files), b"damaged")
+    files.put_durable_file(newest(files), b"damaged")
     found.create_writer(position(8), b"").append(b"half")
     files.random.seed(calls)
     files.calls_until_power_cut = calls

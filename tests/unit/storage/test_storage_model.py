@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, StorageWrite, Term
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.recovery import NO_HARD_STATE
@@ -26,13 +26,13 @@ from tests.support.storage.machine import all_of, start, take
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry
 
 SIZES = st.sampled_from([1, 1, 200, 700])
-TEARS = st.sampled_from(Tear)
+TEARS = st.sampled_from(TornWriteMode)
 
 
 class StorageModel(RuleBasedStateMachine):
     @initialize(seed=st.integers(0, 2**32), segment_bytes=st.sampled_from([600, 2000]))
     def begin(self, seed: int, segment_bytes: int) -> None:
-        self.files = SimFiles(Random(seed))
+        self.files = SimFileSystem(Random(seed))
         self.segment_bytes = segment_bytes
         self.hard_state = NO_HARD_STATE
         self.entries: list[Entry] = []  # what is acknowledged
@@ -52,7 +52,7 @@ class StorageModel(RuleBasedStateMachine):
         covered = self.opened.snapshot.index if self.opened.snapshot else 0
         self.final = max(covered, min(self.final, len(self.entries)))
 
-    def crash(self, tear: Tear | None, under_way: list[tuple[HardState, list[Entry]]]) -> None:
+    def crash(self, tear: TornWriteMode | None, under_way: list[tuple[HardState, list[Entry]]]) -> None:
         self.files.kill() if tear is None else self.files.crash(tear)
         self.start(under_way)
 
@@ -126,7 +126,7 @@ class StorageModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), calls=st.integers(0, 25), tear=TEARS, more=st.integers(0, 3), same=st.booleans())
     def lose_power_while_installing(
-        self, data: st.DataObject, calls: int, tear: Tear, more: int, same: bool
+        self, data: st.DataObject, calls: int, tear: TornWriteMode, more: int, same: bool
     ) -> None:
         hard_state, entries, work = self.an_install(data, more, same)
         self.files.calls_until_power_cut = calls
@@ -139,14 +139,14 @@ class StorageModel(RuleBasedStateMachine):
         self.crash(tear, [(hard_state, entries)])
 
     @rule(data=st.data(), tear=TEARS)
-    def lose_power_while_writing(self, data: st.DataObject, tear: Tear) -> None:
+    def lose_power_while_writing(self, data: st.DataObject, tear: TornWriteMode) -> None:
         hard_state, after, write = self.some_entries(data, self.entries)
         self.wal.append([write])
         self.crash(tear, [(hard_state, after)])
 
     @rule(data=st.data(), tear=TEARS, calls=st.integers(0, 25))
     def lose_power_while_a_snapshot_is_ahead_of_the_log(
-        self, data: st.DataObject, tear: Tear, calls: int
+        self, data: st.DataObject, tear: TornWriteMode, calls: int
     ) -> None:
         """The machine applied what a majority has on its disks, and this node not yet."""
         hard_state, after, write = self.some_entries(data, self.entries)
@@ -167,7 +167,7 @@ class StorageModel(RuleBasedStateMachine):
     @precondition(lambda self: self.entries)
     @rule(data=st.data(), calls=st.integers(0, 40), tear=TEARS)
     def lose_power_while_a_snapshot_is_taken_and_segments_go(
-        self, data: st.DataObject, calls: int, tear: Tear
+        self, data: st.DataObject, calls: int, tear: TornWriteMode
     ) -> None:
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
@@ -176,7 +176,7 @@ class StorageModel(RuleBasedStateMachine):
         self.crash(tear, [])
 
     @rule(calls=st.integers(0, 12), tear=TEARS)
-    def lose_power_while_starting(self, calls: int, tear: Tear) -> None:
+    def lose_power_while_starting(self, calls: int, tear: TornWriteMode) -> None:
         self.files.kill()
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
@@ -184,14 +184,14 @@ class StorageModel(RuleBasedStateMachine):
         self.crash(tear, [])
 
     @rule(calls=st.integers(0, 5), tear=st.none() | TEARS)
-    def lose_power_while_stopping(self, calls: int, tear: Tear | None) -> None:
+    def lose_power_while_stopping(self, calls: int, tear: TornWriteMode | None) -> None:
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             self.wal.close_cleanly()
         self.crash(tear, [])
 
     @rule(tear=st.none() | TEARS)
-    def end(self, tear: Tear | None) -> None:
+    def end(self, tear: TornWriteMode | None) -> None:
         self.crash(tear, [])
 
     @precondition(lambda self: self.opened.snapshots.list_paths())
@@ -202,7 +202,7 @@ class StorageModel(RuleBasedStateMachine):
         path, *older = self.opened.snapshots.list_paths()
         sound = self.files.read(path)
         at = data.draw(st.integers(0, len(sound) - 1), label="at")
-        self.files.put(path, sound[:at] + bytes((sound[at] ^ 1,)) + sound[at + 1 :])
+        self.files.put_durable_file(path, sound[:at] + bytes((sound[at] ^ 1,)) + sound[at + 1 :])
         begins = verify_data_dir(DIRECTORY, self.files)["log"]["begins_after_index"]
         covered = self.opened.snapshots.open_path(older[0]).meta.index if older else 0
         if begins <= covered:
@@ -211,7 +211,7 @@ class StorageModel(RuleBasedStateMachine):
             return
         with pytest.raises(FatalNodeError, match=f"^{path}: damaged at byte "):
             start(self.files, self.segment_bytes)
-        self.files.put(path, sound)
+        self.files.put_durable_file(path, sound)
         self.start([])
 
 

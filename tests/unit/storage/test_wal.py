@@ -15,7 +15,7 @@ from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.record import RecordType
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import HEADER_BYTES
-from tests.support.storage.faulty_files import FaultyFiles, Tear
+from tests.support.storage.faulty_files import FaultyFiles, TornWriteMode
 from tests.support.storage.samples import (
     CLUSTER,
     DIRECTORY,
@@ -53,7 +53,7 @@ def test_what_was_committed_is_recovered() -> None:
     for batch in batches:
         wal.commit(batch)
         model = apply(model, batch)
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     _, recovered = open_wal(files)
     assert recovered.log == model
     assert indexes(recovered) == [1, 2]
@@ -67,7 +67,7 @@ def test_the_incarnation_grows_with_each_start_however_the_last_one_ended() -> N
         wal, recovered = open_wal(files)
         assert wal.incarnation == expected
         wal.commit([write(entry(expected))])
-        files.kill() if expected % 2 else files.crash(Tear.LOST)
+        files.kill() if expected % 2 else files.crash(TornWriteMode.LOST)
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1, 2, 3, 4, 5]
 
@@ -88,7 +88,7 @@ def test_a_second_append_syncs_the_first() -> None:
     wal, _ = open_wal(files)
     wal.append([write(entry(1))])
     wal.append([write(entry(2))])
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == [1]
 
 
@@ -102,7 +102,7 @@ def test_a_gap_is_refused_and_final(index: int) -> None:
     assert refused.value.exit_code == 70
     with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.commit([write(entry(2))])
-    files.crash(Tear.KEPT)
+    files.crash(TornWriteMode.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
 
 
@@ -114,7 +114,7 @@ def test_segments_roll_and_repeat_what_recovery_needs() -> None:
         wal.commit([write(entry(index, bytes(300)))])
     names = segments(files)
     assert len(names) > 2
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     for name in names[1:]:
         header_batch = [line for line in dump_wal(DIRECTORY, files) if line.file == name][:4]
         assert [line.type for line in header_batch] == [
@@ -160,14 +160,16 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
     files = FaultyFiles()
     open_wal(files)
     temporary = DIRECTORY / "wal-0000000002-00000000000000000001.log.tmp"
-    files.put(temporary, b"half a seg")
-    files.put(DIRECTORY / "notes.tmp", b"not ours")
+    files.put_durable_file(temporary, b"half a seg")
+    files.put_durable_file(DIRECTORY / "notes.tmp", b"not ours")
     sound = files.read(DIRECTORY / segments(files)[0])
-    files.put(DIRECTORY / segments(files)[0], sound[:HEADER_BYTES] + b"x" + sound[HEADER_BYTES + 1 :])
+    files.put_durable_file(
+        DIRECTORY / segments(files)[0], sound[:HEADER_BYTES] + b"x" + sound[HEADER_BYTES + 1 :]
+    )
     with pytest.raises(FatalNodeError):
         open_wal(files)
     assert temporary in files.paths
-    files.put(DIRECTORY / segments(files)[0], sound)
+    files.put_durable_file(DIRECTORY / segments(files)[0], sound)
     open_wal(files)
     assert files.list_directory(DIRECTORY) == [MANIFEST_NAME, "notes.tmp", *segments(files)]
 
@@ -203,7 +205,7 @@ def test_the_rewritten_segment_survives_a_failed_fsync_of_the_life_before() -> N
     wal, recovered = open_wal(files)
     assert indexes(recovered) == [1, 2]
     wal.commit([write(entry(3))])
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == [1, 2, 3]
 
 
@@ -215,7 +217,7 @@ def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
     wal.append([write(entry(2, b"x" * 3000))])
     path, data = wal.path, written(files, wal.path)
     # The last sectors of the batch weren't written.
-    files.put(path, data[:3072] + bytes(2048))
+    files.put_durable_file(path, data[:3072] + bytes(2048))
     wal, recovered = open_wal(files)
     assert (indexes(recovered), recovered.torn_tail_bytes) == ([1], 3072 - before_bytes)
     wal.commit([write(entry(2, b"another"))])
@@ -236,7 +238,7 @@ def test_an_open_that_fails_changes_nothing_and_may_be_repeated(fault: str) -> N
     with pytest.raises(FatalNodeError) as failed:
         open_wal(files)
     assert failed.value.exit_code == 74
-    files.crash(Tear.LOST)
+    files.crash(TornWriteMode.LOST)
     wal, recovered = open_wal(files)
     assert (indexes(recovered), wal.incarnation) == ([1], 2)
 
@@ -248,7 +250,7 @@ def test_a_full_disk_while_rolling_stops_the_log() -> None:
     files.fail_write_at, files.write_errno = files.writes + 1, errno.ENOSPC
     with pytest.raises(FatalNodeError, match="writing a new segment failed: No space left on device"):
         wal.commit([write(entry(2))])
-    files.crash(Tear.KEPT)
+    files.crash(TornWriteMode.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
 
 

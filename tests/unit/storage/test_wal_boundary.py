@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.consensus.types import NO_SNAPSHOT, Index, NodeId, SnapshotMeta
 from raftkv.errors import FatalNodeError
-from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.inspect import dump_wal
 from raftkv.storage.record import CommitPayload, RecordType, encode_commit
 from raftkv.storage.recovery import RecoveredLog, WalRecovery
@@ -20,25 +20,25 @@ from tests.support.storage.samples import DIRECTORY, NODE, entry, indexes, open_
 ONE_EACH = 600  # bytes a segment, so that a batch of one large entry fills it
 
 
-def segments(files: SimFiles) -> list[int]:
+def segments(files: SimFileSystem) -> list[int]:
     return [int(name[4:14]) for name in files.list_directory(DIRECTORY) if name.endswith(".log")]
 
 
-def log(last: int, *, files: SimFiles | None = None) -> tuple[SimFiles, Wal]:
+def log(last: int, *, files: SimFileSystem | None = None) -> tuple[SimFileSystem, Wal]:
     """Entries 1 to ``last``, each in a segment of its own."""
-    files = files or SimFiles(Random(1))
+    files = files or SimFileSystem(Random(1))
     wal, _ = open_wal(files, segment_bytes=ONE_EACH)
     for index in range(1, last + 1):
         wal.commit([write(entry(index, bytes(300)))])
     return files, wal
 
 
-def reopened(files: SimFiles) -> WalRecovery:
-    files.crash(Tear.LOST)
+def reopened(files: SimFileSystem) -> WalRecovery:
+    files.crash(TornWriteMode.LOST)
     return open_wal(files, segment_bytes=ONE_EACH)[1]
 
 
-def lose(files: SimFiles, count: int) -> None:
+def lose(files: SimFileSystem, count: int) -> None:
     """The first ``count`` segments, as when the power goes while more are removed."""
     for path in segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[:count]:
         files.unlink(path)
@@ -114,9 +114,9 @@ def test_a_drop_makes_what_replaces_an_entry_durable_first() -> None:
     assert state(reopened(files))[0] == position(3, 2)
 
 
-@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("calls", range(6))
-def test_power_cuts_while_segments_go(calls: int, tear: Tear) -> None:
+def test_power_cuts_while_segments_go(calls: int, tear: TornWriteMode) -> None:
     files, wal = log(4)
     files.calls_until_power_cut = calls
     with pytest.raises(PowerCut):
@@ -234,7 +234,7 @@ def test_entries_must_follow_a_boundary() -> None:
             wal.commit([write(entry(bad), boundary=position(4, 2))])
 
 
-def strip_positions(files: SimFiles) -> None:
+def strip_positions(files: SimFileSystem) -> None:
     """Make of all segments what a version before there were POSITION records wrote."""
     for path in segment_paths(DIRECTORY, files.list_directory(DIRECTORY)):
         data = files.read(path)

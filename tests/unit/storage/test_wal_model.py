@@ -18,7 +18,7 @@ from raftkv.storage.recovery import RecoveredLog, WalRecovery, recover
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
-from tests.support.storage.faulty_files import FaultyFiles, Tear
+from tests.support.storage.faulty_files import FaultyFiles, TornWriteMode
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, apply
 
 VALUES = st.one_of(
@@ -100,16 +100,16 @@ class WalModel(RuleBasedStateMachine):
             self.acknowledged = model
 
     @precondition(lambda self: self.wal is not None)
-    @rule(data=st.data(), tear=st.sampled_from(Tear))
-    def lose_power_while_writing(self, data: st.DataObject, tear: Tear) -> None:
+    @rule(data=st.data(), tear=st.sampled_from(TornWriteMode))
+    def lose_power_while_writing(self, data: st.DataObject, tear: TornWriteMode) -> None:
         assert self.wal is not None
         writes, self.under_way = self.a_batch(data)
         self.wal.append(writes)
         self.files.crash(tear)
         self.start()
 
-    @rule(tear=st.sampled_from(Tear))
-    def lose_power(self, tear: Tear) -> None:
+    @rule(tear=st.sampled_from(TornWriteMode))
+    def lose_power(self, tear: TornWriteMode) -> None:
         self.files.crash(tear)
         self.start()
 
@@ -118,8 +118,11 @@ class WalModel(RuleBasedStateMachine):
         self.files.kill()
         self.start()
 
-    @rule(fails=st.sampled_from(["fail_write_at", "fail_sync_at"]), tear=st.none() | st.sampled_from(Tear))
-    def fail_to_start(self, fails: str, tear: Tear | None) -> None:
+    @rule(
+        fails=st.sampled_from(["fail_write_at", "fail_sync_at"]),
+        tear=st.none() | st.sampled_from(TornWriteMode),
+    )
+    def fail_to_start(self, fails: str, tear: TornWriteMode | None) -> None:
         self.files.kill()
         setattr(self.files, fails, 1)
         with pytest.raises(FatalNodeError, match="writing a new segment failed"):

@@ -35,53 +35,57 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.server.bootstrap.startup import StartupState
-from raftkv.sim.checks.paxos_checks import PaxosChecks
-from raftkv.sim.world.durable import DurableState, end_of
-from raftkv.sim.world.world import World
+from raftkv.sim.checks.paxos_checks import PaxosChecker
+from raftkv.sim.world.durable import DurableState, get_log_end
+from raftkv.sim.world.world import SimWorld
 from raftkv.storage.identity import NodeIdentity
 
-PROMISES = messages.AppendEntriesReply | messages.RequestVote | messages.RequestVoteReply
+PROMISE_MESSAGES = messages.AppendEntriesReply | messages.RequestVote | messages.RequestVoteReply
 
 
-class Checks:
+class SafetyChecker:
     """Checks the safety of one cluster. Its nodes and disks report each step to these methods."""
 
     def __init__(
-        self, world: World, disks: Mapping[NodeId, DurableState], committed: list[Entry], initial: Membership
+        self,
+        world: SimWorld,
+        disks: Mapping[NodeId, DurableState],
+        committed: list[Entry],
+        initial: Membership,
     ) -> None:
         """``committed`` is extended by each entry that any node commits, from index 1."""
         self._world = world
         self._disks = disks
-        self._initial = initial
+        self._initial_membership = initial
 
         # These nodes were promoted to voters by force.
-        self.forced: set[NodeId] = set()
+        self.force_promoted: set[NodeId] = set()
         self.on_election: Callable[[NodeId], None] = lambda leader: None
 
         # ``on_commit`` is called with the first node that commits an entry.
         self.on_commit: Callable[[NodeId], None] = lambda node: None
         self.committed = committed
 
-        # ``batches[i]`` is the number of batches in the log up to index i.
-        self.batches: list[int] = [0]
+        # ``batch_counts[i]`` is the number of batches in the log up to index i.
+        self.batch_counts: list[int] = [0]
 
         # ``_commit_terms[i - 1]`` is the term of the node that first committed index i.
         self._commit_terms: list[Term] = []
 
-        # ``_halves`` has the set of voters, or the old and the new set during a joint consensus. In each set,
+        # ``_voter_sets`` has the set of voters, or the old and the new set during a joint consensus. In each set,
         # a majority must have all committed entries.
-        self._halves = initial.voter_sets
+        self._voter_sets = initial.voter_sets
         self._leaders: dict[Term, NodeId] = {}
 
         # ``_entries`` maps (index, term) to the entry and the term of its predecessor.
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
-        self._paxos = PaxosChecks(world, self._entries)
+        self._paxos = PaxosChecker(world, self._entries)
         self._votes: dict[tuple[Term, NodeId], NodeId] = {}
 
-        # ``_timeout_now`` maps a term to the nodes to which its leader has sent a TimeoutNow.
-        self._timeout_now: dict[Term, set[NodeId]] = {}
+        # ``_timeout_now_targets`` maps a term to the nodes to which its leader has sent a TimeoutNow.
+        self._timeout_now_targets: dict[Term, set[NodeId]] = {}
         # The remaining fields hold what was last seen of each node.
-        self._commits: dict[NodeId, Index] = {}
+        self._commit_indexes: dict[NodeId, Index] = {}
 
         # Each node's log begins after the entry that ``_boundaries`` has for the node.
         self._boundaries: dict[NodeId, SnapshotMeta] = {}
@@ -91,7 +95,7 @@ class Checks:
         self._transfers: dict[NodeId, tuple[LeaderTransfer, Index]] = {}
 
     @property
-    def elections(self) -> int:
+    def election_count(self) -> int:
         """The number of elections that were won."""
         return len(self._leaders)
 
@@ -100,13 +104,13 @@ class Checks:
         """The last committed membership."""
         configs = (entry for entry in reversed(self.committed) if entry.kind is EntryKind.CONFIG)
         last = next(configs, None)
-        return self._initial if last is None else decode_membership(last.data)
+        return self._initial_membership if last is None else decode_membership(last.data)
 
-    def forget_votes(self, name: NodeId) -> None:
+    def discard_votes(self, name: NodeId) -> None:
         """Forgets the votes of a removed node. If ``name`` is added again, it is another node."""
         self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[1] != name}
 
-    def admitted(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
+    def check_admission(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
         """Checks the first start of a node from a disk.
 
         All disks must belong to one cluster. Unless the node ``joins`` later, its data directory must be the
@@ -122,7 +126,7 @@ class Checks:
                 if not joins and run is not None and run.directory != identity.directory:
                     raise InvariantBroken(f"identity: {name} is admitted with another disk than the member's")
 
-    def restarted(self, name: NodeId, begin: StartupState, snapshot: SnapshotMeta | None) -> None:
+    def check_restart(self, name: NodeId, begin: StartupState, snapshot: SnapshotMeta | None) -> None:
         """Checks that a node has recovered what was durable, and at most the batch that was being written."""
         durable = self._disks[name]
         log = begin.log
@@ -138,8 +142,8 @@ class Checks:
             durable.hard_state, durable.entries = found
         if incarnation <= durable.incarnation:
             raise InvariantBroken(f"{name} starts as incarnation {incarnation} after {durable.incarnation}")
-        if found != durable.recovered(snapshot):
-            if found != durable.with_unconfirmed().recovered(snapshot):
+        if found != durable.predict_recovery(snapshot):
+            if found != durable.with_unconfirmed_writes().predict_recovery(snapshot):
                 raise InvariantBroken(
                     f"durability: {name} recovers {begin.hard_state} and {len(entries)} entries, but "
                     f"{durable.hard_state} and {len(durable.entries)} entries were durable"
@@ -148,18 +152,18 @@ class Checks:
         durable.hard_state, durable.entries = found
         durable.incarnation = incarnation
         durable.unconfirmed = []
-        durable.covered = snapshot.index if snapshot else Index(0)
+        durable.snapshot_index = snapshot.index if snapshot else Index(0)
 
         # Snapshots before the beginning of the log on disk can't be used for later starts. ``floor`` may only
-        # be a guess so far, if the previous start was interrupted (see ``DurableState.start_interrupted``).
-        durable.floor = begin.wal_boundary.index
-        self._commits.pop(name, None)
+        # be a guess so far, if the previous start was interrupted (see ``DurableState.record_interrupted_startup``).
+        durable.installed_index = begin.wal_boundary.index
+        self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
         self._boundaries[name] = log.boundary
-        self.entries_replaced()
+        self.on_entries_replaced()
 
-    def repaired(self, name: NodeId, begin: StartupState) -> None:
-        """Checks a start that has found damage. Called before ``restarted``.
+    def check_repair(self, name: NodeId, begin: StartupState) -> None:
+        """Checks a start that has found damage. Called before ``check_restart``.
 
         Either the node has lost nothing, or it is in a later term and knows how far its log went.
         """
@@ -168,19 +172,19 @@ class Checks:
         first = log.boundary.index
         entries = [*self.committed[:first], *log.slice(Index(first + 1), 1 << 62)]
         snapshot = begin.applied if begin.applied.index else None
-        states = durable, durable.with_unconfirmed()
-        if any((begin.hard_state, entries) == each.recovered(snapshot) for each in states):
+        states = durable, durable.with_unconfirmed_writes()
+        if any((begin.hard_state, entries) == each.predict_recovery(snapshot) for each in states):
             return
         if begin.hard_state.current_term <= durable.hard_state.current_term:
             raise InvariantBroken(
                 f"repair: {name} continues in {begin.hard_state} after {durable.hard_state}"
             )
-        known = max(end_of(entries), begin.lost_end)
-        if known < min(end_of(each.entries) for each in states):
+        known = max(get_log_end(entries), begin.lost_end)
+        if known < min(get_log_end(each.entries) for each in states):
             raise InvariantBroken(
-                f"repair: the log of {name} ended at {end_of(durable.entries)}, not {known}"
+                f"repair: the log of {name} ended at {get_log_end(durable.entries)}, not {known}"
             )
-        durable.cut_by_repair(begin.hard_state, entries, begin.lost_end)
+        durable.record_repair(begin.hard_state, entries, begin.lost_end)
         self._world.probes["damage repaired"] += 1
 
     def _check_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
@@ -189,7 +193,7 @@ class Checks:
         if boundary != (SnapshotMeta(at.index, at.term, at.time_ms) if at else NO_SNAPSHOT):
             raise InvariantBroken(f"{name} begins its log after {boundary}, which was never committed")
 
-    def entries_replaced(self) -> None:
+    def on_entries_replaced(self) -> None:
         """Checks that a majority still has the committed entries, after a disk's entries were replaced."""
         self._world.probes["conflicting suffix cut"] += 1
         if self.committed:
@@ -197,10 +201,10 @@ class Checks:
 
     def _check_durability(self) -> None:
         last = self.committed[-1]
-        for half in self._halves:
-            check_durability(last, [self._disks[voter].log_up_to(last) for voter in half])
+        for half in self._voter_sets:
+            check_durability(last, [self._disks[voter].get_durable_entries(last) for voter in half])
 
-    def turn_ended(self, node: ConsensusNode, ready: Ready) -> None:
+    def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
         name = node.node_id
         role = node.role
         boundary = node.log.boundary
@@ -209,21 +213,21 @@ class Checks:
                 self._check_new_learners(node, role)
             check_election_safety(self._leaders, name, node.current_term)
             if node.current_term not in self._leaders:
-                self._elected(node, role)
-        if ready.installed_snapshot is not None and self._disks[name].holds(ready.installed_snapshot):
+                self._check_new_leader(node, role)
+        if ready.installed_snapshot is not None and self._disks[name].has_entry(ready.installed_snapshot):
             raise InvariantBroken(
                 f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
             )
         if boundary is not self._boundaries.get(name):
             self._check_boundary(name, boundary)
-            if boundary.index > self._disks[name].covered:
+            if boundary.index > self._disks[name].snapshot_index:
                 raise InvariantBroken(f"{name} removes its log up to {boundary} without a snapshot")
             self._boundaries[name] = boundary
         if ready.write is not None and ready.write.entries:
             self._check_log_matching(node, ready.write.entries)
             known = max(len(self.committed), node.commit_index)
-            check_changes(node, ready.write.entries, known, self.forced)
-        self._commit_moved(node)
+            check_membership_changes(node, ready.write.entries, known, self.force_promoted)
+        self._check_commit_advance(node)
         self._memberships[name] = node.membership
         self._check_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
         for entry in ready.committed:
@@ -239,18 +243,18 @@ class Checks:
             if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
                 raise InvariantBroken(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
-    def _elected(self, node: ConsensusNode, leader: Leader) -> None:
+    def _check_new_leader(self, node: ConsensusNode, leader: Leader) -> None:
         name = node.node_id
         term = node.current_term
         self._world.probes["leader replaced"] += bool(self._leaders)
         self._leaders[term] = name
-        self._world.tell(name, f"is elected leader of term {term}")
+        self._world.record_step(name, f"is elected leader of term {term}")
         votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
         # The leader's own vote is read from its disk, because a single node sends no messages.
         votes[name] = self._disks[name].hard_state.voted_for
         # The voters are taken from the log before the leader's first entry, not from the previous turn: a
         # Paxos candidate may have learned of them in the turn in which it wins.
-        check_elected(name, node.membership_at(Index(leader.term_start_index - 1)), votes)
+        check_election_quorum(name, node.membership_at(Index(leader.term_start_index - 1)), votes)
         # An election may be won late, after later terms have committed more entries. The winner needn't have
         # those entries.
         earlier = [e for e, at in zip(self.committed, self._commit_terms, strict=True) if at < term]
@@ -274,17 +278,17 @@ class Checks:
             self._transfers[name] = transfer, last_index
         for envelope in ready.messages:
             if isinstance(envelope.message, messages.TimeoutNow):
-                self._timeout_now.setdefault(envelope.term, set()).add(envelope.receiver)
+                self._timeout_now_targets.setdefault(envelope.term, set()).add(envelope.receiver)
                 check_transfer_target(envelope, node.log.meta_at(last_index), self._disks[envelope.receiver])
 
     def has_sent_timeout_now(self, term: Term) -> bool:
-        return term in self._timeout_now
+        return term in self._timeout_now_targets
 
-    def transfer_completed(self, name: NodeId, result: tuple[NodeId, Term]) -> None:
+    def check_transfer_result(self, name: NodeId, result: tuple[NodeId, Term]) -> None:
         """Checks that the reported new leader really was the leader of that term."""
         leader, term = result
         self._world.probes["transfer completed"] += 1
-        self._world.note(f"{name} hears that {leader} leads term {term}")
+        self._world.trace(f"{name} hears that {leader} leads term {term}")
         if self._leaders.get(term) != leader:
             raise InvariantBroken(f"transfer: {leader} was never the leader of term {term}")
 
@@ -301,20 +305,20 @@ class Checks:
         if known is not entry and known != entry:
             raise InvariantBroken(f"{what} {entry}, but {known} was committed")
 
-    def _commit_moved(self, node: ConsensusNode) -> None:
+    def _check_commit_advance(self, node: ConsensusNode) -> None:
         name = node.node_id
         after = node.commit_index
-        before = self._commits.get(name, Index(0))
+        before = self._commit_indexes.get(name, Index(0))
         if after == before:
             return
         check_commit_monotonic(name, before, after)
-        self._commits[name] = after
+        self._commit_indexes[name] = after
         known = len(self.committed)
         start = max(before, node.log.boundary.index)
         for entry in node.log.slice(Index(start + 1), 1 << 62, after):
             if entry.index > len(self.committed):
                 self.committed.append(entry)
-                self.batches.append(self.batches[-1] + (entry.kind is EntryKind.BATCH))
+                self.batch_counts.append(self.batch_counts[-1] + (entry.kind is EntryKind.BATCH))
                 self._commit_terms.append(node.current_term)
                 self._world.probes["members changed"] += entry.kind is EntryKind.CONFIG
             else:
@@ -322,22 +326,22 @@ class Checks:
         if len(self.committed) < after:
             raise InvariantBroken(f"commit: {name} commits {after}, but its log ends before")
         if len(self.committed) > known:
-            self._world.note(f"{name}@{node.current_term} commits {after}")
+            self._world.trace(f"{name}@{node.current_term} commits {after}")
             if self._world.has_details:
-                self._world.tell(name, f"commits entry {after}")
+                self._world.record_step(name, f"commits entry {after}")
             # The voters of the node's previous turn count, because the commit may have changed its membership
             # in this turn.
-            self._halves = self._memberships.get(name, node.membership).voter_sets
+            self._voter_sets = self._memberships.get(name, node.membership).voter_sets
             if isinstance(node.role, Leader):
                 disk = self._disks[name].entries
-                self._paxos.committed(name, node.current_term, after, disk, self._halves)
+                self._paxos.check_commit(name, node.current_term, after, disk, self._voter_sets)
             self._check_durability()
             self.on_commit(name)
 
-    def messages_sent(self, sender: NodeId, envelopes: Sequence[messages.Envelope]) -> None:
+    def check_sent_messages(self, sender: NodeId, envelopes: Sequence[messages.Envelope]) -> None:
         """Checks that the sender's disk has what its votes and acknowledgements promise."""
         for envelope in envelopes:
-            if isinstance(envelope.message, PROMISES) and getattr(envelope.message, "granted", True):
+            if isinstance(envelope.message, PROMISE_MESSAGES) and getattr(envelope.message, "granted", True):
                 self._check_promise(sender, envelope)
 
     def _check_promise(self, sender: NodeId, promise: messages.Envelope) -> None:
@@ -351,7 +355,7 @@ class Checks:
         same_term = on_disk.current_term == term
         match message:
             case messages.AppendEntriesReply():
-                self._paxos.acknowledged(sender, term, message.match_index)
+                self._paxos.record_ack(sender, term, message.match_index)
                 if same_term and message.match_index > len(durable.entries):
                     raise InvariantBroken(f"{sender} acknowledges {message.match_index}, which isn't on disk")
             case messages.RequestVote():
@@ -359,17 +363,17 @@ class Checks:
                 tail = (last.term, last.index) if last else (0, 0)
                 if same_term and tail < (message.last_log_term, message.last_log_index):
                     raise InvariantBroken(f"{sender} is a candidate with a log that its disk doesn't have")
-                self._voted(term, sender, sender, on_disk)
-                if message.transfer and sender not in self._timeout_now.get(Term(term - 1), ()):
+                self._check_vote(term, sender, sender, on_disk)
+                if message.transfer and sender not in self._timeout_now_targets.get(Term(term - 1), ()):
                     raise InvariantBroken(f"transfer: no leader asked {sender} to lead term {term}")
             case _:
-                self._voted(term, sender, promise.receiver, on_disk)
+                self._check_vote(term, sender, promise.receiver, on_disk)
 
-    def _voted(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
+    def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
         known = self._votes.setdefault((term, voter), candidate)
         if known != candidate:
             raise InvariantBroken(f"{voter} votes for {known} and {candidate} in term {term}")
-        self._paxos.promised(voter, term)
+        self._paxos.record_promise(voter, term)
         if on_disk.current_term == term and on_disk.voted_for != candidate:
             raise InvariantBroken(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
 
@@ -383,11 +387,11 @@ def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, di
     """
     if disk.is_replaced:
         return
-    if disk.hard_state.current_term <= timeout_now.term and not disk.holds(last):
+    if disk.hard_state.current_term <= timeout_now.term and not disk.has_entry(last):
         raise InvariantBroken(f"transfer: {timeout_now.receiver} is the target, but lacks entry {last.index}")
 
 
-def check_changes(
+def check_membership_changes(
     node: ConsensusNode, entries: Sequence[Entry], committed: int, forced: Container[NodeId]
 ) -> None:
     """Checks the membership changes among ``entries``, which are new in the node's log.
@@ -414,13 +418,15 @@ def check_changes(
     for entry in new:
         before = node.membership_at(Index(entry.index - 1))
         after = decode_membership(entry.data)
-        check_step(before, after)
+        check_membership_transition(before, after)
         for voter in after.voters:
             if voter not in before.voters and after.get_incarnation(voter) is None and voter not in forced:
                 raise InvariantBroken(f"identity: {voter} becomes a voter before its start is registered")
 
 
-def check_elected(leader: NodeId, membership: Membership, votes: Mapping[NodeId, NodeId | None]) -> None:
+def check_election_quorum(
+    leader: NodeId, membership: Membership, votes: Mapping[NodeId, NodeId | None]
+) -> None:
     """Checks that a majority of the voters has voted for ``leader``.
 
     During a joint consensus, that must hold for both the old and the new voters. ``votes`` has the candidate
@@ -432,7 +438,7 @@ def check_elected(leader: NodeId, membership: Membership, votes: Mapping[NodeId,
             raise InvariantBroken(f"{leader} leads, but only {given} of {half} voted for it")
 
 
-def check_step(before: Membership, after: Membership) -> None:
+def check_membership_transition(before: Membership, after: Membership) -> None:
     """Checks that the voters only change through a joint membership of the old and the new voters."""
     if after.is_joint and not before.is_joint:
         is_valid = after.outgoing == before.voters

@@ -1,7 +1,7 @@
 """Injects the faults of a plan at their times.
 
 To add a kind of fault, add a method of that name to one of the classes of faults, and the name to
-``plan.FAULTS``. The method raises ``NoEffect`` if nothing can fail now. Durable data is lost on less than
+``plan.FAULTS``. The method raises ``FaultNotApplicable`` if nothing can fail now. Durable data is lost on less than
 half of the nodes, so a cluster can always recover. All other faults may affect all nodes at once.
 """
 
@@ -13,32 +13,34 @@ from random import Random
 
 from raftkv.consensus.types import NodeId
 from raftkv.sim.faults.disk_faults import DiskFaults
-from raftkv.sim.faults.disk_replacements import DiskReplacements
+from raftkv.sim.faults.disk_replacements import DiskReplacementFaults
 from raftkv.sim.faults.history_faults import HistoryFaults
-from raftkv.sim.faults.injector import Injector, NoEffect
+from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
 from raftkv.sim.faults.leader_faults import LeaderFaults
 from raftkv.sim.faults.minority_reads import MinorityReadFaults
 from raftkv.sim.faults.network_faults import NetworkFaults
-from raftkv.sim.faults.operators import Operator
+from raftkv.sim.faults.operators import MemberReplacer
 from raftkv.sim.faults.process_faults import ProcessFaults
-from raftkv.sim.node.context import Context
+from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import SimClients
 from raftkv.sim.world.plan import ScheduledFault
 
 
-class Faults:
-    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer], clients: SimClients) -> None:
+class FaultScheduler:
+    def __init__(
+        self, context: ClusterContext, servers: Mapping[NodeId, SimServer], clients: SimClients
+    ) -> None:
         self._world = context.world
-        injector = self._injector = Injector(context, servers)
+        injector = self._injector = FaultInjector(context, servers)
         self.injected: tuple[ScheduledFault, ...] = ()
-        self.operator = Operator(context, servers)
-        self.replacements = DiskReplacements(injector, self.operator)
-        self.disks = DiskFaults(injector, self.replacements.lost_disks)
+        self.operator = MemberReplacer(context, servers)
+        self.replacements = DiskReplacementFaults(injector, self.operator)
+        self.disks = DiskFaults(injector, self.replacements.count_lost_disks)
         self.leaders = LeaderFaults(injector)
         self.processes = ProcessFaults(injector)
         self.history = HistoryFaults(injector)
-        self._groups = (
+        self._fault_families = (
             self.history,
             self.processes,
             NetworkFaults(injector),
@@ -50,7 +52,7 @@ class Faults:
 
     def start(self, schedule: Sequence[ScheduledFault]) -> None:
         for fault in schedule:
-            self._world.at(fault.at_ms, partial(self._inject, fault))
+            self._world.call_at(fault.at_ms, partial(self._inject, fault))
 
     def stop(self) -> None:
         """Stops injecting faults and restarting processes. Existing damage stays."""
@@ -60,24 +62,24 @@ class Faults:
         if self._injector.stopped:
             return
         self.injected += (fault,)
-        self._world.tell("", f"fault {fault.number} {fault.kind}")
+        self._world.record_step("", f"fault {fault.number} {fault.kind}")
         self._injector.random = Random(fault.seed)
-        [group] = (each for each in self._groups if hasattr(each, fault.kind))
+        [group] = (each for each in self._fault_families if hasattr(each, fault.kind))
         try:
             getattr(group, fault.kind)()
             self._world.probes[f"fault {fault.kind}"] += 1
-        except NoEffect:
+        except FaultNotApplicable:
             pass
         self._injector.random = self._world.random
 
-    def server_ended(self, server: SimServer) -> None:
+    def on_server_exit(self, server: SimServer) -> None:
         """Breaks the connections of a process that has ended for any reason, and restarts it later.
 
         Only some peers notice the broken connections.
         """
         injector = self._injector
-        self.disks.server_ended(server)
-        for other in injector.others(server):
+        self.disks.on_server_exit(server)
+        for other in injector.other_servers(server):
             notified = [other.name] if injector.random.random() < 0.7 else []
             injector.network.disconnect(server.name, other.name, notified)
-        injector.after_outage(partial(injector.restart, server))
+        injector.call_after_outage(partial(injector.restart, server))
