@@ -60,6 +60,6 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 
-__all__ = ["ConsensusNode", "Envelope", "InvariantBroken", "Log", "Ready"]
+__all__ = ["ConsensusNode", "Envelope", "InvariantViolation", "Log", "Ready"]

@@ -9,14 +9,14 @@ from raftkv.consensus.core import RaftState
 from raftkv.consensus.lease import grant_vote_lease
 from raftkv.consensus.messages import (
     AppendEntries,
-    AppendEntriesRefusal,
+    AppendEntriesRejection,
     AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
 )
 from raftkv.consensus.roles import Follower
-from raftkv.consensus.types import Index, InvariantBroken, NodeId
+from raftkv.consensus.types import Index, InvariantViolation, NodeId
 
 
 class FollowerHandler:
@@ -44,7 +44,7 @@ class FollowerHandler:
             hint = log.find_conflict_by_term(request.prev_log_index, request.prev_log_term)
             hint_term = log.term_at(hint)
             assert hint_term is not None
-            core.send(sender, AppendEntriesRefusal(request.prev_log_index, hint, hint_term))
+            core.send(sender, AppendEntriesRejection(request.prev_log_index, hint, hint_term))
             return
         core.splice_entries(entries)
         covered = Index(request.prev_log_index + len(request.entries))
@@ -65,7 +65,7 @@ class FollowerHandler:
             if core.node_id not in core.membership.all_voters:
                 # The heartbeat is meant for a removed member that had this node's id (``MembershipChanger``).
                 return
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"{sender} says that this node acknowledged entry {heartbeat.match_index}, but its log "
                 f"ends at {core.log.last_index}: its data directory was lost or replaced"
             )

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from raftkv.consensus.types import Timing
+from raftkv.consensus.types import RaftTiming
 
 # A disk counts as slow for this many disk timeouts after its last overdue write.
 _SLOW_DISK_COOLDOWN_TIMEOUTS = 10
@@ -28,7 +28,7 @@ _SLOW_DISK_COOLDOWN_TIMEOUTS = 10
 class HealthTracker:
     """Tracks the delays of this node's disk, and the other reasons why the node should not lead."""
 
-    def __init__(self, timing: Timing) -> None:
+    def __init__(self, timing: RaftTiming) -> None:
         self._disk_timeout_ms = timing.disk_timeout_ms
 
         # Maps each source that was passed to ``set_unhealthy_reason`` to its reason.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from raftkv.consensus.types import Run
+from raftkv.consensus.types import Incarnation
 
 # A data directory keeps the ids of at most this many runs.
 MAX_INCARNATIONS = 256
@@ -18,7 +18,9 @@ MAX_INCARNATIONS = 256
 _NO_INCARNATIONS: Mapping[int, str] = MappingProxyType({})
 
 
-def find_incarnation_conflict(known: Run, claimed: Run, earlier: Mapping[int, str] = _NO_INCARNATIONS) -> str:
+def find_incarnation_conflict(
+    known: Incarnation, claimed: Incarnation, earlier: Mapping[int, str] = _NO_INCARNATIONS
+) -> str:
     """Return why ``claimed`` can't be a run of the member whose last known run is ``known``; "" if it can.
 
     ``earlier`` has the ids, by number, of the runs before ``claimed`` that its directory has kept

@@ -1,6 +1,6 @@
 """The invariants of the paper's Figure 3 as functions. Tests and the simulator check them after every step.
 
-Each raises ``InvariantBroken``, which names the invariant and the nodes. The core raises it, too, where a
+Each raises ``InvariantViolation``, which names the invariant and the nodes. The core raises it, too, where a
 single node can detect the violation. The caller must then stop the node: a wrong answer is worse than none.
 """
 
@@ -10,14 +10,14 @@ from collections.abc import Collection, Mapping, Sequence
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.quorum import majority
-from raftkv.consensus.types import Entry, Index, InvariantBroken, NodeId, Term
+from raftkv.consensus.types import Entry, Index, InvariantViolation, NodeId, Term
 
 
 def check_election_safety(leaders: Mapping[Term, NodeId], leader: NodeId, term: Term) -> None:
     """Check that a term has at most one leader. ``leaders`` has all leaders seen so far, by term."""
     known = leaders.get(term, leader)
     if known != leader:
-        raise InvariantBroken(f"election safety: both {known} and {leader} lead term {term}")
+        raise InvariantViolation(f"election safety: both {known} and {leader} lead term {term}")
 
 
 def check_log_matching(one: Log, other: Log) -> None:
@@ -29,7 +29,9 @@ def check_log_matching(one: Log, other: Log) -> None:
         theirs = _entry_at(other, index)
         matched = matched or mine.term == theirs.term
         if matched and mine != theirs:
-            raise InvariantBroken(f"log matching: logs agree later but differ at {index}: {mine} / {theirs}")
+            raise InvariantViolation(
+                f"log matching: logs agree later but differ at {index}: {mine} / {theirs}"
+            )
 
 
 def check_leader_completeness(leader_log: Log, committed: Sequence[Entry]) -> None:
@@ -38,7 +40,7 @@ def check_leader_completeness(leader_log: Log, committed: Sequence[Entry]) -> No
         if entry.index > leader_log.boundary.index and (
             entry.index > leader_log.last_index or _entry_at(leader_log, entry.index) != entry
         ):
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"leader completeness: committed entry {entry.index}@{entry.term} is missing"
             )
 
@@ -47,13 +49,15 @@ def check_state_machine_safety(applied: dict[Index, Entry], entry: Entry) -> Non
     """Check that no two nodes apply different entries at the same index. Adds ``entry`` to ``applied``."""
     known = applied.setdefault(entry.index, entry)
     if known != entry:
-        raise InvariantBroken(f"state machine safety: {known} and {entry} were both applied at {entry.index}")
+        raise InvariantViolation(
+            f"state machine safety: {known} and {entry} were both applied at {entry.index}"
+        )
 
 
 def check_commit_monotonic(node: NodeId, before: Index, after: Index) -> None:
     """Check that a running node's commit index never decreases (Figure 2: "increases monotonically")."""
     if after < before:
-        raise InvariantBroken(f"commit index: {node} went back from {before} to {after}")
+        raise InvariantViolation(f"commit index: {node} went back from {before} to {after}")
 
 
 def check_durability(committed: Entry, durable_logs: Collection[Sequence[Entry]]) -> None:
@@ -67,7 +71,7 @@ def check_durability(committed: Entry, durable_logs: Collection[Sequence[Entry]]
         for durable in durable_logs
     )
     if holders < majority(len(durable_logs)):
-        raise InvariantBroken(
+        raise InvariantViolation(
             f"durability: committed entry {committed.index}@{committed.term} is on {holders} of "
             f"{len(durable_logs)} disks"
         )

@@ -42,7 +42,7 @@ from raftkv.consensus.core import RaftState
 from raftkv.consensus.messages import LeaseGrant
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import NodeId, Timing
+from raftkv.consensus.types import NodeId, RaftTiming
 
 
 def grant_vote_lease(core: RaftState, leader: NodeId, number: int) -> None:
@@ -70,6 +70,6 @@ def lease_start_ms(began_ms: float, came_ms: float) -> float:
     return began_ms
 
 
-def safe_lease_ms(lease_ms: float, timing: Timing) -> float:
+def safe_lease_ms(lease_ms: float, timing: RaftTiming) -> float:
     """Return the time on our clock that surely passes before ``lease_ms`` have passed on any other clock."""
     return lease_ms * (1 - timing.max_clock_drift) / (1 + timing.max_clock_drift)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
-from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantBroken, SnapshotMeta, Term
+from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantViolation, SnapshotMeta, Term
 
 
 class Log:
@@ -84,7 +84,7 @@ class Log:
         """
         position = start - self.boundary.index - 1
         if position < 0:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"entry {start} is requested, but the log begins after {self.boundary.index}"
             )
         end = len(self._entries) if stop is None else min(stop - self.boundary.index, len(self._entries))
@@ -104,7 +104,7 @@ class Log:
     def append(self, entry: Entry) -> None:
         """Append the next entry."""
         if entry.index != self.last_index + 1 or entry.term < self.last_term:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"entry {entry.index}@{entry.term} cannot follow {self.last_index}@{self.last_term}"
             )
         self._entries.append(entry)
@@ -116,7 +116,7 @@ class Log:
         """Store a leader's entries, whose predecessor must match, and return the new ones.
 
         The log is truncated only at the first entry whose term differs (section 5.3), so that a late or
-        repeated message can't remove what a later one added. Raises InvariantBroken if that entry is at or
+        repeated message can't remove what a later one added. Raises InvariantViolation if that entry is at or
         below ``committed``.
         """
         for offset, entry in enumerate(entries):
@@ -125,7 +125,7 @@ class Log:
                 continue
             if term is not None:
                 if entry.index <= committed:
-                    raise InvariantBroken(
+                    raise InvariantViolation(
                         f"a leader of term {entry.term} sent another entry for committed index {entry.index}"
                     )
                 del self._entries[entry.index - self.boundary.index - 1 :]

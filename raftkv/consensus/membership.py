@@ -30,17 +30,17 @@ from raftkv.consensus.types import (
     AddLearner,
     Entry,
     EntryKind,
+    Incarnation,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     Learner,
     Membership,
     MembershipChange,
-    Move,
     NodeId,
-    Promote,
-    RegisterRun,
-    Remove,
-    Run,
+    PromoteLearner,
+    RegisterIncarnation,
+    RemoveMember,
+    UpdateAddress,
 )
 
 MAX_MEMBERS = 64
@@ -69,7 +69,7 @@ def encode_membership(membership: Membership) -> bytes:
         word = "force" if each.is_forced else "promote" if each.promote else "stay"
         lines.append(" ".join(("learner", each.node, word, *replaces)))
     lines += [f"address {node} {address}" for node, address in membership.addresses]
-    for node, run in membership.runs:
+    for node, run in membership.incarnations:
         memory = f" {run.memory_bytes}" if run.memory_bytes else ""
         lines.append(f"run {node} {run.directory} {run.number} {run.id or '-'}{memory}")
     if membership.cluster_ids:
@@ -89,7 +89,7 @@ def decode_membership(data: bytes) -> Membership:
     outgoing: tuple[NodeId, ...] = ()
     learners: list[Learner] = []
     addresses: list[tuple[NodeId, str]] = []
-    runs: list[tuple[NodeId, Run]] = []
+    runs: list[tuple[NodeId, Incarnation]] = []
     cluster_ids: tuple[str, ...] = ()
     for line in lines:
         match line.split(" "):
@@ -105,7 +105,7 @@ def decode_membership(data: bytes) -> Membership:
                 addresses.append((check_name(name), check_address(address)))
             case ["run", name, directory, number, run_id, *memory] if _are_numbers(number, *memory):
                 start = "" if run_id == "-" else check_name(run_id)
-                run = Run(check_name(directory), int(number), start, int(memory[0]) if memory else 0)
+                run = Incarnation(check_name(directory), int(number), start, int(memory[0]) if memory else 0)
                 runs.append((check_name(name), run))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
                 cluster_ids = _parse_node_ids(ids)
@@ -204,7 +204,7 @@ class MembershipHistory:
         while self._memberships[position][0] > index:
             position -= 1
             if position < 0:
-                raise InvariantBroken(f"the membership at {index} was requested, but is no longer known")
+                raise InvariantViolation(f"the membership at {index} was requested, but is no longer known")
         return position
 
     def add_entries(self, entries: Iterable[Entry]) -> None:
@@ -214,7 +214,9 @@ class MembershipHistory:
                 try:
                     self.current = decode_membership(entry.data)
                 except ValueError as error:
-                    raise InvariantBroken(f"entry {entry.index} has no valid membership: {error}") from None
+                    raise InvariantViolation(
+                        f"entry {entry.index} has no valid membership: {error}"
+                    ) from None
                 self._memberships.append((entry.index, self.current))
 
     def truncate(self, index: Index) -> None:
@@ -249,20 +251,20 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
     match change:
         case AddLearner():
             return _add_learner(current, change, force=force)
-        case Promote(node):
+        case PromoteLearner(node):
             learner = current.get_learner(node)
             if learner is not None:
                 return promote_learner(current, learner)
             if node not in current.voters:
                 raise ChangeRejected(f"{node} is not a member; add it first")
             return current
-        case Remove(node):
+        case RemoveMember(node):
             return _remove_member(current, node)
-        case Move(node, address):
+        case UpdateAddress(node, address):
             if node not in current.members:
                 raise ChangeRejected(f"{node} is not a member, so its address can't be changed")
             return _copy_membership(current, addresses=dict(current.addresses) | {node: address})
-        case RegisterRun():
+        case RegisterIncarnation():
             return _register_incarnation(current, change)
 
 
@@ -273,7 +275,7 @@ def enter_joint(current: Membership, target: Membership) -> Membership:
     if target.voters == current.voters:
         return target
     addresses = dict(current.addresses) | dict(target.addresses)
-    runs = dict(current.runs) | dict(target.runs)
+    runs = dict(current.incarnations) | dict(target.incarnations)
     return _copy_membership(target, outgoing=current.voters, addresses=addresses, runs=runs)
 
 
@@ -314,16 +316,16 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
     )
 
 
-def _register_incarnation(current: Membership, change: RegisterRun) -> Membership:
+def _register_incarnation(current: Membership, change: RegisterIncarnation) -> Membership:
     node = change.node
-    run = change.run
+    run = change.incarnation
     if node not in current.members:
         raise ChangeRejected(f"{node} is not a member")
     known = current.get_incarnation(node)
     if known is not None and (reason := find_incarnation_conflict(known, run)):
         raise ChangeRejected(f"{node} can't be registered: {reason}")
     addresses = dict(current.addresses) | {node: change.address}
-    return _copy_membership(current, addresses=addresses, runs=dict(current.runs) | {node: run})
+    return _copy_membership(current, addresses=addresses, runs=dict(current.incarnations) | {node: run})
 
 
 def _remove_member(current: Membership, node: NodeId) -> Membership:
@@ -345,7 +347,7 @@ def _copy_membership(
     outgoing: Iterable[NodeId] | None = None,
     learners: Iterable[Learner] | None = None,
     addresses: dict[NodeId, str] | None = None,
-    runs: dict[NodeId, Run] | None = None,
+    runs: dict[NodeId, Incarnation] | None = None,
 ) -> Membership:
     """Return a changed copy of ``current``, without the addresses and replacements of nodes that are no
     longer members.
@@ -358,7 +360,7 @@ def _copy_membership(
     )
     members = {*new_voters, *old_voters, *[each.node for each in new_learners]}
     known = dict(current.addresses) if addresses is None else addresses
-    started = dict(current.runs) if runs is None else runs
+    started = dict(current.incarnations) if runs is None else runs
     return Membership(
         new_voters,
         old_voters,

@@ -75,7 +75,7 @@ class RequestVoteReply(WireStruct, frozen=True, tag=3):
     time_ms: NonNegativeInt = 0
 
 
-class WouldPromise(PreVote, frozen=True, tag=20):
+class PaxosPreVote(PreVote, frozen=True, tag=20):
     """The PreVote of a Paxos candidate. Asks whether the receiver would answer ``Prepare`` with
     ``Promise``.
     """
@@ -123,7 +123,7 @@ class AppendEntriesReply(WireStruct, frozen=True, tag=5):
     match_index: Index
 
 
-class AppendEntriesRefusal(WireStruct, frozen=True, tag=6):
+class AppendEntriesRejection(WireStruct, frozen=True, tag=6):
     """Says that the follower's log has no entry with ``prev_log_index`` and the requested term. The logs may
     match up to ``hint_index``, the highest index whose term (``hint_term``) isn't above the requested term.
     The leader uses the hint to skip whole terms.
@@ -167,12 +167,12 @@ class HeartbeatReply(WireStruct, frozen=True, tag=8):
     """Confirms that the sender still follows the leader of this term, as of ``round``. It promises nothing
     durable, so it is sent at once.
 
-    ``unfit`` says why the sender should not lead, or is "". ``is_slow`` says whether its disk is slow
+    ``unhealthy_reason`` says why the sender should not lead, or is "". ``is_slow`` says whether its disk is slow
     (health.py).
     """
 
     round: NonNegativeInt
-    unfit: BoundedText = ""
+    unhealthy_reason: BoundedText = ""
     is_slow: bool = False
 
 
@@ -260,8 +260,8 @@ class ChangeMembersReply(WireStruct, frozen=True, tag=16):
     reason: BoundedText
 
 
-class ReportApplied(WireStruct, frozen=True, tag=23):
-    """Asks another member to send an ``AppliedIndex`` whenever its applied index grows, from ``first`` until
+class AppliedIndexRequest(WireStruct, frozen=True, tag=23):
+    """Asks another member to send an ``AppliedIndexReply`` whenever its applied index grows, from ``first`` until
     it has reached ``last``. Any member may ask. The request replaces the sender's previous request
     (``replica/confirmations.py``).
     """
@@ -270,7 +270,7 @@ class ReportApplied(WireStruct, frozen=True, tag=23):
     last: Index
 
 
-class AppliedIndex(WireStruct, frozen=True, tag=24):
+class AppliedIndexReply(WireStruct, frozen=True, tag=24):
     """Says that the sender has applied the log up to ``index``, and has it on disk. This stays true in every
     term.
     """
@@ -283,12 +283,12 @@ LinkMessage = (
     | PreVoteReply
     | RequestVote
     | RequestVoteReply
-    | WouldPromise
+    | PaxosPreVote
     | Prepare
     | Promise
     | AppendEntries
     | AppendEntriesReply
-    | AppendEntriesRefusal
+    | AppendEntriesRejection
     | Heartbeat
     | HeartbeatReply
     | LeaseGrant
@@ -301,8 +301,8 @@ LinkMessage = (
     | TimeoutNow
     | ChangeMembers
     | ChangeMembersReply
-    | ReportApplied
-    | AppliedIndex
+    | AppliedIndexRequest
+    | AppliedIndexReply
 )
 """Messages that are sent over the links between peers."""
 
@@ -310,7 +310,7 @@ Message = LinkMessage | InstallSnapshot
 
 MessageToLeader = (
     AppendEntriesReply
-    | AppendEntriesRefusal
+    | AppendEntriesRejection
     | HeartbeatReply
     | LeaseGrant
     | ReadIndex

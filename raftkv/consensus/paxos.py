@@ -17,7 +17,7 @@ Rules
    after the last entry of the candidate's last term that both have. If the voter has no entry of that term,
    it sends its entries after the last entry that the candidate knows to be committed. If it lacks that entry,
    too, it sends nothing, because none of its later entries can be committed. It denies the vote if its log
-   begins after that entry, if it would have to send too much (``Limits.max_promise_bytes``), or if it knows
+   begins after that entry, if it would have to send too much (``RaftLimits.max_promise_bytes``), or if it knows
    that the candidate was removed.
 3. *Adoption.* Each better log replaces the candidate's uncommitted entries when it arrives, not when the
    election is won. If it has another membership, the votes are counted by that membership, and the candidate
@@ -49,7 +49,7 @@ from __future__ import annotations
 
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
-from raftkv.consensus.messages import Prepare, PreVote, Promise, RequestVote, RequestVoteReply, WouldPromise
+from raftkv.consensus.messages import PaxosPreVote, Prepare, PreVote, Promise, RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Candidate
 from raftkv.consensus.types import Index, NodeId, Term
 
@@ -60,7 +60,7 @@ class PaxosElection(RaftElection):
     def _build_pre_vote(self) -> PreVote:
         log = self._core.log
         next_term = Term(self._core.current_term + 1)
-        return WouldPromise(next_term, log.last_index, log.last_term, *_last_committed_position(self._core))
+        return PaxosPreVote(next_term, log.last_index, log.last_term, *_last_committed_position(self._core))
 
     def _build_request_vote(self, *, transfer: bool) -> RequestVote:
         log = self._core.log

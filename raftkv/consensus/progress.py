@@ -6,9 +6,9 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raftkv.consensus.types import Entry, Index, Timing
+from raftkv.consensus.types import Entry, Index, RaftTiming
 
-# An idle follower gets a message at least once in this many times ``Timing.pace_ms``.
+# An idle follower gets a message at least once in this many times ``RaftTiming.pace_ms``.
 _MAX_IDLE_PACE_INTERVALS = 10
 
 
@@ -21,7 +21,7 @@ class ReplicationMode(Enum):
 @dataclass(slots=True)
 class SendPacer:
     """Limits how often a follower is sent one kind of message. If the last majority was reached without the
-    follower, it gets a message at most every ``Timing.pace_ms``, because one message for several requests
+    follower, it gets a message at most every ``RaftTiming.pace_ms``, because one message for several requests
     costs less. An idle follower gets one even less often (decision 129).
 
     Pacing only delays messages, as any network may, so safety doesn't depend on it.
@@ -34,7 +34,7 @@ class SendPacer:
     last_ms: float = float("-inf")
     next_ms: float = float("-inf")
 
-    def postpone(self, now_ms: float, timing: Timing) -> None:
+    def postpone(self, now_ms: float, timing: RaftTiming) -> None:
         """Begin the wait again, because a request has just succeeded without the follower, which is idle.
 
         So the follower still gets its message within ``pace_ms`` if the requests stall, or end.
@@ -160,7 +160,7 @@ class Progress:
             self.heartbeat_pacer.is_needed_for_quorum = True
             self.awaited_commit_index = max(self.awaited_commit_index, commit_index)
 
-    def is_reachable(self, now_ms: float, timing: Timing) -> bool:
+    def is_reachable(self, now_ms: float, timing: RaftTiming) -> bool:
         """Whether the follower was heard from within an election timeout, and its connection hasn't broken
         since.
         """

@@ -7,18 +7,20 @@ may have any log: the voter sends what is missing. ``paxos.py`` has the rules an
 from __future__ import annotations
 
 from raftkv.consensus.log import Log
-from raftkv.consensus.messages import Prepare, PreVote, RequestVote, WouldPromise
-from raftkv.consensus.types import Entry, Index, Limits
+from raftkv.consensus.messages import PaxosPreVote, Prepare, PreVote, RequestVote
+from raftkv.consensus.types import Entry, Index, RaftLimits
 
 
-def entries_for_vote(log: Log, request: PreVote | RequestVote, limits: Limits) -> tuple[Entry, ...] | None:
+def entries_for_vote(
+    log: Log, request: PreVote | RequestVote, limits: RaftLimits
+) -> tuple[Entry, ...] | None:
     """Return the entries of ``log`` that a vote for the candidate must include, or None if the vote must be
     denied. These are all entries after the last entry that both logs are known to have, or () if the
     candidate needs none.
     """
     if log.is_up_to_date(request.last_log_index, request.last_log_term):
         return ()
-    if not isinstance(request, WouldPromise | Prepare):
+    if not isinstance(request, PaxosPreVote | Prepare):
         return None
 
     # Look for the last common entry. A log that has an entry of a term also has all earlier entries of that

@@ -18,7 +18,7 @@ from collections import deque
 from math import inf
 from typing import Any, NamedTuple
 
-from raftkv.consensus.messages import AppliedIndex, ReportApplied
+from raftkv.consensus.messages import AppliedIndexReply, AppliedIndexRequest
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, NodeId
@@ -50,7 +50,7 @@ class PendingConfirmations:
         self._queried_index = Index(0)
         self._resend_due_ms = inf
         self._expiry_due_ms = inf
-        self._peer_queries: dict[NodeId, ReportApplied] = {}
+        self._peer_queries: dict[NodeId, AppliedIndexRequest] = {}
 
         # What was applied at the last call of ``end_turn``.
         self._applied = Index(0)
@@ -74,8 +74,8 @@ class PendingConfirmations:
         self._shared.active_trackers[self] = None
         self._node.wake_followers()
 
-    def step(self, sender: NodeId, message: ReportApplied | AppliedIndex) -> None:
-        if isinstance(message, ReportApplied):
+    def step(self, sender: NodeId, message: AppliedIndexRequest | AppliedIndexReply) -> None:
+        if isinstance(message, AppliedIndexRequest):
             self._peer_queries[sender] = message
             self._shared.active_trackers[self] = None
             self._node.wake_followers()
@@ -140,14 +140,14 @@ class PendingConfirmations:
         for member, index in progress.items():
             if index < last and member != self._node.node_id:
                 first = max(self._requests[0].required_index, Index(index + 1))
-                self._node.send(member, ReportApplied(first, last))
+                self._node.send(member, AppliedIndexRequest(first, last))
 
     def _reply_to_peers(self, own: Index) -> None:
         for sender, question in list(self._peer_queries.items()):
             if own < question.first:
                 continue
-            self._node.send(sender, AppliedIndex(own))
+            self._node.send(sender, AppliedIndexReply(own))
             if own < question.last:
-                self._peer_queries[sender] = ReportApplied(Index(own + 1), question.last)
+                self._peer_queries[sender] = AppliedIndexRequest(Index(own + 1), question.last)
             else:
                 del self._peer_queries[sender]

@@ -35,10 +35,10 @@ class ReplicaLimits:
     max_inflight_bytes: int = 8 << 20
 
     # The number of expensive batches in flight. It is low because lease renewals wait for all of them.
-    max_inflight_costly: int = 4
+    max_inflight_expensive: int = 4
 
     # With this many batches in flight, only full batches are submitted.
-    max_inflight_unfilled: int = 2
+    max_inflight_partial: int = 2
 
     # The number of batches since the oldest batch in flight. This limits the size of the session table.
     max_batch_span: int = 1_000

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
 
 from raftkv.base.logs import get_logger
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 
 logger = get_logger(__name__)
 
@@ -25,7 +25,7 @@ _MAX_BACKOFF_S = 5.0
 
 class BackgroundTasks:
     def __init__(
-        self, failures: MutableMapping[str, int], on_fatal: Callable[[InvariantBroken], None]
+        self, failures: MutableMapping[str, int], on_fatal: Callable[[InvariantViolation], None]
     ) -> None:
         """``failures`` counts the failures of each task, by its name."""
         self._failures = failures
@@ -52,7 +52,7 @@ class BackgroundTasks:
             try:
                 await work()
                 return
-            except InvariantBroken as error:
+            except InvariantViolation as error:
                 self._on_fatal(error)
                 return
             except (Exception, asyncio.CancelledError) as error:

@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeVar
 from raftkv.archive.file import ArchiveFile
 from raftkv.base.metrics import NodeMetrics
 from raftkv.config import Config
-from raftkv.consensus.types import Index, NodeId, Run
+from raftkv.consensus.types import Incarnation, Index, NodeId
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.locator import GroupTransport
 from raftkv.replica.interfaces import PeerView, Storage, Transport
@@ -62,7 +62,7 @@ class PeerTransport(Transport, Protocol):
         self,
         peers: Mapping[NodeId, str],
         own_address: str = "",
-        incarnations: Mapping[NodeId, Run] | None = None,
+        incarnations: Mapping[NodeId, Incarnation] | None = None,
     ) -> None: ...
 
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]: ...
@@ -174,7 +174,7 @@ class NodeEnvironment(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Intervals:
+class TaskIntervals:
     """How often a node does its periodic work. Only simulations change them."""
 
     # The interval of the reports to the other nodes.

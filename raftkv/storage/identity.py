@@ -18,7 +18,7 @@ from typing import Any
 import google_crc32c
 
 from raftkv.consensus.incarnations import prune_incarnations
-from raftkv.consensus.types import NodeId, Run, SnapshotMeta
+from raftkv.consensus.types import Incarnation, NodeId, SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.files import FileSystem, is_out_of_space
@@ -76,10 +76,10 @@ class NodeIdentity:
         return FileOwner(self.cluster_id, self.node_id)
 
     @property
-    def incarnation(self) -> Run:
+    def incarnation(self) -> Incarnation:
         """The latest start; its number is 0 before the first."""
         number = max(self.runs, default=0)
-        return Run(self.directory, number, self.runs.get(number, ""))
+        return Incarnation(self.directory, number, self.runs.get(number, ""))
 
 
 def random_id(files: FileSystem) -> str:

@@ -16,7 +16,7 @@ from enum import IntEnum
 from msgspec.structs import replace
 
 from raftkv.consensus.incarnations import find_incarnation_conflict
-from raftkv.consensus.types import NodeId, Run
+from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.wire.control_frames import Hello
 
 LINK_PATH = "/raft/v1/link"
@@ -54,13 +54,13 @@ class KnownPeer:
     """What this node knows about the sender of a hello."""
 
     # This is the sender's last run in the log, or None if it never started as a member.
-    registered_incarnation: Run | None = None
+    registered_incarnation: Incarnation | None = None
     # ``last_incarnation`` is the sender's last run that has connected to this process.
-    last_incarnation: Run | None = None
+    last_incarnation: Incarnation | None = None
     # ``acknowledged_index`` is the highest committed log index that the sender has acknowledged to this process.
     acknowledged_index: int = 0
     # This later run connected while the registered run was alive, so it was started from a copy.
-    cloned_incarnation: Run | None = None
+    cloned_incarnation: Incarnation | None = None
 
     def last_incarnation_number(self, directory: str) -> int:
         """The number of the last known run from ``directory``, or 0."""

@@ -18,7 +18,7 @@ from raftkv.sim.node.checked_node import CheckedNode, CheckedServer
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.run import Simulation
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.commands.results import PutResult
 
@@ -31,7 +31,7 @@ Script = Callable[["ScriptedCluster"], None]
 Scenario = Callable[[int], SimulationReport]
 """Plays a script with a seed."""
 
-PLAN = Plan(latest_start_ms=1.0)  # the nodes create the cluster themselves
+PLAN = SimulationPlan(latest_start_ms=1.0)  # the nodes create the cluster themselves
 
 
 def scenario(**changes: Any) -> Callable[[Script], Scenario]:
@@ -69,7 +69,7 @@ class ScriptedCluster(Simulation):
     node_class: type[CheckedNode] = _UncheckedNode
     is_checked = False
 
-    def __init__(self, seed: int, plan: Plan, script: Script, consensus: str = "raft") -> None:
+    def __init__(self, seed: int, plan: SimulationPlan, script: Script, consensus: str = "raft") -> None:
         super().__init__(seed, consensus=consensus, plan=plan)
         self.faults.stop()
         self.nodes = list(self.servers.values())[: plan.size]  # without spares

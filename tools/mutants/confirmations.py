@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.consensus.follower import FollowerHandler
 from raftkv.consensus.messages import Envelope, Heartbeat
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.types import AddLearner, Index, MembershipChange, NodeId, Remove
+from raftkv.consensus.types import AddLearner, Index, MembershipChange, NodeId, RemoveMember
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.errors import RaftkvError
 from raftkv.replica.confirmations import PendingConfirmations
@@ -105,7 +105,7 @@ def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
         cluster.call(leader, lambda db, until: db.service.change_members(change, force=False, deadline=until))
 
     assert _serves_stale_reads(cluster, follower, _MINUTE_MS)
-    change_members(Remove(name))
+    change_members(RemoveMember(name))
     cluster.wait(50)
     cluster.network.cut_links(cluster.network.node_links(name))
     cluster.put(leader, b"new")

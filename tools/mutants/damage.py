@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
-from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, AddLearner, Remove, Term
+from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, AddLearner, RemoveMember, Term
 from raftkv.server.bootstrap import startup
 from raftkv.server.monitors.corruption import CorruptionMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
@@ -174,7 +174,7 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     stop(cluster, replaced)
     write(cluster, range(2, 4))
     new.start()
-    for change in (AddLearner(new.name, f"{new.name}:1"), Remove(replaced.name)):
+    for change in (AddLearner(new.name, f"{new.name}:1"), RemoveMember(replaced.name)):
         cluster.call(leader, lambda db, until: db.service.change_members(change, force=False, deadline=until))  # noqa: B023
         cluster.wait(1_000)
     members = [leader, damaged, new]

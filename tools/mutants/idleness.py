@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.progress import SendPacer
-from raftkv.consensus.types import Timing
+from raftkv.consensus.types import RaftTiming
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency
 from raftkv.server.driver import Driver
@@ -24,7 +24,7 @@ from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import PLAN, Request, ScriptedCluster, checked_scenario, scenario
 from tools.mutants.mutant import Mutant
 
-_TIMING = Timing(pace_ms=5.0, idle_after_ms=300.0)
+_TIMING = RaftTiming(pace_ms=5.0, idle_after_ms=300.0)
 
 # A follower that isn't idle is at most this far behind (decision 129).
 _PROMPT_MS = 10.0
@@ -193,7 +193,7 @@ def _all_are_idle(self: IdleMonitor) -> None:
     self._node.set_idle_followers(dict.fromkeys(self._node.membership.members, self._core.clock() * 1000))
 
 
-def _until_the_heartbeat(self: SendPacer, now_ms: float, timing: Timing) -> None:
+def _until_the_heartbeat(self: SendPacer, now_ms: float, timing: RaftTiming) -> None:
     self.next_ms = self.last_ms + timing.heartbeat_ms
 
 

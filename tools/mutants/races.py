@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from unittest.mock import patch
 
 from raftkv.consensus.messages import AppendEntries, Envelope
-from raftkv.consensus.types import AddLearner, Limits, NodeId, Remove, Timing
+from raftkv.consensus.types import AddLearner, NodeId, RaftLimits, RaftTiming, RemoveMember
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.sim.node.server import SimServer
@@ -43,7 +43,7 @@ def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
     cluster.start()
 
 
-@scenario(timing=Timing(lease_ms=300.0))
+@scenario(timing=RaftTiming(lease_ms=300.0))
 def target_takes_over_late(cluster: ScriptedCluster) -> None:
     """A target is told to stand after the leader has given up. The old leader must not read by its lease."""
     leader, target, other = _leader_first(cluster)
@@ -68,7 +68,7 @@ def target_takes_over_late(cluster: ScriptedCluster) -> None:
     assert item.value == b"new", f"{leader.name} reads {item.value!r} after b'new' was acknowledged"
 
 
-@checked_scenario(timing=Timing(lease_ms=300.0))
+@checked_scenario(timing=RaftTiming(lease_ms=300.0))
 def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
     """A failed transfer brings a voter to a term that the leader doesn't hear of. Its grant stays valid."""
     leader, target, voter = _leader_first(cluster)
@@ -123,7 +123,7 @@ def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
     assert item.value == b"new", f"{lagging.name} reads {item.value!r} after b'new' was acknowledged"
 
 
-@scenario(limits=Limits(max_apply_bytes=1))
+@scenario(limits=RaftLimits(max_apply_bytes=1))
 def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
     """A follower applies what it has missed, one entry per turn. Meanwhile, it must admit its data's age."""
     leader, follower = cluster.leader, cluster.follower
@@ -144,7 +144,7 @@ def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
     cluster.call(follower, read)
 
 
-@checked_scenario(limits=Limits(max_urgent_bytes=1_000))
+@checked_scenario(limits=RaftLimits(max_urgent_bytes=1_000))
 def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
     """A small entry would fit beside the heartbeats, but an earlier one is still under way in bulk. If it
     arrives first, the followers refuse it, and entries are sent twice over links that are slow already.
@@ -163,7 +163,7 @@ def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
     assert store.revision == revision + 3
 
 
-@checked_scenario(limits=Limits(max_urgent_bytes=1_000))
+@checked_scenario(limits=RaftLimits(max_urgent_bytes=1_000))
 def bulk_entry_behind_an_urgent_one(cluster: ScriptedCluster) -> None:
     """A second entry no longer fits beside the heartbeats. In bulk, it would arrive before the first."""
     leader, network = cluster.leader, cluster.network
@@ -303,7 +303,7 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
     """One of the remaining members must take over at once."""
     leader, *others = _leader_first(cluster)
     write(cluster, range(2))
-    change = Remove(leader.name)
+    change = RemoveMember(leader.name)
     cluster.call(others[0], lambda db, until: db.service.change_members(change, force=False, deadline=until))
     cluster.wait(cluster.plan.timing.election_timeout_min_ms / 2)
     assert not leader.is_leader, f"{leader.name} is removed, but still leads"

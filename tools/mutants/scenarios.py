@@ -8,10 +8,10 @@ from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
-from raftkv.consensus.types import Limits, Timing
+from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooManyIdempotencyKeys, WorkBudgetExceeded
-from raftkv.server.environment import Intervals
+from raftkv.server.environment import TaskIntervals
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import DurableState
@@ -27,7 +27,7 @@ from tools.mutants.cluster import PLAN, ScriptedCluster, scenario
 MINUTE_MS = 60_000
 
 
-@scenario(snapshots=replace(PLAN.snapshots, log_bytes=2_000), limits=Limits(max_inflight_bytes=1_000))
+@scenario(snapshots=replace(PLAN.snapshots, log_bytes=2_000), limits=RaftLimits(max_inflight_bytes=1_000))
 def slow_follower(cluster: ScriptedCluster) -> None:
     """For a while, clients write more than a follower's link carries. It must catch up from the log."""
     leader, follower = cluster.leader, cluster.follower
@@ -58,7 +58,7 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
     raise AssertionError(f"{follower.name} never catches up")
 
 
-@scenario(limits=Limits(max_pending_bytes=1_000))
+@scenario(limits=RaftLimits(max_pending_bytes=1_000))
 def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
     """All nodes get a large value at once, and the leader has room for one. None may wait for seconds."""
     value, began_ms = bytes(1 << 20), cluster.world.now_ms
@@ -89,7 +89,7 @@ def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
 
 
 # NB: with the usual intervals, an hour would take too many events.
-@scenario(timing=Timing(20_000.0, 60_000.0, 120_000.0), intervals=Intervals(60.0, 60.0, 60.0))
+@scenario(timing=RaftTiming(20_000.0, 60_000.0, 120_000.0), intervals=TaskIntervals(60.0, 60.0, 60.0))
 def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
     """Other clients fill the table. A key must be valid for its hour, and then make room."""
     with patch.object(idempotency_keys, "MAX_BYTES", 2_000):

@@ -11,7 +11,7 @@ from raftkv.consensus.backlog import ProposalBacklog
 from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import LeaderTransferHandler
-from raftkv.consensus.types import NodeId, Run
+from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
 from raftkv.server.bootstrap import initial_members
@@ -72,7 +72,7 @@ def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | s
     return find_blocking_members(own, same)
 
 
-def _by_number_alone(known: Run, claimed: Run, *earlier: Mapping[int, str]) -> str:
+def _by_number_alone(known: Incarnation, claimed: Incarnation, *earlier: Mapping[int, str]) -> str:
     """Two starts of a directory with the same number count as one."""
     if (known.directory, known.number) == (claimed.directory, claimed.number):
         return ""

@@ -20,7 +20,7 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.network_loop import NetworkLoop
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.sockets import SocketNetwork
 from tools.mutants.cluster import PLAN, CheckedCluster, Scenario, Script, ScriptedCluster
 from tools.mutants.mutant import Mutant
@@ -30,7 +30,7 @@ _ENOUGH_MS = 20_000.0
 
 
 class _RestCluster(ScriptedCluster):
-    def __init__(self, seed: int, plan: Plan, script: Script, consensus: str) -> None:
+    def __init__(self, seed: int, plan: SimulationPlan, script: Script, consensus: str) -> None:
         super().__init__(seed, plan, script, consensus)
         self._sockets = SocketNetwork(self.world)
 
@@ -45,7 +45,7 @@ class _CheckedRestCluster(_RestCluster, CheckedCluster):
     pass
 
 
-def _scenario(kind: type[_RestCluster], plan: Plan) -> Callable[[Script], Scenario]:
+def _scenario(kind: type[_RestCluster], plan: SimulationPlan) -> Callable[[Script], Scenario]:
     def play(script: Script, seed: int) -> SimulationReport:
         return play_and_report(kind(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.consensus.health import HealthTracker
-from raftkv.consensus.types import Limits
+from raftkv.consensus.types import RaftLimits
 from raftkv.server.monitors import disk_space as disk_space_module
 from raftkv.server.monitors.disk_space import DiskSpaceMonitor
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
@@ -28,7 +28,7 @@ _PATIENCE_MS = 35_000
 _MANY_KEYS = 15
 
 # A follower's disk may lag behind its memory by this much.
-_WINDOW = Limits(max_inflight_bytes=2 * VALUE_BYTES)
+_WINDOW = RaftLimits(max_inflight_bytes=2 * VALUE_BYTES)
 
 
 def execute(cluster: ScriptedCluster, command: UserCommand) -> Any:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import Unauthenticated
 
 # Without faults, a call takes less than this.
@@ -42,16 +42,16 @@ async def check_waits(
     reading = asyncio.create_task(client.get(lock))
     await asyncio.sleep(_PROMPT_S)
     if waiting.done():
-        raise InvariantBroken(f"a wait for a lock that is held ends with {waiting.result()}")
+        raise InvariantViolation(f"a wait for a lock that is held ends with {waiting.result()}")
     if not reading.done():
-        raise InvariantBroken("a wait for a lock holds up a read")
+        raise InvariantViolation("a wait for a lock holds up a read")
     if (calls := calls_at_nodes()) != uses_socket:
-        raise InvariantBroken(f"{calls} calls are in progress on sockets, not {uses_socket:d}")
+        raise InvariantViolation(f"{calls} calls are in progress on sockets, not {uses_socket:d}")
     reading.result()
     waiting.cancel()
     await asyncio.sleep(_PROMPT_S)
     if calls := calls_at_nodes():
-        raise InvariantBroken(f"the nodes still work on {calls} calls, although none has a caller")
+        raise InvariantViolation(f"the nodes still work on {calls} calls, although none has a caller")
 
 
 async def check_revocation(
@@ -67,4 +67,4 @@ async def check_revocation(
             await call(key)
         except Unauthenticated:
             continue
-        raise InvariantBroken(f"a deleted token is accepted for a {call.__name__}")
+        raise InvariantViolation(f"a deleted token is accepted for a {call.__name__}")

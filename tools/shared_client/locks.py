@@ -10,7 +10,7 @@ from contextlib import suppress
 from random import Random
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import LockHeld, NoSuchLease
 from tools.shared_client.workload import UNAVAILABLE
 
@@ -61,7 +61,7 @@ class SharedLock:
         if now >= safe_until:
             return
         if any(now < until for until in self._holders.values()):
-            raise InvariantBroken(f"the lease {lease} gets the lock, but it is held: {self._holders}")
+            raise InvariantViolation(f"the lease {lease} gets the lock, but it is held: {self._holders}")
         if token <= self._token:
-            raise InvariantBroken(f"the fencing token {token} follows {self._token}")
+            raise InvariantViolation(f"the fencing token {token} follows {self._token}")
         self._holders[lease], self._token = safe_until, token

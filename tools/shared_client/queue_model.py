@@ -12,7 +12,7 @@ from itertools import groupby
 from math import inf
 
 from raftkv import AsyncJob
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.node.server import EPOCH_MS
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.store.history import Change
@@ -82,11 +82,11 @@ class Job:
 
     def require(self, condition: object, otherwise: str) -> None:
         if not condition:
-            raise InvariantBroken(f"the job {self.id} of {self.queue} {otherwise}")
+            raise InvariantViolation(f"the job {self.id} of {self.queue} {otherwise}")
 
 
 class QueueModel:
-    """All methods raise ``InvariantBroken``."""
+    """All methods raise ``InvariantViolation``."""
 
     def __init__(self, world: SimWorld) -> None:
         self.jobs: dict[str, Job] = {}

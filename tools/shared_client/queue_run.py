@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from raftkv import AsyncClient
 from raftkv.client.recipes import lifecycle
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.world.internals import discard_coroutines
@@ -222,12 +222,12 @@ class QueueRun(StoreRun):
             keys = {each.key.removeprefix(prefix) for each in (await client.page(prefix=prefix)).items}
             keys = {each for each in keys if not each.startswith("workers/")}
             if keys - {"paused"} != {f"{kind}/{each}" for kind in ("dead", "errors") for each in dead}:
-                raise InvariantBroken(
+                raise InvariantViolation(
                     f"the queue {name} has the keys {sorted(keys)}, and the dead jobs {dead}"
                 )
             stats = await client.queue(name).stats()
             if (stats.waiting, stats.delayed, stats.running, stats.dead) != (0, 0, 0, len(dead)):
-                raise InvariantBroken(f"the queue {name} has {stats}, and the dead jobs {dead}")
+                raise InvariantViolation(f"the queue {name} has {stats}, and the dead jobs {dead}")
 
 
 async def _after(delay_s: float, step: Callable[[], Awaitable[None]]) -> None:

@@ -9,7 +9,7 @@ import asyncio
 from contextlib import AsyncExitStack
 
 from raftkv import AsyncQueue
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.state_machine.commands.operations import CLAIM_SUFFIX
@@ -60,7 +60,7 @@ class _StreamRun(StoreRun):
             await queue.put("")
             await (await taking).ack()
         if (shared := len(adding & claiming)) <= _SINGLE_JOBS / 2:
-            raise InvariantBroken(f"only {shared} of {_SINGLE_JOBS} jobs share an entry with their claim")
+            raise InvariantViolation(f"only {shared} of {_SINGLE_JOBS} jobs share an entry with their claim")
 
     async def _check_order(self, queues: list[AsyncQueue]) -> None:
         """Checks that jobs keep their order after a burst, while the nodes take turns."""
@@ -71,4 +71,4 @@ class _StreamRun(StoreRun):
         for job_id in ids[_BURST_JOBS:]:
             await self.world.random.choice(queues).put("", id=job_id, priority=priority)
         if (listed := [job.id async for job in queues[0].jobs()]) != ids:
-            raise InvariantBroken(f"jobs that were put in descending order wait in the order {listed}")
+            raise InvariantViolation(f"jobs that were put in descending order wait in the order {listed}")

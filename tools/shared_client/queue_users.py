@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from raftkv import AsyncClient, AsyncJob, AsyncQueue, Increment, NotANumber, Put, absent, exists
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import ConditionFailed, JobLost, NoSuchLease, Outcome, RaftkvError
 from raftkv.sim.history.groups import HistoryClusterRegistry
 from raftkv.sim.world.network_loop import NetworkLoop
@@ -97,7 +97,7 @@ class Producer:
         with suppress(*UNAVAILABLE):
             await queue.pause()
             if queue.name not in self._model.paused:
-                raise InvariantBroken(f"the queue {queue.name} isn't paused after the call")
+                raise InvariantViolation(f"the queue {queue.name} isn't paused after the call")
             await asyncio.sleep(for_s)
             await queue.resume()
             self._probes["queue paused and resumed"] += 1

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from raftkv import errors
 from raftkv.client import operations
 from raftkv.client.errors import Unreachable
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from raftkv.verify import history
 from raftkv.verify.history import Condition, ConditionKind, Operation, RecordedOutcome
@@ -106,7 +106,7 @@ class SharedClient:
         item = await self.client.get(self._counter_key)
         total, least = int(item.value) if item else 0, max(self._counted, default=0)
         if not least <= total <= self._increments:
-            raise InvariantBroken(f"{self.name} has counted {total}, not {least} to {self._increments}")
+            raise InvariantViolation(f"{self.name} has counted {total}, not {least} to {self._increments}")
 
     async def _increment(self) -> None:
         reads = [operations.Get(self._read_key)] * self._random.randint(0, 2)
@@ -119,12 +119,12 @@ class SharedClient:
             return
         counted, *items = result.results
         if counted.value in self._counted or not before < counted.value <= self._increments:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"an increment of {self.name} returns {counted.value}, but the counter was at least {before},"
                 f" at most {self._increments} increments were applied, and each returns another value"
             )
         if [item.value for item in items] != [_VALUE_TO_READ] * len(reads):
-            raise InvariantBroken(f"a transaction of {self.name} reads {items}")
+            raise InvariantViolation(f"a transaction of {self.name} reads {items}")
         self._counted.add(counted.value)
 
     async def _perform(self, action: Action) -> None:

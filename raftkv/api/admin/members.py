@@ -16,7 +16,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response, json_response
 from raftkv.api.http.routes import RouteTable, body_spec, json_response_spec
 from raftkv.config import Address
-from raftkv.consensus.types import AddLearner, MembershipChange, Move, Promote, Remove
+from raftkv.consensus.types import AddLearner, MembershipChange, PromoteLearner, RemoveMember, UpdateAddress
 from raftkv.errors import BadRequest, ChangeRefused, FatalNodeError, NoQuorum
 
 routes = RouteTable("members", served_by="own_cluster")
@@ -116,7 +116,7 @@ async def add_member(request: Request) -> Response:
 async def move_member(request: Request) -> Response:
     """Change a member's peer address."""
     address = parse_peer_address((await request.parse_body(MoveMemberRequest)).address)
-    return await _change_membership(request, Move(request[NODE_ID], address), force=False)
+    return await _change_membership(request, UpdateAddress(request[NODE_ID], address), force=False)
 
 
 @routes.add(
@@ -124,7 +124,7 @@ async def move_member(request: Request) -> Response:
 )
 async def remove_member(request: Request) -> Response:
     """Remove a member."""
-    return await _change_membership(request, Remove(request[NODE_ID]), force=request[_FORCE])
+    return await _change_membership(request, RemoveMember(request[NODE_ID]), force=request[_FORCE])
 
 
 @routes.add(
@@ -137,7 +137,7 @@ async def remove_member(request: Request) -> Response:
 )
 async def promote_member(request: Request) -> Response:
     """Make a learner a voter."""
-    return await _change_membership(request, Promote(request[NODE_ID]), force=request[_FORCE])
+    return await _change_membership(request, PromoteLearner(request[NODE_ID]), force=request[_FORCE])
 
 
 async def _change_membership(request: Request, change: MembershipChange, *, force: bool) -> Response:

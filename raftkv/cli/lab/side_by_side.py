@@ -29,7 +29,7 @@ LEGEND = (
     ("112", "a log: each digit is an entry, and shows its term"),
     ("11₂", "small: as far as this node knows, the entry isn't committed (final) yet"),
     ("term", "the numbered period of one leader; in Paxos: a ballot"),
-    ("PreVote", "a poll: only a node that would win asks for votes (in Paxos: WouldPromise)"),
+    ("PreVote", "a poll: only a node that would win asks for votes (in Paxos: PaxosPreVote)"),
 )
 STAT_FORMATTERS: Mapping[str, Callable[[ProtocolRecording], str]] = {
     "leader": lambda recording: recording.leader or "none",

@@ -9,7 +9,14 @@ from __future__ import annotations
 from secrets import token_hex
 
 from raftkv.api.admin.members import parse_peer_address
-from raftkv.consensus.types import AddLearner, MembershipChange, Move, NodeId, Promote, Remove
+from raftkv.consensus.types import (
+    AddLearner,
+    MembershipChange,
+    NodeId,
+    PromoteLearner,
+    RemoveMember,
+    UpdateAddress,
+)
 from raftkv.errors import BadRequest
 from raftkv.etcd.api.calls import EtcdCall, derive_etcd_id, rpc_method
 from raftkv.etcd.api.status import GrpcError, StatusCode, failed_precondition_error, invalid_argument_error
@@ -38,13 +45,13 @@ async def add_member(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
 async def remove_member(call: EtcdCall, request: Message) -> Fields:
-    return await _change_membership(call, Remove(await _resolve_member_id(call, request.ID)))
+    return await _change_membership(call, RemoveMember(await _resolve_member_id(call, request.ID)))
 
 
 @rpc_method("etcdserverpb.Cluster.MemberUpdate", "cluster/member/update")
 async def update_member(call: EtcdCall, request: Message) -> Fields:
     return await _change_membership(
-        call, Move(await _resolve_member_id(call, request.ID), _parse_peer_address(request))
+        call, UpdateAddress(await _resolve_member_id(call, request.ID), _parse_peer_address(request))
     )
 
 
@@ -53,7 +60,7 @@ async def promote_member(call: EtcdCall, request: Message) -> Fields:
     name = await _resolve_member_id(call, request.ID)
     if name not in call.database.node.status()["learners"]:
         raise failed_precondition_error("can only promote a learner member")
-    return await _change_membership(call, Promote(name))
+    return await _change_membership(call, PromoteLearner(name))
 
 
 @rpc_method("etcdserverpb.Maintenance.MoveLeader", "maintenance/transfer-leadership")

@@ -34,7 +34,7 @@ from raftkv.consensus.membership import (
     decode_membership,
     encode_membership,
 )
-from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, Run
+from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId
 from raftkv.state_machine.commands.commands import BatchId, Level, encode, encode_batch
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.store.row import MAX_REVISION
@@ -177,7 +177,9 @@ def build_new_cluster(
     membership = Membership(
         plain.voters,
         addresses=plain.addresses,
-        runs=tuple(sorted((each.node, Run(each.directory, 0, "")) for each in initial_members)),
+        incarnations=tuple(
+            sorted((each.node, Incarnation(each.directory, 0, "")) for each in initial_members)
+        ),
         cluster_ids=new_lineage(cluster_id, former_ids, replaces),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]

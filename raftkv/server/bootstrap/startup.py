@@ -19,9 +19,9 @@ from raftkv.consensus.types import (
     NO_MEMBERS,
     NO_SNAPSHOT,
     HardState,
-    Limits,
     LogEnd,
     Membership,
+    RaftLimits,
     SnapshotMeta,
 )
 from raftkv.errors import FatalNodeError
@@ -209,7 +209,7 @@ def _open_or_repair_storage(
 
 
 def make_consensus_node(
-    config: Config, begin: StartupState, environment: NodeEnvironment, limits: Limits
+    config: Config, begin: StartupState, environment: NodeEnvironment, limits: RaftLimits
 ) -> ConsensusNode:
     """Create the consensus node that continues from ``begin``."""
     return ConsensusNode(

@@ -1,7 +1,7 @@
 """Tells the leader whether clients wait for this node's entries (decision 129).
 
 - A node is *idle* if it has had no watch, no request that waits for a lock or a revision, and no stale read
-  for ``Timing.idle_after_ms``. Its status report says so, and the leader then sends it entries less often.
+  for ``RaftTiming.idle_after_ms``. Its status report says so, and the leader then sends it entries less often.
 - The first such client ends the idleness at once, with a barrier. Any release understands that.
 - The leader knows of writes and linearizable reads anyway, because they reach it.
 - A node that reports nothing is never idle.
@@ -23,7 +23,7 @@ _IDLE_FIELD = "idle"
 # By this time, a status report has told the leader, too.
 _BARRIER_TIMEOUT_S = 1.0
 
-# A stale read waits at most this many times ``Timing.pace_ms`` for entries that the leader has held back.
+# A stale read waits at most this many times ``RaftTiming.pace_ms`` for entries that the leader has held back.
 _CATCH_UP_PACES = 2
 
 

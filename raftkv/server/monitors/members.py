@@ -23,7 +23,7 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, RegisterRun, Run
+from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId, RegisterIncarnation
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
@@ -61,7 +61,7 @@ class MemberTracker:
         self._removed_at: tuple[Index, float] | None = None
 
         # The members that have another data directory by now. See ``find_replaced_members``.
-        self._replaced: dict[NodeId, Run] = {}
+        self._replaced: dict[NodeId, Incarnation] = {}
 
         self._has_triggered_stop = False
         self._register_task: asyncio.Task[None] | None = None
@@ -134,7 +134,7 @@ class MemberTracker:
         # A node without a membership only knows the addresses that it received when it joined.
         listed = dict(membership.addresses if membership.members else self._core.identity.contacts)
         own_address = listed.pop(self._node.node_id, "")
-        runs = dict(membership.runs) | self._replaced if self._node.can_campaign else {}
+        runs = dict(membership.incarnations) | self._replaced if self._node.can_campaign else {}
         self._network.set_peers(listed, own_address, runs)
 
     def _stop_if_removed(self) -> None:
@@ -178,7 +178,7 @@ class MemberTracker:
             return
         if node.leader is not None and (self._register_task is None or self._register_task.done()):
             self._register_task = asyncio.create_task(
-                self._register_incarnation(RegisterRun(node.node_id, address, run))
+                self._register_incarnation(RegisterIncarnation(node.node_id, address, run))
             )
 
     def _warn_if_id_in_use(self) -> None:
@@ -195,7 +195,7 @@ class MemberTracker:
                 run=f"raftkv member remove {me}; raftkv member add {me} {self._peer_address}",
             )
 
-    async def _register_incarnation(self, change: RegisterRun) -> None:
+    async def _register_incarnation(self, change: RegisterIncarnation) -> None:
         deadline = asyncio.get_running_loop().time() + _REGISTER_TIMEOUT_S
         try:
             await self._driver.change_members(change, force=False, deadline=deadline)

@@ -188,5 +188,5 @@ def member_with_least_memory(membership: Membership, me: NodeId, own_bytes: int)
     """Return the least memory that a member has, and that member. Returns None if no member is known to have
     a limit.
     """
-    sizes = {node: run.memory_bytes for node, run in membership.runs} | {me: own_bytes}
+    sizes = {node: run.memory_bytes for node, run in membership.incarnations} | {me: own_bytes}
     return min(((size_bytes, node) for node, size_bytes in sizes.items() if size_bytes), default=None)

@@ -16,7 +16,7 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Index, NodeId, Run
+from raftkv.consensus.types import Incarnation, Index, NodeId
 from raftkv.database.status import MembershipReport
 from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
@@ -42,12 +42,12 @@ def build_members_report(node: ConsensusNode) -> MembershipReport:
     """
     since, membership = node.committed_membership
     directories = {
-        member: run.directory for member, run in membership.runs if member in membership.all_voters
+        member: run.directory for member, run in membership.incarnations if member in membership.all_voters
     }
     return {"members_index": since, "members": list(membership.members), "directories": directories}
 
 
-def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Run]:
+def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Incarnation]:
     """Return the members that have another data directory in a later committed membership than in this
     node's.
 
@@ -58,8 +58,8 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     if _members_index(latest) <= node.membership_index or not isinstance(directories, dict):
         return {}
     return {
-        member: Run(directories[member], 0, "")
-        for member, run in node.membership.runs
+        member: Incarnation(directories[member], 0, "")
+        for member, run in node.membership.incarnations
         if type(directories.get(member)) is str and directories[member] != run.directory
     }
 
@@ -107,7 +107,7 @@ class RejectionMonitor:
         node = self._node
         if not isinstance(node.role, Leader):
             return
-        runs = dict(node.membership.runs)
+        runs = dict(node.membership.incarnations)
         for peer, progress in node.role.progress.items():
             if peer in runs:
                 directory = runs[peer].directory

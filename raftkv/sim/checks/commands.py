@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.client.http.idempotency import IdempotencyKeyGenerator
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import (
     Batch,
@@ -90,7 +90,7 @@ class GeneratedCommand:
 
 
 class CommandGenerator:
-    def __init__(self, world: SimWorld, plan: Plan) -> None:
+    def __init__(self, world: SimWorld, plan: SimulationPlan) -> None:
         self._world = world
         self._random = world.random
         self._plan = plan

@@ -9,7 +9,7 @@ import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, assert_never, cast
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.checks.model_state import (
     ABSENT,
     RELEASED,
@@ -182,7 +182,7 @@ class StoreModel:
     def begin_entry(self, time_ms: int, work_limit: int) -> None:
         """Begins an entry that was created at ``time_ms``, and ends expired leases."""
         if time_ms < self._log_ms:
-            raise InvariantBroken(f"cluster time goes back from {self._log_ms} to {time_ms}")
+            raise InvariantViolation(f"cluster time goes back from {self._log_ms} to {time_ms}")
         self._log_ms = time_ms
         self._work_limit = work_limit
         self._work_used = 0
@@ -254,7 +254,7 @@ class StoreModel:
             case Revoke(lease):
                 return RevokeResult(self._revoke_lease(lease), self.keys.revision)
             case Etcd() | FromHome() | Custom():
-                raise InvariantBroken(f"the model doesn't cover this command: {command!r}")
+                raise InvariantViolation(f"the model doesn't cover this command: {command!r}")
             case _:
                 return self._execute_atomically(command, budget)
 
@@ -303,7 +303,7 @@ class StoreModel:
         written, self._pending_values = self._pending_values, []
         for value in written:
             if value in self._written_values:
-                raise InvariantBroken(f"exactly once: {value[:20]!r} is written twice")
+                raise InvariantViolation(f"exactly once: {value[:20]!r} is written twice")
             self._written_values.add(value)
         if pending:
             self.keys.apply_changes(pending)

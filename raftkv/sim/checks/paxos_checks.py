@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner
-from raftkv.consensus.types import Entry, InvariantBroken, NodeId, Term
+from raftkv.consensus.types import Entry, InvariantViolation, NodeId, Term
 from raftkv.sim.world.world import SimWorld
 
 
@@ -56,7 +56,7 @@ class PaxosChecker:
         acceptor = self._acceptors.setdefault((index, name), Acceptor())
         acceptor.prepare(self._promised.get(name, Term(0)))
         if not acceptor.accept(ballot, value):
-            raise InvariantBroken(f"paxos: {name} accepts {index} in {ballot} after {acceptor.promised}")
+            raise InvariantViolation(f"paxos: {name} accepts {index} in {ballot} after {acceptor.promised}")
         self._learners.setdefault(index, PaxosLearner()).learn(name, AcceptedProposal(ballot, value))
         self._world.probes["slot accepted"] += 1
 
@@ -74,7 +74,7 @@ class PaxosChecker:
         for index in range(self._last_chosen + 1, upto + 1):
             learner = self._learners.pop(index, None)
             if learner is None or learner.chosen_value(groups) is None:
-                raise InvariantBroken(f"paxos: {leader} commits {index} in {ballot}, but it wasn't chosen")
+                raise InvariantViolation(f"paxos: {leader} commits {index} in {ballot}, but it wasn't chosen")
             for group in groups:
                 for name in group:
                     self._acceptors.pop((index, name), None)

@@ -9,10 +9,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.checks.commands import REUSED_LEASE, CommandGenerator, GeneratedCommand
 from raftkv.sim.checks.reference import ReferenceChecker
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import Batch, Once, OnceForClient, UserCommand
 from raftkv.state_machine.commands.operations import Increment, Operation, Put, Txn
@@ -37,7 +37,7 @@ LEASE_SLACK_MS = 3.0
 
 class ResponseChecker:
     def __init__(
-        self, world: SimWorld, plan: Plan, reference: ReferenceChecker, commands: CommandGenerator
+        self, world: SimWorld, plan: SimulationPlan, reference: ReferenceChecker, commands: CommandGenerator
     ) -> None:
         self._world = world
         self._plan = plan
@@ -50,28 +50,28 @@ class ResponseChecker:
         reference.model.on_lease_expired = self._on_lease_expired
 
     def check(self, command: GeneratedCommand, result: Any) -> int:
-        """Checks a response, and returns its revision, or 0. Raises ``InvariantBroken``."""
+        """Checks a response, and returns its revision, or 0. Raises ``InvariantViolation``."""
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
             if not command.is_late:
-                raise InvariantBroken("the client hasn't released the idempotency key")
+                raise InvariantViolation("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
             return result.revision
         if command.idempotency_key is not None:
             known = self._commands.first_results.setdefault(command.idempotency_key, result)
             if not _are_results_equivalent(known, result):
-                raise InvariantBroken(f"the first result for the same idempotency key was {known}")
+                raise InvariantViolation(f"the first result for the same idempotency key was {known}")
         sent = command.data
         if isinstance(sent, Once | OnceForClient):
             if command.idempotency_key is None:
                 if not isinstance(result, RejectedResult) or result.reason is not RejectionCode.KEY_REUSED:
-                    raise InvariantBroken("an idempotency key was accepted for another request")
+                    raise InvariantViolation("an idempotency key was accepted for another request")
                 self._world.probes["idempotency key of another request refused"] += 1
                 return result.revision
             sent = sent.command
         self._record_lease(command, sent, result)
         revision = getattr(result, "revision", 0)
         if not isinstance(result, LeaseResult) and revision < command.min_revision:
-            raise InvariantBroken(f"real time: {command.min_revision} was acknowledged before the request")
+            raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
         parts: Sequence[UserCommand] = sent.commands if isinstance(sent, Batch) else [sent]
         results = result.results if isinstance(sent, Batch) else (result,)
         for part, part_result in zip(parts, results or (), strict=results is not None):
@@ -84,7 +84,7 @@ class ResponseChecker:
         ``part`` is the command itself, or one command of its batch. It creates at most one revision.
         """
         if isinstance(result, MalformedResult):
-            raise InvariantBroken("not a result of this operation")
+            raise InvariantViolation("not a result of this operation")
         if isinstance(result, RejectedResult):
             self._world.probes[f"rejected: {result.reason}"] += 1
             return
@@ -93,10 +93,10 @@ class ResponseChecker:
         if not changed:
             return
         if result.revision <= command.min_revision:
-            raise InvariantBroken(f"real time: {command.min_revision} was acknowledged before the request")
+            raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
         found = self._reference.changes_at(result.revision)
         if any(found.get(key) != value for key, value in changed.items()):
-            raise InvariantBroken(f"revision {result.revision} is {found!r}, not {changed!r}")
+            raise InvariantViolation(f"revision {result.revision} is {found!r}, not {changed!r}")
 
     def _record_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
         match sent, result:
@@ -123,7 +123,7 @@ class ResponseChecker:
         ended_ms = self._lease_expired_ms.get(lease)
         until_ms = self._lease_until_ms.get(lease)
         if ended_ms is not None and until_ms is not None and ended_ms < until_ms:
-            raise InvariantBroken(f"lease {lease} ended at {ended_ms:.0f} ms, before {until_ms:.0f} ms")
+            raise InvariantViolation(f"lease {lease} ended at {ended_ms:.0f} ms, before {until_ms:.0f} ms")
 
     def check_historical_read(self, machine: KvMachine) -> None:
         """Reads at a random recent revision, and compares the result with the reference."""
@@ -142,16 +142,16 @@ class ResponseChecker:
             page = reader.read_page(1000)
         except CompactedError as compacted:
             if revision >= compacted.oldest:
-                raise InvariantBroken(f"{revision} is refused, but {compacted.oldest} is kept") from None
+                raise InvariantViolation(f"{revision} is refused, but {compacted.oldest} is kept") from None
             self._world.probes["history compacted"] += 1
             return
         self._world.probes["history read"] += 1
         expected = keys.version_at(key, revision)
         if (item.mod_revision, item.value) != expected[:2] if item else expected.value is not None:
-            raise InvariantBroken(f"at revision {revision}, {key!r} is {item}, expected {expected}")
+            raise InvariantViolation(f"at revision {revision}, {key!r} is {item}, expected {expected}")
         then = {each: row[:2] for each, row in keys.versions_at(revision).items() if each.startswith(b"k")}
         if {each: (row.mod_revision, row.value) for each, row in page.items if each < b"l"} != then:
-            raise InvariantBroken(f"at revision {revision}, the keys are {page.items}, expected {then}")
+            raise InvariantViolation(f"at revision {revision}, the keys are {page.items}, expected {then}")
 
 
 def _collect_expected_changes(changed: dict[bytes, bytes | None], command: UserCommand, result: Any) -> None:

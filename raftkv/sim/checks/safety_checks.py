@@ -3,7 +3,7 @@ the Raft paper (figure 3), durability, and valid membership changes.
 
 The cost of a check depends on what has changed, not on the size of the logs. Log matching is proven by
 induction: an (index, term) always identifies one entry and one predecessor. All checks raise
-``InvariantBroken``.
+``InvariantViolation``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftkv.consensus.types import (
     EntryKind,
     HardState,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     Membership,
     NodeId,
     SnapshotMeta,
@@ -119,12 +119,14 @@ class SafetyChecker:
         own = self._disks[name]
         own.cluster_id, own.directory = identity.cluster_id, identity.directory
         if len({disk.cluster_id for disk in self._disks.values() if disk.cluster_id}) > 1:
-            raise InvariantBroken(f"identity: {name} is in a second cluster, {identity.cluster_id}")
+            raise InvariantViolation(f"identity: {name} is in a second cluster, {identity.cluster_id}")
         for disk in self._disks.values():
             if disk.entries:
                 run = decode_membership(disk.entries[0].data).get_incarnation(name)
                 if not joins and run is not None and run.directory != identity.directory:
-                    raise InvariantBroken(f"identity: {name} is admitted with another disk than the member's")
+                    raise InvariantViolation(
+                        f"identity: {name} is admitted with another disk than the member's"
+                    )
 
     def check_restart(self, name: NodeId, begin: StartupState, snapshot: SnapshotMeta | None) -> None:
         """Checks that a node has recovered what was durable, and at most the batch that was being written."""
@@ -141,10 +143,12 @@ class SafetyChecker:
         if durable.is_blank and not durable.entries:
             durable.hard_state, durable.entries = found
         if incarnation <= durable.incarnation:
-            raise InvariantBroken(f"{name} starts as incarnation {incarnation} after {durable.incarnation}")
+            raise InvariantViolation(
+                f"{name} starts as incarnation {incarnation} after {durable.incarnation}"
+            )
         if found != durable.predict_recovery(snapshot):
             if found != durable.with_unconfirmed_writes().predict_recovery(snapshot):
-                raise InvariantBroken(
+                raise InvariantViolation(
                     f"durability: {name} recovers {begin.hard_state} and {len(entries)} entries, but "
                     f"{durable.hard_state} and {len(durable.entries)} entries were durable"
                 )
@@ -176,12 +180,12 @@ class SafetyChecker:
         if any((begin.hard_state, entries) == each.predict_recovery(snapshot) for each in states):
             return
         if begin.hard_state.current_term <= durable.hard_state.current_term:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"repair: {name} continues in {begin.hard_state} after {durable.hard_state}"
             )
         known = max(get_log_end(entries), begin.lost_end)
         if known < min(get_log_end(each.entries) for each in states):
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"repair: the log of {name} ended at {get_log_end(durable.entries)}, not {known}"
             )
         durable.record_repair(begin.hard_state, entries, begin.lost_end)
@@ -191,7 +195,7 @@ class SafetyChecker:
         """Checks that a log begins after a committed entry."""
         at = self.committed[boundary.index - 1] if 0 < boundary.index <= len(self.committed) else None
         if boundary != (SnapshotMeta(at.index, at.term, at.time_ms) if at else NO_SNAPSHOT):
-            raise InvariantBroken(f"{name} begins its log after {boundary}, which was never committed")
+            raise InvariantViolation(f"{name} begins its log after {boundary}, which was never committed")
 
     def on_entries_replaced(self) -> None:
         """Checks that a majority still has the committed entries, after a disk's entries were replaced."""
@@ -215,13 +219,13 @@ class SafetyChecker:
             if node.current_term not in self._leaders:
                 self._check_new_leader(node, role)
         if ready.installed_snapshot is not None and self._disks[name].has_entry(ready.installed_snapshot):
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
             )
         if boundary is not self._boundaries.get(name):
             self._check_boundary(name, boundary)
             if boundary.index > self._disks[name].snapshot_index:
-                raise InvariantBroken(f"{name} removes its log up to {boundary} without a snapshot")
+                raise InvariantViolation(f"{name} removes its log up to {boundary} without a snapshot")
             self._boundaries[name] = boundary
         if ready.write is not None and ready.write.entries:
             self._check_log_matching(node, ready.write.entries)
@@ -241,7 +245,7 @@ class SafetyChecker:
         before = self._memberships.get(node.node_id, node.membership).members
         for name in (each.node for each in node.membership.learners if each.node not in before):
             if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
-                raise InvariantBroken(f"identity: {node.node_id} counts entries that the new {name} lacks")
+                raise InvariantViolation(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
     def _check_new_leader(self, node: ConsensusNode, leader: Leader) -> None:
         name = node.node_id
@@ -274,7 +278,7 @@ class SafetyChecker:
             # One transfer may end and the next begin in the same turn, with new entries in between.
             known, end = self._transfers.get(name, (None, last_index))
             if known is transfer and end != last_index:
-                raise InvariantBroken(f"transfer: {name} appends {last_index} during a transfer")
+                raise InvariantViolation(f"transfer: {name} appends {last_index} during a transfer")
             self._transfers[name] = transfer, last_index
         for envelope in ready.messages:
             if isinstance(envelope.message, messages.TimeoutNow):
@@ -290,20 +294,22 @@ class SafetyChecker:
         self._world.probes["transfer completed"] += 1
         self._world.trace(f"{name} hears that {leader} leads term {term}")
         if self._leaders.get(term) != leader:
-            raise InvariantBroken(f"transfer: {leader} was never the leader of term {term}")
+            raise InvariantViolation(f"transfer: {leader} was never the leader of term {term}")
 
     def _check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
         before = node.log.term_at(Index(entries[0].index - 1)) or 0
         for entry in entries:
             known = self._entries.setdefault((entry.index, entry.term), (entry, before))
             if (known[0] is not entry and known[0] != entry) or known[1] != before:
-                raise InvariantBroken(f"log matching: {node.node_id} has {entry} after {before}, not {known}")
+                raise InvariantViolation(
+                    f"log matching: {node.node_id} has {entry} after {before}, not {known}"
+                )
             before = entry.term
 
     def _check_committed(self, entry: Entry, what: str) -> None:
         known = self.committed[entry.index - 1]
         if known is not entry and known != entry:
-            raise InvariantBroken(f"{what} {entry}, but {known} was committed")
+            raise InvariantViolation(f"{what} {entry}, but {known} was committed")
 
     def _check_commit_advance(self, node: ConsensusNode) -> None:
         name = node.node_id
@@ -324,7 +330,7 @@ class SafetyChecker:
             else:
                 self._check_committed(entry, f"commit: {name} commits")
         if len(self.committed) < after:
-            raise InvariantBroken(f"commit: {name} commits {after}, but its log ends before")
+            raise InvariantViolation(f"commit: {name} commits {after}, but its log ends before")
         if len(self.committed) > known:
             self._world.trace(f"{name}@{node.current_term} commits {after}")
             if self._world.has_details:
@@ -350,32 +356,34 @@ class SafetyChecker:
         term = promise.term
         on_disk = durable.hard_state
         if on_disk.current_term < term:
-            raise InvariantBroken(f"{sender} promises in term {term}, but its disk has {on_disk}")
+            raise InvariantViolation(f"{sender} promises in term {term}, but its disk has {on_disk}")
         # A batch has the writes of several turns, so the disk may be ahead of the promise, even by terms.
         same_term = on_disk.current_term == term
         match message:
             case messages.AppendEntriesReply():
                 self._paxos.record_ack(sender, term, message.match_index)
                 if same_term and message.match_index > len(durable.entries):
-                    raise InvariantBroken(f"{sender} acknowledges {message.match_index}, which isn't on disk")
+                    raise InvariantViolation(
+                        f"{sender} acknowledges {message.match_index}, which isn't on disk"
+                    )
             case messages.RequestVote():
                 last = durable.entries[-1] if durable.entries else None
                 tail = (last.term, last.index) if last else (0, 0)
                 if same_term and tail < (message.last_log_term, message.last_log_index):
-                    raise InvariantBroken(f"{sender} is a candidate with a log that its disk doesn't have")
+                    raise InvariantViolation(f"{sender} is a candidate with a log that its disk doesn't have")
                 self._check_vote(term, sender, sender, on_disk)
                 if message.transfer and sender not in self._timeout_now_targets.get(Term(term - 1), ()):
-                    raise InvariantBroken(f"transfer: no leader asked {sender} to lead term {term}")
+                    raise InvariantViolation(f"transfer: no leader asked {sender} to lead term {term}")
             case _:
                 self._check_vote(term, sender, promise.receiver, on_disk)
 
     def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
         known = self._votes.setdefault((term, voter), candidate)
         if known != candidate:
-            raise InvariantBroken(f"{voter} votes for {known} and {candidate} in term {term}")
+            raise InvariantViolation(f"{voter} votes for {known} and {candidate} in term {term}")
         self._paxos.record_promise(voter, term)
         if on_disk.current_term == term and on_disk.voted_for != candidate:
-            raise InvariantBroken(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
+            raise InvariantViolation(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
 
 
 def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, disk: DurableState) -> None:
@@ -388,7 +396,9 @@ def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, di
     if disk.is_replaced:
         return
     if disk.hard_state.current_term <= timeout_now.term and not disk.has_entry(last):
-        raise InvariantBroken(f"transfer: {timeout_now.receiver} is the target, but lacks entry {last.index}")
+        raise InvariantViolation(
+            f"transfer: {timeout_now.receiver} is the target, but lacks entry {last.index}"
+        )
 
 
 def check_membership_changes(
@@ -405,23 +415,25 @@ def check_membership_changes(
     first = Index(max(committed, node.log.boundary.index) + 1)
     pending = [each.index for each in node.log.slice(first, 1 << 62) if each.kind is EntryKind.CONFIG]
     if len(pending) > 1:
-        raise InvariantBroken(f"{node.node_id} has membership changes at {pending}, after {committed}")
+        raise InvariantViolation(f"{node.node_id} has membership changes at {pending}, after {committed}")
     if node.membership != decode_membership(new[-1].data):
-        raise InvariantBroken(f"{node.node_id} doesn't use the last membership of its log")
+        raise InvariantViolation(f"{node.node_id} doesn't use the last membership of its log")
     role = node.role
     if (
         isinstance(role, Leader)
         and new[-1].term == node.current_term
         and node.commit_index < role.term_start_index
     ):
-        raise InvariantBroken(f"{node.node_id} changes members before it has committed anything of its term")
+        raise InvariantViolation(
+            f"{node.node_id} changes members before it has committed anything of its term"
+        )
     for entry in new:
         before = node.membership_at(Index(entry.index - 1))
         after = decode_membership(entry.data)
         check_membership_transition(before, after)
         for voter in after.voters:
             if voter not in before.voters and after.get_incarnation(voter) is None and voter not in forced:
-                raise InvariantBroken(f"identity: {voter} becomes a voter before its start is registered")
+                raise InvariantViolation(f"identity: {voter} becomes a voter before its start is registered")
 
 
 def check_election_quorum(
@@ -435,7 +447,7 @@ def check_election_quorum(
     for half in membership.voter_sets:
         given = [voter for voter in half if votes[voter] == leader]
         if len(given) < majority(len(half)):
-            raise InvariantBroken(f"{leader} leads, but only {given} of {half} voted for it")
+            raise InvariantViolation(f"{leader} leads, but only {given} of {half} voted for it")
 
 
 def check_membership_transition(before: Membership, after: Membership) -> None:
@@ -447,4 +459,4 @@ def check_membership_transition(before: Membership, after: Membership) -> None:
     # A joining node doesn't know the previous members, so it has no voters before its first change.
     if before.voters and not is_valid:
         was = f"{before.voters}, joint with {before.outgoing}"
-        raise InvariantBroken(f"invalid membership change: voters {after.voters} after {was}")
+        raise InvariantViolation(f"invalid membership change: voters {after.voters} after {was}")

@@ -19,7 +19,7 @@ from typing import NoReturn, Protocol
 from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Candidate, Leader
-from raftkv.consensus.types import Index, InvariantBroken, NodeId, Term
+from raftkv.consensus.types import Index, InvariantViolation, NodeId, Term
 from raftkv.sim.checks.safety_checks import SafetyChecker
 
 # Cluster time is in whole milliseconds.
@@ -118,7 +118,7 @@ class ClusterTimeChecker:
         has_committed = now.commit_index > before.commit_index
         gap_ms = node.timing.election_timeout_min_ms
         if time_ms > before.time_ms + min(at_ms - before.at_ms, gap_ms) + SLACK_MS:
-            raise InvariantBroken(f"cluster time: {node.node_id} advances it from {before} to {now}")
+            raise InvariantViolation(f"cluster time: {node.node_id} advances it from {before} to {now}")
         if has_committed:
             self._check_rate(node, time_ms - leader.to_world_ms(at_ms) * self._max_rate)
         if has_committed or (
@@ -136,7 +136,7 @@ class ClusterTimeChecker:
         )
         _, latest_ms = max(*heartbeats, (entry.term, entry.time_ms))
         if time_ms < latest_ms:
-            raise InvariantBroken(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
+            raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
     def _check_rate(self, node: ConsensusNode, ahead_ms: float) -> None:
         """Checks at a commit that cluster time hasn't run faster than a real clock.
@@ -148,7 +148,7 @@ class ClusterTimeChecker:
         self._term = node.current_term
         if ahead_ms > self._ahead_ms + SLACK_MS:
             excess_ms = ahead_ms - self._ahead_ms
-            raise InvariantBroken(f"cluster time: {excess_ms:.0f} ms too fast when {node.node_id} commits")
+            raise InvariantViolation(f"cluster time: {excess_ms:.0f} ms too fast when {node.node_id} commits")
         self._ahead_ms = min(self._ahead_ms, ahead_ms)
 
 
@@ -167,7 +167,7 @@ def check_leader_lease(
         return
 
     def fail(why: str) -> NoReturn:
-        raise InvariantBroken(
+        raise InvariantViolation(
             f"lease: {leader.name} has one in term {term} for another {left_ms} ms, but {why}"
         )
 
@@ -190,7 +190,7 @@ def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_ms: 
     expected_ms = leader.to_world_ms(expires_ms)
     excess_ms = expected_ms - voter.to_world_ms(voter.consensus.vote_lease_expires_ms)
     if excess_ms > ROUNDING_MS:
-        raise InvariantBroken(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
+        raise InvariantViolation(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
 
 
 def check_no_older_lease(leader: ClockedServer, term: Term) -> None:
@@ -199,4 +199,4 @@ def check_no_older_lease(leader: ClockedServer, term: Term) -> None:
         if other.consensus is not None and other.consensus.current_term < term:
             left_ms = other.consensus.lease_until_ms - other.clock_ms
             if left_ms > 0:
-                raise InvariantBroken(f"lease: {other.name} has one while {leader.name} leads term {term}")
+                raise InvariantViolation(f"lease: {other.name} has one while {leader.name} leads term {term}")

@@ -144,7 +144,7 @@ def _classify_reply(message: messages.Message) -> bool | None:
             return message.granted
         case messages.AppendEntriesReply():
             return True
-        case messages.AppendEntriesRefusal():
+        case messages.AppendEntriesRejection():
             return False
         case _:
             return None
@@ -172,7 +172,7 @@ def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
             return f"look for entry {message.prev_log_index}."
         case messages.AppendEntriesReply():
             return "On disk."
-        case messages.AppendEntriesRefusal():
+        case messages.AppendEntriesRejection():
             return f"Rejected: entry {message.prev_log_index} is missing."
         case _:
             return ""

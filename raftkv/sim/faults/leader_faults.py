@@ -118,14 +118,17 @@ class LeaderFaults:
 
     def stale_leader(self) -> None:
         leader = self._injector.pick_leader()
-        variants: list[Callable[[SimServer], None]] = [self._late_answers, self._noticed_loss]
+        variants: list[Callable[[SimServer], None]] = [
+            self._delay_follower_replies,
+            self._isolate_and_notify_followers,
+        ]
         if self._plan.timing.lease_ms:
-            variants += [self._quick_restarts, self._late_transfer]
+            variants += [self._restart_followers_during_lease, self._delay_leadership_transfer]
         variant = self._injector.random.choice(variants)
         self._world.trace(f"{leader.name} becomes stale:{variant.__name__.replace('_', ' ')}")
         variant(leader)
 
-    def _late_answers(self, leader: SimServer) -> None:
+    def _delay_follower_replies(self, leader: SimServer) -> None:
         """Delays the followers' replies until they have noticed that their connections are broken."""
         timing = self._plan.timing
         random = self._injector.random
@@ -142,7 +145,7 @@ class LeaderFaults:
         )
         self._cut_silently(for_ms + 1, incoming)
 
-    def _noticed_loss(self, leader: SimServer) -> None:
+    def _isolate_and_notify_followers(self, leader: SimServer) -> None:
         """Disconnects the leader so that all followers notice it.
 
         Sometimes their disks are slow, so that the next leader is elected long before its first commit.
@@ -155,7 +158,7 @@ class LeaderFaults:
         for other in self._injector.other_servers(leader):
             self._network.disconnect(leader.name, other.name, [other.name])
 
-    def _quick_restarts(self, leader: SimServer) -> None:
+    def _restart_followers_during_lease(self, leader: SimServer) -> None:
         """Disconnects some followers until their lease grants expire.
 
         They notice the loss of the leader when the other followers restart.
@@ -179,7 +182,7 @@ class LeaderFaults:
                 server.kill()
                 self._injector.restart(server)
 
-    def _late_transfer(self, leader: SimServer) -> None:
+    def _delay_leadership_transfer(self, leader: SimServer) -> None:
         """Makes the target learn of a transfer late, when the leader may have chosen another target."""
         timing = self._plan.timing
         random = self._injector.random

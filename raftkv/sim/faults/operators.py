@@ -8,7 +8,15 @@ from collections.abc import Mapping
 from functools import partial
 from random import Random
 
-from raftkv.consensus.types import AddLearner, Membership, MembershipChange, Move, NodeId, Promote, Remove
+from raftkv.consensus.types import (
+    AddLearner,
+    Membership,
+    MembershipChange,
+    NodeId,
+    PromoteLearner,
+    RemoveMember,
+    UpdateAddress,
+)
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 
@@ -20,9 +28,9 @@ def draw_membership_change(random: Random, names: list[NodeId]) -> MembershipCha
     replaces = random.choice(names) if random.random() < 0.3 else None
     kinds: list[MembershipChange] = [
         AddLearner(node, f"{node}:1", random.random() < 0.8, replaces),
-        Promote(node),
-        Remove(node),
-        Move(node, f"{node}:{random.randrange(1, 3)}"),
+        PromoteLearner(node),
+        RemoveMember(node),
+        UpdateAddress(node, f"{node}:{random.randrange(1, 3)}"),
     ]
     return random.choices(kinds, (5, 1, 3, 1))[0]
 
@@ -80,7 +88,7 @@ class MemberReplacer:
     def _next_change(self, server: SimServer, membership: Membership) -> MembershipChange | None:
         if server.name not in membership.members:
             return AddLearner(server.name, f"{server.name}:1", promote=True)
-        return None if server.joins else Remove(server.name)
+        return None if server.joins else RemoveMember(server.name)
 
     def _prepare_empty_disk(self, server: SimServer) -> None:
         """Gives the new member an empty data directory."""

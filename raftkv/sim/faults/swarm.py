@@ -13,9 +13,9 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from raftkv.consensus.types import Limits, Timing
+from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
-from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, Plan, SnapshotPlan
+from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.commands.cost import MAX_WORK, RANGE_COST
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
@@ -59,7 +59,7 @@ _URGENT_SHARE = 0.4
 _SLOWEST_LINK_FACTOR = 5
 
 
-def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
+def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationPlan:
     """Returns the plan of ``seed``. ``random`` is the generator that the run continues to use."""
     plan = with_spare_servers(draw_base_plan(random), Random(f"members of {seed}"))
     plan = with_stale_leaders(plan, Random(f"traps of {seed}"))
@@ -81,14 +81,14 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     return with_snapshot_entries(plan, Random(f"snapshot entries of {seed}"))
 
 
-def with_snapshot_entries(plan: Plan, random: Random) -> Plan:
+def with_snapshot_entries(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add the entry count trigger to some of the plans that take automatic snapshots."""
     if not plan.snapshots.log_bytes:
         return plan
     return replace(plan, snapshots=replace(plan.snapshots, log_entries=random.choice((0, 3, 20))))
 
 
-def draw_base_plan(random: Random) -> Plan:
+def draw_base_plan(random: Random) -> SimulationPlan:
     pick = random.choice
     uniform = random.uniform
     timing = _draw_timing(random)
@@ -96,10 +96,10 @@ def draw_base_plan(random: Random) -> Plan:
     # message.
     is_figure_8 = random.random() < 0.25
     small = random.random() < (0.8 if is_figure_8 else 0.4)
-    return Plan(
+    return SimulationPlan(
         size=pick((3, 3, 3, 5) if is_figure_8 else CLUSTER_SIZES),
         timing=timing,
-        limits=_draw_small_limits(random, is_figure_8) if small else Limits(),
+        limits=_draw_small_limits(random, is_figure_8) if small else RaftLimits(),
         replica_limits=_draw_small_replica_limits(random) if random.random() < 0.4 else ReplicaLimits(),
         network=NetworkPlan(
             min_delay_ms=uniform(0.05, 1.5),
@@ -134,12 +134,12 @@ def draw_base_plan(random: Random) -> Plan:
     )
 
 
-def _draw_timing(random: Random) -> Timing:
+def _draw_timing(random: Random) -> RaftTiming:
     has_leases = random.random() < 0.5
     if random.random() < 0.4:
-        return Timing(lease_ms=random.choice((100.0, 300.0)) if has_leases else 0.0)
+        return RaftTiming(lease_ms=random.choice((100.0, 300.0)) if has_leases else 0.0)
     least = random.uniform(80, 400)
-    return Timing(
+    return RaftTiming(
         heartbeat_ms=least / random.uniform(3, 8),
         election_timeout_min_ms=least,
         election_timeout_max_ms=least * random.uniform(1.3, 2.5),
@@ -149,9 +149,9 @@ def _draw_timing(random: Random) -> Timing:
     )
 
 
-def _draw_small_limits(random: Random, is_figure_8: bool) -> Limits:
+def _draw_small_limits(random: Random, is_figure_8: bool) -> RaftLimits:
     """Returns limits that short runs reach."""
-    return Limits(
+    return RaftLimits(
         max_append_bytes=random.choice((1, 100, 3000)),
         max_append_entries=random.choice((1, 1, 3) if is_figure_8 else (1, 3, 8192)),
         max_inflight_messages=random.choice((1, 3)),
@@ -172,18 +172,18 @@ def _draw_small_replica_limits(random: Random) -> ReplicaLimits:
     )
 
 
-def _draw_fault_rate(random: Random, timing: Timing, least: float, most: float) -> float:
+def _draw_fault_rate(random: Random, timing: RaftTiming, least: float, most: float) -> float:
     """Returns a rate in faults per second, for between ``least`` and ``most`` faults per election timeout."""
     return random.uniform(least, most) / timing.election_timeout_max_ms * 1000
 
 
-def _draw_figure_8_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
+def _draw_figure_8_faults(random: Random, timing: RaftTiming) -> tuple[tuple[str, float], ...]:
     per_second = _draw_fault_rate(random, timing, 0.3, 1)
     other = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
     return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other, per_second / 4)
 
 
-def _draw_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
+def _draw_faults(random: Random, timing: RaftTiming) -> tuple[tuple[str, float], ...]:
     """Returns kinds of faults with their rates.
 
     There are only a few faults per election timeout, because with more, nothing would ever work.
@@ -198,7 +198,7 @@ def _draw_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...
 # -- features of some seeds --------------------------------------------------------------------------------
 
 
-def with_spare_servers(plan: Plan, random: Random) -> Plan:
+def with_spare_servers(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds spare servers and membership changes.
 
     No disks are damaged then, because damaged disks could become a majority of the changing voters.
@@ -209,11 +209,11 @@ def with_spare_servers(plan: Plan, random: Random) -> Plan:
     return replace(plan, spares=random.randint(1, 3), faults=(*_exclude_corruption_faults(plan), changes))
 
 
-def _exclude_corruption_faults(plan: Plan) -> tuple[tuple[str, float], ...]:
+def _exclude_corruption_faults(plan: SimulationPlan) -> tuple[tuple[str, float], ...]:
     return tuple(each for each in plan.faults if each[0] != "flipped_bit")
 
 
-def with_stale_leaders(plan: Plan, random: Random) -> Plan:
+def with_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds leaders that are replaced without noticing it (``leader_faults.py``)."""
     has_leases = plan.timing.lease_ms > 0
     if random.random() >= (0.6 if has_leases else 0.3):
@@ -223,7 +223,7 @@ def with_stale_leaders(plan: Plan, random: Random) -> Plan:
     return replace(plan, faults=faults, lease_reads=lease_reads)
 
 
-def with_minority_reads(plan: Plan, random: Random) -> Plan:
+def with_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add partitions of the leader with one peer, at which clients read (``minority_reads.py``).
 
     The other nodes must be a majority. That takes five voters, or three voters and a learner. Plans with a
@@ -237,7 +237,7 @@ def with_minority_reads(plan: Plan, random: Random) -> Plan:
     )
 
 
-def with_disk_replacements(plan: Plan, random: Random) -> Plan:
+def with_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds lost disks and restored copies (``disk_replacements.py``)."""
     if plan.spares or plan.size < 3 or random.random() >= 0.4:
         return plan
@@ -256,7 +256,7 @@ def with_disk_replacements(plan: Plan, random: Random) -> Plan:
     return replace(plan, faults=faults, replaces_members=replaces_members)
 
 
-def with_lost_log_tails(plan: Plan, random: Random) -> Plan:
+def with_lost_log_tails(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds logs that lose their ends while their nodes are down (``disk_faults.py``).
 
     In most of these plans, nodes repair their logs.
@@ -268,7 +268,7 @@ def with_lost_log_tails(plan: Plan, random: Random) -> Plan:
     return replace(plan, faults=faults, repairs=random.random() < 0.8)
 
 
-def with_disk_shortages(plan: Plan, random: Random) -> Plan:
+def with_disk_shortages(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds disks that become tight, full and slow, and get well again (``disk_faults.py``)."""
     if random.random() >= 0.1:
         return plan
@@ -278,7 +278,7 @@ def with_disk_shortages(plan: Plan, random: Random) -> Plan:
     return replace(plan, faults=tuple(rates.items()), value_bytes=2000)
 
 
-def with_corrupt_snapshots(plan: Plan, random: Random) -> Plan:
+def with_corrupt_snapshots(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Makes leaders send damaged snapshots to their followers (``disk_faults.py``).
 
     The other faults are omitted, because the leader must stay in office until it has read the snapshot.
@@ -289,7 +289,7 @@ def with_corrupt_snapshots(plan: Plan, random: Random) -> Plan:
     return replace(plan, faults=faults, snapshots=replace(plan.snapshots, margin=0))
 
 
-def with_bootstrap(plan: Plan, random: Random) -> Plan:
+def with_bootstrap(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Makes the initial members create the cluster while faults occur."""
     if random.random() >= 0.2:
         return plan
@@ -297,7 +297,7 @@ def with_bootstrap(plan: Plan, random: Random) -> Plan:
     return replace(plan, latest_start_ms=random.uniform(1, 1000), faults=(*plan.faults, bootstrap_faults))
 
 
-def with_gray_failures(plan: Plan, random: Random) -> Plan:
+def with_gray_failures(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds gray failures (Huang et al., HotOS 2017): a part of a node fails while its heartbeats continue."""
     if random.random() >= 0.3:
         return plan
@@ -319,7 +319,7 @@ def with_gray_failures(plan: Plan, random: Random) -> Plan:
     )
 
 
-def min_bandwidth_bytes_per_ms(limits: Limits, timing: Timing) -> float:
+def min_bandwidth_bytes_per_ms(limits: RaftLimits, timing: RaftTiming) -> float:
     """Returns the lowest bandwidth of a connection at which large messages must not cause an election.
 
     It relates to the limits as 10 Mbit/s does to the defaults.
@@ -328,7 +328,7 @@ def min_bandwidth_bytes_per_ms(limits: Limits, timing: Timing) -> float:
     return limits.max_urgent_bytes / (_URGENT_SHARE * wait_ms)
 
 
-def with_features(plan: Plan, random: Random) -> Plan:
+def with_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds leases, transactions, watches and reads of earlier revisions."""
     if random.random() >= 0.4:
         return plan
@@ -349,7 +349,7 @@ def with_features(plan: Plan, random: Random) -> Plan:
     return replace(plan, features=features, faults=faults)
 
 
-def with_low_memory(plan: Plan, random: Random) -> Plan:
+def with_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds slow disks, and so little memory that logs become full while snapshots are taken."""
     if plan.trial or plan.size < 3 or not plan.snapshots.log_bytes or random.random() >= 0.15:
         return plan
@@ -357,7 +357,7 @@ def with_low_memory(plan: Plan, random: Random) -> Plan:
     return replace(plan, memory_bytes=LOW_MEMORY_BYTES, value_bytes=2000, faults=faults, trial=SLOW_MEMBER)
 
 
-def with_divergent_logs(plan: Plan, random: Random) -> Plan:
+def with_divergent_logs(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Adds forks of the log (``leader_faults.py``), for Paxos.
 
     They need five voters, because two of three are already a majority.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Protocol
 
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Index, InvariantBroken
+from raftkv.consensus.types import Index, InvariantViolation
 from raftkv.server.memory import MemoryBudget
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.faults.disk_faults import FULL_DISK_FREE_BYTES
@@ -18,7 +18,7 @@ from raftkv.sim.faults.swarm import SLOW_MEMBER, min_bandwidth_bytes_per_ms
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ClientRequest, SimClients
 from raftkv.sim.world.network import SimNetwork
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.operations import Put
 
@@ -50,7 +50,7 @@ class ClusterUnderTest(Protocol):
     """What a trial needs of its simulation, which documents the methods."""
 
     world: SimWorld
-    plan: Plan
+    plan: SimulationPlan
     network: SimNetwork
     checks: SafetyChecker
     clients: SimClients
@@ -112,7 +112,7 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
         end_ms = sim.world.now_ms + within_ms
         sim.run_until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), core)
         if not leader.is_leader:
-            raise InvariantBroken(f"{leader.name} gave up leadership, but no other node can be elected")
+            raise InvariantViolation(f"{leader.name} gave up leadership, but no other node can be elected")
         sim.check_availability(core, kinds=(True,))
     for server in hung:
         server.fsync_gate.resume()
@@ -145,7 +145,7 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -
                 requests.append(sim.clients.send(0, server, sim.recovery_timeout_ms))
         world.run(world.now_ms + POLL_MS)
         if _has_duplicate_batches(leader):
-            raise InvariantBroken(f"{leader.name} appended a batch again before it was committed")
+            raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
     sim.run_until_converged(core)
     # The second value no longer fits beside the heartbeats. On the other connection, it could overtake the
     # first.
@@ -154,9 +154,9 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -
         world.run(world.now_ms + 1)
     sim.run_until_converged(core)
     if sim.checks.election_count != elections:
-        raise InvariantBroken(f"slow links caused an election: {leader.name} was the leader")
+        raise InvariantViolation(f"slow links caused an election: {leader.name} was the leader")
     if sum(refusals[server.name] for server in core) != refused:
-        raise InvariantBroken("entries overtook earlier ones on a slow link")
+        raise InvariantViolation("entries overtook earlier ones on a slow link")
     sim.network.limit_bandwidth(sim.network.links, 0.0)
 
 
@@ -217,7 +217,7 @@ def _run_slow_member_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> 
     for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
         _write_data(sim, core, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
         if _measure_log_bytes(slow) > most_bytes:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"{slow.name} has {_measure_log_bytes(slow)} bytes of log, limit {limit_bytes}"
             )
     slow.fsync_gate.resume()
@@ -236,7 +236,7 @@ def _write_data(sim: ClusterUnderTest, core: Sequence[SimServer], server: SimSer
     write = server.loop.create_task(server.node.database.execute(Put(b"filler", value), deadline=deadline))
     sim.run_until(2 * sim.recovery_timeout_ms, write.done, core)
     if (error := write.exception()) is not None:
-        raise InvariantBroken(f"a majority has healthy disks, but a write fails: {error}")
+        raise InvariantViolation(f"a majority has healthy disks, but a write fails: {error}")
 
 
 def _measure_log_bytes(server: SimServer) -> int:

@@ -20,7 +20,7 @@ from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.client.http.transport import build_request_target
 from raftkv.client.requests import QueryParams, Request, parse_error
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import NotFound, RaftkvError
 from raftkv.sim.history.groups import HistoryClusterRegistry
 from raftkv.sim.history.model import (
@@ -99,7 +99,7 @@ class HistoryClients:
         try:
             reply = await send_http_request(server, request, _TIMEOUT_S)
             if reply.status == _INTERNAL_ERROR:
-                raise InvariantBroken(f"{server.name} fails at {method} {target}: {reply.body!r}")
+                raise InvariantViolation(f"{server.name} fails at {method} {target}: {reply.body!r}")
             if reply.status >= 400:
                 raise parse_error(reply)
         except RaftkvError as error:
@@ -201,7 +201,9 @@ class HistoryClients:
                 -1
             ]
             if revision and then != found.get(key):
-                raise InvariantBroken(f"history: a list of {server.name} isn't that of revision {revision}")
+                raise InvariantViolation(
+                    f"history: a list of {server.name} isn't that of revision {revision}"
+                )
         self._world.probes["past read by revision" if moment.text.isdigit() else "past read by moment"] += 1
 
     async def preview_diff(

@@ -15,7 +15,7 @@ from itertools import chain, pairwise
 from math import inf
 from typing import NamedTuple
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.world.world import SimWorld
 
 
@@ -100,7 +100,7 @@ class PendingRollback:
 class HistoryModel:
     """All versions of all keys, with checks of the members' answers.
 
-    The checks raise ``InvariantBroken``. Their argument ``name`` is the member that has answered.
+    The checks raise ``InvariantViolation``. Their argument ``name`` is the member that has answered.
     """
 
     def __init__(self, world: SimWorld) -> None:
@@ -185,12 +185,12 @@ class HistoryModel:
         asked_ms: float,
     ) -> None:
         if (agreed := moment.observed_versions.setdefault(key, shown)) != shown:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"history: {name} has {shown} for {key!r} at {moment.text}, others {agreed}"
             )
         if not (possible := self._find_possible_versions(moment, key)):
             true = [each.as_observed for each in self.get_versions(key) if moment.admits(each)]
-            raise InvariantBroken(f"history: {name} has {shown} for {key!r} at {moment.text}, not {true}")
+            raise InvariantViolation(f"history: {name} has {shown} for {key!r} at {moment.text}, not {true}")
         _check_not_purged(name, key, possible, asked_ms)
 
     def check_unchanged(self, name: str, moments: Sequence[QueriedPointInTime], key: bytes) -> None:
@@ -198,7 +198,7 @@ class HistoryModel:
         before, after = (self._find_possible_versions(each, key) for each in moments)
         if not _collect_values(before) & _collect_values(after):
             shown = [[each.as_observed for each in some] for some in (before, after)]
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"history: {name} finds no change of {key!r} since {moments[0].text}: {shown}"
             )
 
@@ -214,12 +214,12 @@ class HistoryModel:
         for each in listed:
             same = [one for one in true[1:] if (one.revision, one.value) == (each.revision, each.value)]
             if not same:
-                raise InvariantBroken(f"history: {name} lists {each.as_observed}, which {key!r} never was")
+                raise InvariantViolation(f"history: {name} lists {each.as_observed}, which {key!r} never was")
             _check_not_purged(name, key, same, asked_ms)
             found.append(version := same[0])
             version.time = version.time or each.time
             if each.time is not None and (each.time, each.user) != (version.time, version.user):
-                raise InvariantBroken(
+                raise InvariantViolation(
                     f"history: {name} has revision {each.revision} by {each.user!r} at {each.time}, others "
                     f"by {version.user!r} at {version.time}"
                 )
@@ -243,7 +243,7 @@ class HistoryModel:
         )
         if not is_right:
             revisions = [[each.revision for each in some] for some in (listed, true[:0:-1])]
-            raise InvariantBroken(f"history: {name} lists {revisions[0]} for {key!r}, of {revisions[1]}")
+            raise InvariantViolation(f"history: {name} lists {revisions[0]} for {key!r}, of {revisions[1]}")
 
     def check_watch_events(
         self,
@@ -259,7 +259,7 @@ class HistoryModel:
         pairs = list(pairwise(true[at - 1 : at + len(events)]))
         expected = [ObservedWatchEvent(new.revision, old.as_observed, new.as_observed) for old, new in pairs]
         if list(events) != expected:
-            raise InvariantBroken(f"history: a watch of {key!r} at {name} gets {events}, not {expected}")
+            raise InvariantViolation(f"history: a watch of {key!r} at {name} gets {events}, not {expected}")
         for version in chain(*pairs):
             _check_not_purged(name, key, [version], asked_ms)
 
@@ -274,7 +274,9 @@ class HistoryModel:
             each.revision if each.value is None and each is not true[0] else None for each in current
         ]
         if revision not in deletions and not any(each.is_restored for each in true):
-            raise InvariantBroken(f"history: {name} says that {key!r} was deleted at {revision}: {deletions}")
+            raise InvariantViolation(
+                f"history: {name} says that {key!r} was deleted at {revision}: {deletions}"
+            )
 
     def check_erased(self, name: str, file: bytes) -> None:
         """Checks that the archive of a member that has caught up has no purged value.
@@ -285,7 +287,7 @@ class HistoryModel:
             kept = _collect_values(each for each in versions if each.purged_ms == inf)
             for each in versions:
                 if each.value is not None and each.value not in kept and each.value[:12] in file:
-                    raise InvariantBroken(
+                    raise InvariantViolation(
                         f"history: the archive of {name} has {each.as_observed} of {key!r}, purged"
                     )
 
@@ -302,7 +304,7 @@ class HistoryModel:
             is_unchanged = last.value in _collect_values(self._find_possible_versions(each.previewed, key))
             if each.covers(key) and new.value in _collect_values(targets) and is_unchanged:
                 return
-        raise InvariantBroken(
+        raise InvariantViolation(
             f"history: a rollback wrongly changes {key!r} from {last.as_observed} to {new.as_observed}"
         )
 
@@ -318,7 +320,7 @@ class HistoryModel:
                 if not _collect_values(
                     targets := self._find_possible_versions(rollback.target, key)
                 ) & _collect_values(since):
-                    raise InvariantBroken(
+                    raise InvariantViolation(
                         f"history: {name} reports a rollback to {rollback.target.text}, but {key!r} is "
                         f"{versions[-1].as_observed}, not {[each.as_observed for each in targets]}"
                     )
@@ -330,6 +332,6 @@ def _collect_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:
 
 def _check_not_purged(name: str, key: bytes, versions: Sequence[ModelVersion], asked_ms: float) -> None:
     if all(each.purged_ms < asked_ms for each in versions):
-        raise InvariantBroken(
+        raise InvariantViolation(
             f"history: {name} serves {versions[0].as_observed} of {key!r}, which was purged"
         )

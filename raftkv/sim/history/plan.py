@@ -38,7 +38,7 @@ class HistoryPlan:
     has_jobs: bool = False
     purges: bool = False
 
-    # These are kinds of faults with their rates, as in ``Plan``.
+    # These are kinds of faults with their rates, as in ``SimulationPlan``.
     faults: tuple[tuple[str, float], ...] = ()
 
     # A second cluster joins the store.

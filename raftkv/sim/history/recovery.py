@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.groups import HistoryClusterRegistry, HistorySimGroup
 from raftkv.sim.history.workload import SETTINGS, HistoryWorkload
 from raftkv.sim.node.archive import ArchiveContents
@@ -32,7 +32,7 @@ _MAX_FILL_RATIO = 0.8
 
 
 async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWorkload) -> None:
-    """Returns when all groups of the store have recovered. Raises ``LivenessViolation`` or ``InvariantBroken``."""
+    """Returns when all groups of the store have recovered. Raises ``LivenessViolation`` or ``InvariantViolation``."""
     for group in clusters.live_groups.values():
         assert isinstance(group, HistorySimGroup)
         members = [server for server in clusters.member_servers() if server in group.servers.values()]
@@ -65,7 +65,7 @@ class _RecoveryChecker:
                 yield f"{server.name} is no running voter"
             elif (archive := server.node.database.archive) is not None:
                 if archive.corruption_count and not server.archive.is_corrupt:
-                    raise InvariantBroken(f"history: {server.name} has erased an archive without damage")
+                    raise InvariantViolation(f"history: {server.name} has erased an archive without damage")
                 if server in self._unscrubbed:
                     self._unscrubbed.remove(server)
                     server.loop.spawn(archive.scrub)

@@ -15,7 +15,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryClients, KeySelector, WallClockReading
@@ -181,7 +181,7 @@ class HistorySimulation:
                 await request()
             except RaftkvError as error:
                 if not left:
-                    raise InvariantBroken(f"history: {server.name} should know it, but: {error}") from None
+                    raise InvariantViolation(f"history: {server.name} should know it, but: {error}") from None
             else:
                 return
             await asyncio.sleep(_RETRY_S)

@@ -15,7 +15,7 @@ from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
 from raftkv.server.bootstrap.rules import InitialMember, build_new_cluster
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFileSystem
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
@@ -28,7 +28,13 @@ _UNLIMITED_ENTRIES = 1 << 50
 
 
 def build_node_config(
-    plan: Plan, name: NodeId, host: str, consensus: str, *, joins: bool = False, add_at: Address | None = None
+    plan: SimulationPlan,
+    name: NodeId,
+    host: str,
+    consensus: str,
+    *,
+    joins: bool = False,
+    add_at: Address | None = None,
 ) -> Config:
     """Returns a node's configuration. It listens for clients at ``host``. With ``joins``, the node starts as
     a new member, even if it was an initial member. With ``add_at``, it adds itself, with that peer address.
@@ -66,7 +72,9 @@ def build_node_config(
     return config
 
 
-def bootstrap_cluster(plan: Plan, disks: Mapping[NodeId, tuple[SimFileSystem, DurableState]]) -> None:
+def bootstrap_cluster(
+    plan: SimulationPlan, disks: Mapping[NodeId, tuple[SimFileSystem, DurableState]]
+) -> None:
     """Creates the cluster on the disks of its initial members. The other disks get its contacts."""
     identities = {
         name: load_or_create_identity(files, DATA_DIRECTORY, name) for name, (files, _) in disks.items()

@@ -10,7 +10,7 @@ from raftkv.sim.checks.reference import ReferenceChecker
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.checks.time_checks import ClusterTimeChecker
 from raftkv.sim.world.network import SimNetwork
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 
 
@@ -19,7 +19,7 @@ class ClusterContext:
     """The shared parts of a cluster. Servers call the callbacks, so faults can strike at the worst moment."""
 
     world: SimWorld
-    plan: Plan
+    plan: SimulationPlan
     network: SimNetwork
     checks: SafetyChecker
     time_checks: ClusterTimeChecker

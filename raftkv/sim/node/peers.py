@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.types import InvariantBroken, NodeId, Run
+from raftkv.consensus.types import Incarnation, InvariantViolation, NodeId
 from raftkv.replica.interfaces import PeerView
 from raftkv.sim.node.host import SimHost
 from raftkv.sim.world.loop import resolve_future
@@ -139,7 +139,7 @@ class SimPeerNetwork:
         self,
         peers: Mapping[NodeId, str],
         own_address: str = "",
-        incarnations: Mapping[NodeId, Run] | None = None,
+        incarnations: Mapping[NodeId, Incarnation] | None = None,
     ) -> None:
         """Does what ``PeerNetwork.set_peers`` does."""
         self._addresses = dict(sorted(peers.items()))
@@ -192,7 +192,7 @@ class SimPeerNetwork:
 
         # If this server's own disk was replaced, its log may be too old to recognize the foreign disk.
         if other.is_foreign and is_member and not self.server.is_replaced:
-            raise InvariantBroken(f"identity: {self.server.name} accepts {sender} with another disk")
+            raise InvariantViolation(f"identity: {self.server.name} accepts {sender} with another disk")
         self._links[sender] = link
         return True
 

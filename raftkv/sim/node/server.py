@@ -18,7 +18,7 @@ from raftkv.config import Address, Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import InvariantBroken, MembershipChange, NodeId, Promote, SnapshotMeta
+from raftkv.consensus.types import InvariantViolation, MembershipChange, NodeId, PromoteLearner, SnapshotMeta
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.locator import GroupTransport
 from raftkv.errors import FatalNodeError, RaftkvError
@@ -219,7 +219,7 @@ class SimServer:
         elif self.is_replaced or self.context.may_be_rejected(self.name):
             self.context.world.probes["lost disk rejected"] += 1
         else:
-            raise InvariantBroken(f"identity: {self.name} is rejected: {error}")
+            raise InvariantViolation(f"identity: {self.name} is rejected: {error}")
 
     def _recover_from_disk(self, config: Config, identity: NodeIdentity) -> StartupState:
         damage = self.files.list_corrupt_files()
@@ -417,7 +417,7 @@ class SimServer:
         )
 
     def change_members(self, change: MembershipChange, *, force: bool, timeout_ms: float) -> None:
-        if force and isinstance(change, Promote):
+        if force and isinstance(change, PromoteLearner):
             self.context.checks.force_promoted.add(change.node)
         self._spawn_request(
             "change of members",
@@ -502,7 +502,7 @@ class SimServer:
         reference = self.context.reference
         batches = self.context.checks.batch_counts[self.node.replica.last_applied]
         if self._applied_batches != batches:
-            raise InvariantBroken(f"{self.name} has applied {self._applied_batches} of {batches} batches")
+            raise InvariantViolation(f"{self.name} has applied {self._applied_batches} of {batches} batches")
         if self.node.replica.is_mid_entry:
             reference.replay_if_new(batches, *self.machine.current_batch)
             reference.check_slice(self.name, batches, self.machine)

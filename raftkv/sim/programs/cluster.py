@@ -13,10 +13,10 @@ from raftkv.api.http.exchange import HttpExchange
 from raftkv.api.http.routes import Route
 from raftkv.config import Config
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Entry, Timing
+from raftkv.consensus.types import Entry, RaftTiming
 from raftkv.database import Database, NodeDatabase
 from raftkv.errors import RaftkvError
-from raftkv.server.environment import FrontEnd, Intervals
+from raftkv.server.environment import FrontEnd, TaskIntervals
 from raftkv.server.os_environment import build_api_limits
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.checked_node import CheckedNode, CheckedServer
@@ -24,13 +24,13 @@ from raftkv.sim.node.server import SimFrontEnd, SimServer
 from raftkv.sim.programs.host import HostContext, HostLoop
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
-from raftkv.sim.world.plan import FeaturesPlan, Plan, SnapshotPlan
+from raftkv.sim.world.plan import FeaturesPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.store.lease import LeaseTable
 
 # Nodes are idle most of the time. With their usual intervals, idling would take nearly all of a run.
-_PLAN = Plan(
-    timing=Timing(1_000.0, 1_500.0, 2_500.0),
-    intervals=Intervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
+_PLAN = SimulationPlan(
+    timing=RaftTiming(1_000.0, 1_500.0, 2_500.0),
+    intervals=TaskIntervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
     snapshots=SnapshotPlan(margin=1000),
     features=FeaturesPlan(0.0, (), keep=100_000, watch_ms=0.0),
 )

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from raftkv.client.requests import Request
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import RaftkvError
 from raftkv.sim.node.rest import send_http_request
 from raftkv.sim.node.server import SimServer
@@ -82,7 +82,7 @@ class InitialShardingSimulation(ShardedSimulation):
     async def _check_list(self, server: SimServer) -> None:
         page = await self._send_until_success(server, "GET", "/v1/kv")
         if (keys := [item["key"] for item in page["items"]]) != _KEYS:
-            raise InvariantBroken(f"{server.name} lists {keys} instead of {_KEYS}")
+            raise InvariantViolation(f"{server.name} lists {keys} instead of {_KEYS}")
 
     async def _send_until_success(self, server: SimServer, method: str, path: str, value: str = "") -> Any:
         """Retry a request until it succeeds, and return the response's document."""
@@ -98,5 +98,5 @@ class InitialShardingSimulation(ShardedSimulation):
                         self.world.probes["list at a node that missed the sharding"] += 1
                     return msgspec.json.decode(reply.body)
                 if reply.status <= HTTPStatus.INTERNAL_SERVER_ERROR:
-                    raise InvariantBroken(f"{server.name} rejects {method} {path}: {reply.body!r}")
+                    raise InvariantViolation(f"{server.name} rejects {method} {path}: {reply.body!r}")
             await asyncio.sleep(self.world.random.expovariate(1 / _MEAN_PAUSE_S))

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from raftkv.config import Config
-from raftkv.consensus.types import InvariantBroken, Limits, NodeId
+from raftkv.consensus.types import InvariantViolation, NodeId, RaftLimits
 from raftkv.database import NodeDatabase, large_requests
 from raftkv.database.sharding import restore_confirmation
 from raftkv.database.sharding.locator import GroupTransport, ShardLocator
@@ -34,7 +34,7 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.network_loop import NetworkLoop
-from raftkv.sim.world.plan import FeaturesPlan, Plan
+from raftkv.sim.world.plan import FeaturesPlan, SimulationPlan
 from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.interface import ApplyResult
@@ -64,7 +64,7 @@ class GroupBackup(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class GroupPlan(Plan):
+class GroupPlan(SimulationPlan):
     # The clusters of a run are numbered from 1.
     number: int = 1
 
@@ -86,7 +86,7 @@ def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> Group
     plan = replace(
         drawn,
         size=random.choice((1, 1, 3)),
-        limits=Limits(),
+        limits=RaftLimits(),
         replica_limits=ReplicaLimits(),
         snapshots=replace(drawn.snapshots, log_bytes=random.choice((0, 100_000))),
         network=replace(drawn.network, loss=min(drawn.network.loss, 0.01), max_frames=1000),
@@ -129,20 +129,20 @@ class ReplicaAgreementChecker(ReferenceChecker):
             self._states.append(self._summarize_state(self.machine))
             self._on_change()
         if applied != self._batch_results[position]:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"batch {position} gave {applied}, but {self._batch_results[position]} elsewhere"
             )
 
     def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
         if self._summarize_state(machine) != self._states[batches]:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"{name} has {self._summarize_state(machine)}, expected {self._states[batches]}"
             )
 
     def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
         digest = blake2b(b"".join(chunks)).digest()
         if self._snapshots.setdefault(batches, digest) != digest:
-            raise InvariantBroken(f"{name} has another state after {batches} batches than other nodes")
+            raise InvariantViolation(f"{name} has another state after {batches} batches than other nodes")
 
 
 class SimGroup(Simulation):

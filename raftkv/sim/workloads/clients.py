@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 
-from raftkv.consensus.types import InvariantBroken, NodeId
+from raftkv.consensus.types import InvariantViolation, NodeId
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.checks.commands import CommandGenerator, GeneratedCommand
 from raftkv.sim.checks.reference import decode_row
@@ -149,7 +149,7 @@ class SimClients:
             self._finish_request(request, "not_applied")
             return request
         if not node.is_as_fresh_as_claimed():
-            raise InvariantBroken(f"freshness: {server.name} claims to be more up to date than it is")
+            raise InvariantViolation(f"freshness: {server.name} claims to be more up to date than it is")
         self._check_bounded_staleness(server)
         self.pending[request.number] = request
         try:
@@ -171,7 +171,7 @@ class SimClients:
         place = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda each: each[0]) - 1
         _, acknowledged = self._acknowledged[place]
         if server.machine.store.revision < acknowledged:
-            raise InvariantBroken(f"bounded staleness: {server.name} lacks revision {acknowledged}")
+            raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {acknowledged}")
 
     def _record_acknowledged_revision(self, revision: int) -> None:
         if revision > self._acknowledged[-1][1]:
@@ -204,14 +204,14 @@ class SimClients:
     def _handle_result(self, request: ClientRequest, result: object) -> None:
         server = request.server
         if self.pending.pop(request.number, None) is None:
-            raise InvariantBroken(f"{request} is answered twice")
+            raise InvariantViolation(f"{request} is answered twice")
         try:
             late_ms = server.clock_ms - request.timeout_at_ms
             if late_ms > MAX_LATE_MS and server.resumed_ms < request.started_ms:
-                raise InvariantBroken(f"answered {late_ms} ms after its timeout")
+                raise InvariantViolation(f"answered {late_ms} ms after its timeout")
             outcome = self._check_result(request, result)
-        except InvariantBroken as broken:
-            raise InvariantBroken(f"{request} at {server.name}: {result}: {broken}") from None
+        except InvariantViolation as broken:
+            raise InvariantViolation(f"{request} at {server.name}: {result}: {broken}") from None
         self._finish_request(request, outcome)
 
     def on_server_exit(self, server: SimServer) -> None:
@@ -239,7 +239,7 @@ class SimClients:
             case RaftkvError(outcome=Outcome.UNKNOWN):
                 self._world.probes["request unknown"] += 1
                 if request.is_read:
-                    raise InvariantBroken("a read can't have an unknown outcome")
+                    raise InvariantViolation("a read can't have an unknown outcome")
                 return "unknown"
             case RaftkvError():
                 self._world.probes["request not applied"] += 1
@@ -261,36 +261,36 @@ class SimClients:
                     revision < floor
                     or self._reference.keys.version_at(request.key, revision).modified != modified
                 ):
-                    raise InvariantBroken(f"the condition was checked in an older state than {floor}")
+                    raise InvariantViolation(f"the condition was checked in an older state than {floor}")
                 self._mod_revisions[request.key] = modified
             case _:
-                raise InvariantBroken(f"not a result of this request after revision {floor}")
+                raise InvariantViolation(f"not a result of this request after revision {floor}")
         self._record_acknowledged_revision(revision)
         return "ok"
 
     def _check_write(self, request: ClientRequest, revision: int) -> None:
         if revision <= request.min_revision:
-            raise InvariantBroken(f"real time: {request.min_revision} was acknowledged before the request")
+            raise InvariantViolation(f"real time: {request.min_revision} was acknowledged before the request")
         changed = self._reference.changes_at(revision)
         if changed != {request.key: request.value}:
-            raise InvariantBroken(f"revision {revision} is {changed!r}")
+            raise InvariantViolation(f"revision {revision} is {changed!r}")
 
     def _check_read(self, request: ClientRequest) -> int:
         """Checks a read, and returns the revision that was read."""
         server = request.server
         store = request.server.machine.store
         if store.revision < request.min_revision:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"linearizable reads: {store.revision} is older than {request.min_revision}"
             )
         assert server.replica is not None
         if server.replica.last_applied < request.commit_index:
-            raise InvariantBroken(f"linearizable reads: entry {request.commit_index} isn't applied")
+            raise InvariantViolation(f"linearizable reads: entry {request.commit_index} isn't applied")
         item = store.get(request.key)
         found = (0, None) if item is None else (item.mod_revision, item.value)
         expected = self._reference.keys.version_at(request.key, store.revision)
         if found != expected[:2]:
-            raise InvariantBroken(f"reads {found!r}, but expected is {expected!r}")
+            raise InvariantViolation(f"reads {found!r}, but expected is {expected!r}")
         self._mod_revisions[request.key] = found[0]
         self._responses.check_historical_read(server.machine)
         took_ms = self._world.now_ms - request.started_ms
@@ -305,7 +305,7 @@ class SimClients:
         """Checks at the end of a run that writes which were reported as not applied never happened."""
         for request in self._not_applied:
             if request.value is not None and self._reference.model.has_written(request.value):
-                raise InvariantBroken(f"{request} was reported as not applied, but it was")
+                raise InvariantViolation(f"{request} was reported as not applied, but it was")
 
 
 class WatchClient:
@@ -352,7 +352,7 @@ class WatchClient:
         except CompactedError as compacted:
             self._world.probes["watch compacted"] += 1
             if not before < compacted.oldest == history.compacted:
-                raise InvariantBroken(f"watch: {server.name} has wrongly compacted {before}") from None
+                raise InvariantViolation(f"watch: {server.name} has wrongly compacted {before}") from None
             self._last_revision = compacted.oldest
             return
         for number, (revision, changes) in enumerate(groupby(found, key=lambda change: change[0])):
@@ -362,14 +362,16 @@ class WatchClient:
             self._check_events(server, self._last_revision, revision, events)
             self._last_revision = revision
         if any(self._keys.changes[self._last_revision : server.machine.store.revision]):
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"watch: {server.name} doesn't send its changes after {self._last_revision}"
             )
 
     def _check_events(self, server: SimServer, seen: int, revision: int, events: Sequence[object]) -> None:
         """Checks that ``events`` are all changes of the first revision after ``seen`` that has any."""
         if any(self._keys.changes[seen : revision - 1]):
-            raise InvariantBroken(f"watch: {server.name} omits changes between {seen} and {revision}")
+            raise InvariantViolation(f"watch: {server.name} omits changes between {seen} and {revision}")
         expected = [change[1:] for change in self._keys.changes_between(revision - 1, revision)]
         if revision <= seen or events != expected:
-            raise InvariantBroken(f"watch: {server.name} sends {events} at {revision}, expected {expected}")
+            raise InvariantViolation(
+                f"watch: {server.name} sends {events} at {revision}, expected {expected}"
+            )

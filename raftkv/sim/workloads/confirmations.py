@@ -13,7 +13,7 @@ from functools import partial
 from math import inf
 
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import EntryKind, InvariantBroken, NodeId
+from raftkv.consensus.types import EntryKind, InvariantViolation, NodeId
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 
@@ -60,7 +60,7 @@ class ReplicationAckClient:
                 continue
             serves_stale_reads = max(replica.up_to_date_ms, replica.read_confirmed_ms) > -inf
             if serves_stale_reads and not self._has_unapplied_removal(name, replica.last_applied):
-                raise InvariantBroken(f"all members confirmed entry {index}, but {name} reads without it")
+                raise InvariantViolation(f"all members confirmed entry {index}, but {name} reads without it")
 
     def _has_unapplied_removal(self, name: NodeId, applied: int) -> bool:
         """Whether a committed entry after the index ``applied`` removes the node."""

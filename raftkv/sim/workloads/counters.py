@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import RaftkvError
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import SimWorld
@@ -189,9 +189,9 @@ class CounterWorkload:
             and revision > max(floor_revision, key.first_revision)
         )
         if request.idempotency_key and not is_new:
-            raise InvariantBroken(f"{server.name} increments {key} to {value} at {revision} after {floor}")
+            raise InvariantViolation(f"{server.name} increments {key} to {value} at {revision} after {floor}")
         if not floor <= value <= key.started or revision < floor_revision:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"{server.name} reads {value} at {revision} after {request.lower_bound}: {key}"
             )
         if request.idempotency_key:

@@ -14,7 +14,7 @@ import msgspec
 
 from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.client.requests import Request, parse_error
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.node.rest import send_http_request
 from raftkv.sim.node.server import SimServer
@@ -47,12 +47,14 @@ class ForwardedWriteWorkload:
                 await self._increment(random.choice(servers), key)
 
     def check_at_most_once(self, name: str, machine: KvMachine) -> None:
-        """Checks the keys in the state machine of the group ``name``. Raises ``InvariantBroken``."""
+        """Checks the keys in the state machine of the group ``name``. Raises ``InvariantViolation``."""
         for key, limit in self._max_values.items():
             row = machine.store.get_row(key)
             value = 0 if row is None else int(unpack_item(row).value)
             if value > limit:
-                raise InvariantBroken(f"{name} has applied the write of {key!r} {value} times, not {limit}")
+                raise InvariantViolation(
+                    f"{name} has applied the write of {key!r} {value} times, not {limit}"
+                )
 
     async def _increment(self, server: SimServer, key: str) -> None:
         self._max_values[key.encode()] = 1
@@ -65,7 +67,7 @@ class ForwardedWriteWorkload:
             return
         self._world.trace(f"{server.name} answers the write of {key} with {reply.status}")
         if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise InvariantBroken(f"{server.name} fails at the write of {key}: {reply.body!r}")
+            raise InvariantViolation(f"{server.name} fails at the write of {key}: {reply.body!r}")
         if reply.status == HTTPStatus.OK:
             self._world.probes["write forwarded"] += FORWARDED_HEADER.lower() in reply.headers
         elif parse_error(reply).outcome is Outcome.NOT_APPLIED:

@@ -13,7 +13,7 @@ from raftkv.consensus.types import (
     Entry,
     HardState,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     LogEnd,
     SnapshotMeta,
     StorageWrite,
@@ -131,7 +131,7 @@ class DurableState:
                 self.installed_index = max(self.installed_index, write.boundary.index)
                 self.has_installed_snapshot = True
             if write.entries and self.lacks_snapshot:
-                raise InvariantBroken("durability: entries are written after a log that was discarded")
+                raise InvariantViolation("durability: entries are written after a log that was discarded")
             if write.entries:
                 keep = write.entries[0].index - 1
                 was_cut = was_cut or keep < len(self.entries)
@@ -178,7 +178,7 @@ class DurableState:
             if parse_snapshot_index(name) > self.discarded_index
         } - renamed
         if gone:
-            raise InvariantBroken(f"durability: {sorted(gone)} removed, of the newest {number} snapshots")
+            raise InvariantViolation(f"durability: {sorted(gone)} removed, of the newest {number} snapshots")
         self.snapshots = {name for name in names if name.endswith(".snap")}
 
     def remove_log_before(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
@@ -196,13 +196,15 @@ class DurableState:
         newest = [parse_snapshot_index(name) for name in sorted(self.snapshots)[-2:]]
         needed = min((each for each in newest if each >= self.installed_index), default=Index(0))
         if index > max(needed, self.discarded_index):
-            raise InvariantBroken(f"durability: the log is removed up to {index}, but needed from {needed}")
+            raise InvariantViolation(
+                f"durability: the log is removed up to {index}, but needed from {needed}"
+            )
         self.dropped_index = max(self.dropped_index, index)
 
     def discard_log_before(self, index: Index) -> None:
         """Checks that the others have committed beyond this log, and records that it is given up."""
         if len(self.committed) <= len(self.entries) and self.has_entry(self.committed[-1]):
-            raise InvariantBroken("durability: a log is discarded, although the majority may count on it")
+            raise InvariantViolation("durability: a log is discarded, although the majority may count on it")
         self.discarded_index = index
         self.lacks_snapshot = True
         self.installed_index, self.dropped_index = (
@@ -240,7 +242,7 @@ class DurableState:
             (parse_snapshot_index(name) for name in self.snapshots if name not in damaged), default=0
         )
         if newest > max(used.index if used else 0, self.discarded_index):
-            raise InvariantBroken(f"durability: a start uses snapshot {used}, one at {newest} was durable")
+            raise InvariantViolation(f"durability: a start uses snapshot {used}, one at {newest} was durable")
         self.snapshots = {name for name in names if name.endswith(".snap")}
         self.is_being_repaired = self.lacks_snapshot = False
 

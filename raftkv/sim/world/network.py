@@ -17,7 +17,7 @@ from functools import partial
 
 from raftkv.consensus.messages import (
     AppendEntries,
-    AppendEntriesRefusal,
+    AppendEntriesRejection,
     Envelope,
     Heartbeat,
     HeartbeatReply,
@@ -209,7 +209,7 @@ class SimNetwork:
                 self.world.probes["vote refused"] += 1
             case Promise(entries=[_, *_]):
                 self.world.probes["log promised"] += 1
-            case AppendEntriesRefusal():
+            case AppendEntriesRejection():
                 self.world.probes["append refused"] += 1
                 self.append_rejections[envelope.sender] += 1
             case TimeoutNow():

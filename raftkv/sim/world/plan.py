@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from raftkv.consensus.types import Limits, Membership, NodeId, Timing
+from raftkv.consensus.types import Membership, NodeId, RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
-from raftkv.server.environment import Intervals
+from raftkv.server.environment import TaskIntervals
 from raftkv.state_machine.commands.cost import MAX_WORK
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
@@ -135,12 +135,12 @@ class FeaturesPlan:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SimulationPlan:
     """The plan of a run. The default is a healthy cluster without clients."""
 
     size: int = 3
-    timing: Timing = Timing()
-    limits: Limits = Limits()
+    timing: RaftTiming = RaftTiming()
+    limits: RaftLimits = RaftLimits()
     replica_limits: ReplicaLimits = ReplicaLimits()
     network: NetworkPlan = NetworkPlan()
     snapshots: SnapshotPlan = SnapshotPlan()
@@ -190,7 +190,7 @@ class Plan:
 
     # The run ends with this gray failure, if there is one.
     trial: str = ""
-    intervals: Intervals = Intervals()
+    intervals: TaskIntervals = TaskIntervals()
 
     # These are the ids of the clusters that this cluster was restored from.
     former_ids: tuple[str, ...] = ()
@@ -240,7 +240,7 @@ class ScheduledFault:
         return f"{self.at_ms:.3f} fault {self.number} {self.kind}"
 
 
-def draw_fault_schedule(random: Random, plan: Plan) -> list[ScheduledFault]:
+def draw_fault_schedule(random: Random, plan: SimulationPlan) -> list[ScheduledFault]:
     drawn: list[tuple[float, str]] = []
     for kind, per_second in plan.faults:
         at_ms = random.expovariate(per_second / 1000)

@@ -24,7 +24,7 @@ from raftkv.consensus.messages import (
     Promise,
     Propose,
 )
-from raftkv.consensus.types import EntryKind, NodeId, RegisterRun, Term, WireStruct
+from raftkv.consensus.types import EntryKind, NodeId, RegisterIncarnation, Term, WireStruct
 from raftkv.transport.wire.control_frames import StatusFrame
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 
@@ -107,9 +107,9 @@ def _validate_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
                 entries += len(message.entries)
                 _check_count(entries, "entries in a frame", MAX_FRAME_ENTRIES)
                 _check_entries(message, sent.term)
-            elif isinstance(message, ChangeMembers) and isinstance(message.change, RegisterRun):
-                check_name(message.change.run.directory)
-                check_name(message.change.run.id)
+            elif isinstance(message, ChangeMembers) and isinstance(message.change, RegisterIncarnation):
+                check_name(message.change.incarnation.directory)
+                check_name(message.change.incarnation.id)
             envelopes.append(Envelope(sent.sender, sent.receiver, sent.term, message))
     except ValueError as error:
         raise WireError(str(error)) from None

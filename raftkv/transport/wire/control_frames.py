@@ -13,7 +13,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Raw, Struct
 from msgspec.msgpack import Decoder
 
-from raftkv.consensus.types import Name, NodeId, NonNegativeInt, Run, WireStruct
+from raftkv.consensus.types import Incarnation, Name, NodeId, NonNegativeInt, WireStruct
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 
 # The size limit of a hello leaves room for the keys that later versions may add.
@@ -53,9 +53,9 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
     last_index: NonNegativeInt = 0
 
     @property
-    def current_incarnation(self) -> Run:
+    def current_incarnation(self) -> Incarnation:
         """The current run of the sender."""
-        return Run(self.directory, self.incarnation, dict(self.runs).get(self.incarnation, ""))
+        return Incarnation(self.directory, self.incarnation, dict(self.runs).get(self.incarnation, ""))
 
     @property
     def version_range(self) -> tuple[int, int]:

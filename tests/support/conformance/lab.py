@@ -15,10 +15,10 @@ from random import Random
 from raftkv.consensus import Envelope, Ready
 from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply, PreVoteReply, RequestVoteReply
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Limits, Timing
+from raftkv.consensus.types import RaftLimits, RaftTiming
 from tests.support.consensus.harness import Cluster, Server
 
-ELECTION_MS = Timing().election_timeout_max_ms
+ELECTION_MS = RaftTiming().election_timeout_max_ms
 PATIENCE_MS = 10_000.0  # until a cluster that can agree has agreed
 REPLIES = (AppendEntriesReply, HeartbeatReply, PreVoteReply, RequestVoteReply)
 
@@ -34,7 +34,7 @@ class Lab(Cluster):
         *,
         seed: int = 0,
         reliable: bool = True,
-        limits: Limits = Limits(),
+        limits: RaftLimits = RaftLimits(),
         paxos: bool = False,
     ) -> None:
         self.random = Random(seed)

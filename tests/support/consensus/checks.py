@@ -1,6 +1,6 @@
 """What is watched after every step of a cluster under test: the paper's Figure 3, and what the core promises.
 
-Sees the cluster from above, which no node can. Each check raises ``InvariantBroken``.
+Sees the cluster from above, which no node can. Each check raises ``InvariantViolation``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.consensus.types import (
     EntryKind,
     HardState,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     Membership,
     NodeId,
     Term,
@@ -65,7 +65,7 @@ class Checks:
     def read_granted(self, grant: ReadGrant) -> None:
         floor = self.read_floors[grant.read_id]
         if grant.index < floor:
-            raise InvariantBroken(
+            raise InvariantViolation(
                 f"linearizable reads: {floor} was committed before read {grant.read_id} was asked, "
                 f"which is granted at {grant.index}"
             )
@@ -107,7 +107,7 @@ class Checks:
         last = max(node.current_term for node in nodes if isinstance(node.role, Leader))
         for node in nodes:
             if left_ms[node.node_id] > 0 and node.current_term < last:
-                raise InvariantBroken(
+                raise InvariantViolation(
                     f"lease: {node.node_id} has one of term {node.current_term} for another "
                     f"{left_ms[node.node_id]} ms, and term {last} has a leader"
                 )
@@ -130,7 +130,7 @@ class Checks:
                     before, self.membership = self.membership, decode_membership(entry.data)
                     check_step(before, self.membership)
             elif self.committed[entry.index - 1] != entry:
-                raise InvariantBroken(
+                raise InvariantViolation(
                     f"{node.node_id} commits {entry}, {self.committed[entry.index - 1]} was"
                 )
         self.disk_changed(disks)
@@ -154,24 +154,24 @@ class Checks:
         """A promise must be backed by its sender's disk at the moment it leaves."""
         message, sender, term = promise.message, promise.sender, promise.term
         if hard_state.current_term < term:
-            raise InvariantBroken(f"{sender} promises in term {term}, its disk is at {hard_state}")
+            raise InvariantViolation(f"{sender} promises in term {term}, its disk is at {hard_state}")
         match message:
             case AppendEntriesReply():
                 if message.match_index > len(durable):
-                    raise InvariantBroken(f"{sender} acknowledges {message.match_index} of {len(durable)}")
+                    raise InvariantViolation(f"{sender} acknowledges {message.match_index} of {len(durable)}")
             case RequestVote():
                 self._voted(term, sender, sender, hard_state)
                 tail = Log(durable)
                 if (tail.last_index, tail.last_term) != (message.last_log_index, message.last_log_term):
-                    raise InvariantBroken(f"{sender} stands with a log that its disk doesn't have")
+                    raise InvariantViolation(f"{sender} stands with a log that its disk doesn't have")
             case RequestVoteReply():
                 self._voted(term, sender, promise.receiver, hard_state)
             case _:
-                raise InvariantBroken(f"{message} is not a promise")
+                raise InvariantViolation(f"{message} is not a promise")
 
     def _voted(self, term: Term, voter: NodeId, candidate: NodeId, hard_state: HardState) -> None:
         if hard_state != HardState(term, candidate):
-            raise InvariantBroken(f"{voter} votes for {candidate} in {term}, its disk says {hard_state}")
+            raise InvariantViolation(f"{voter} votes for {candidate} in {term}, its disk says {hard_state}")
         known = self.votes.setdefault((term, voter), candidate)
         if known != candidate:
-            raise InvariantBroken(f"{voter} votes for {known} and {candidate} in term {term}")
+            raise InvariantViolation(f"{voter} votes for {known} and {candidate} in term {term}")

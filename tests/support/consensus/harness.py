@@ -21,14 +21,14 @@ from raftkv.consensus.types import (
     EntryKind,
     HardState,
     Index,
-    Limits,
     Membership,
     MembershipChange,
     NodeId,
+    RaftLimits,
+    RaftTiming,
     SnapshotMeta,
     StorageWrite,
     Term,
-    Timing,
 )
 from tests.support.consensus.checks import Checks
 from tests.support.consensus.disk import Disk, boundary_of, entries, entry
@@ -54,8 +54,8 @@ class Cluster:
         *,
         seed: int = 0,
         uniform: Callable[[str], Callable[[float, float], float]] | None = None,
-        timing: Timing = Timing(),
-        limits: Limits = Limits(),
+        timing: RaftTiming = RaftTiming(),
+        limits: RaftLimits = RaftLimits(),
         logs: Mapping[str, list[Entry]] | None = None,
         hard_states: Mapping[str, HardState] | None = None,
         paxos: Collection[str] = (),

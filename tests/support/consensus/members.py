@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import Entry, EntryKind, InvariantBroken, Membership, NodeId
+from raftkv.consensus.types import Entry, EntryKind, InvariantViolation, Membership, NodeId
 
 
 def membership_in(log: Iterable[Entry], before: Membership) -> Membership:
@@ -31,7 +31,7 @@ def check_one_at_a_time(node: NodeId, log: Sequence[Entry], committed: int) -> N
     """No log has two changes of members that aren't committed: one begins when the last one is over."""
     pending = [each.index for each in log if each.kind is EntryKind.CONFIG and each.index > committed]
     if len(pending) > 1:
-        raise InvariantBroken(f"{node} has changes of members at {pending}; only {committed} is committed")
+        raise InvariantViolation(f"{node} has changes of members at {pending}; only {committed} is committed")
 
 
 def check_step(before: Membership, after: Membership) -> None:
@@ -45,4 +45,4 @@ def check_step(before: Membership, after: Membership) -> None:
     else:
         sound = after.voters == before.voters
     if not sound:
-        raise InvariantBroken(f"{membership_text(after)} follows on {membership_text(before)}")
+        raise InvariantViolation(f"{membership_text(after)} follows on {membership_text(before)}")

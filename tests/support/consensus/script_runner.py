@@ -51,14 +51,14 @@ from raftkv.consensus.types import (
     AddLearner,
     Entry,
     Index,
-    Limits,
     MembershipChange,
-    Move,
     NodeId,
-    Promote,
-    Remove,
+    PromoteLearner,
+    RaftLimits,
+    RaftTiming,
+    RemoveMember,
     StorageWrite,
-    Timing,
+    UpdateAddress,
 )
 from tests.support.consensus.harness import Cluster, Link, Server, Stream, entries
 from tests.support.consensus.members import membership_text
@@ -161,9 +161,9 @@ class Player:
                 logs[name] = entries(*map(int, value.split(",")))
             else:
                 numbers[name] = int(value)
-        known = {field.name for field in dataclasses.fields(Limits)}
-        limits = Limits(**{name: value for name, value in numbers.items() if name in known})
-        timing = Timing(**{name: value for name, value in numbers.items() if name not in known})
+        known = {field.name for field in dataclasses.fields(RaftLimits)}
+        limits = RaftLimits(**{name: value for name, value in numbers.items() if name in known})
+        timing = RaftTiming(**{name: value for name, value in numbers.items() if name not in known})
         self._cluster = Cluster(names, uniform=_chance, limits=limits, timing=timing, logs=logs, paxos=paxos)
         self._cluster.observe, self._cluster.on_send = self._ready, self._sent
         self._cluster.on_write, self._cluster.on_stream = self._wrote, self._streams
@@ -276,13 +276,13 @@ class Player:
         self._change(name, change, *words)
 
     def _do_promote(self, name: str, node: str, *words: str) -> None:
-        self._change(name, Promote(NodeId(node)), *words)
+        self._change(name, PromoteLearner(NodeId(node)), *words)
 
     def _do_remove(self, name: str, node: str, *words: str) -> None:
-        self._change(name, Remove(NodeId(node)), *words)
+        self._change(name, RemoveMember(NodeId(node)), *words)
 
     def _do_move(self, name: str, node: str, address: str, *words: str) -> None:
-        self._change(name, Move(NodeId(node), address), *words)
+        self._change(name, UpdateAddress(NodeId(node), address), *words)
 
     def _do_members(self) -> None:
         for server in self.cluster.servers.values():

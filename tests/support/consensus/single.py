@@ -18,11 +18,11 @@ from raftkv.consensus.types import (
     Entry,
     HardState,
     Index,
-    Limits,
     Membership,
     NodeId,
+    RaftLimits,
+    RaftTiming,
     Term,
-    Timing,
 )
 from tests.support.consensus.harness import entries
 
@@ -42,8 +42,8 @@ class Single:
         term: int = 0,
         vote: str | None = None,
         log: Sequence[int] = (),
-        limits: Limits = Limits(),
-        timing: Timing = Timing(),
+        limits: RaftLimits = RaftLimits(),
+        timing: RaftTiming = RaftTiming(),
         instant_disk: bool = True,
     ) -> None:
         self.names = [f"n{i}" for i in range(1, size + 1)]

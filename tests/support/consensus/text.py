@@ -9,9 +9,10 @@ from raftkv.consensus import ConsensusNode, Envelope
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.messages import (
     AppendEntries,
-    AppendEntriesRefusal,
+    AppendEntriesRejection,
     AppendEntriesReply,
-    AppliedIndex,
+    AppliedIndexReply,
+    AppliedIndexRequest,
     ChangeMembers,
     ChangeMembersReply,
     Heartbeat,
@@ -20,6 +21,7 @@ from raftkv.consensus.messages import (
     LeaseGrant,
     LeaseRead,
     Message,
+    PaxosPreVote,
     Prepare,
     PreVote,
     PreVoteReply,
@@ -27,13 +29,11 @@ from raftkv.consensus.messages import (
     Propose,
     ReadIndex,
     ReadIndexReply,
-    ReportApplied,
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
     TransferLeadership,
     TransferRejected,
-    WouldPromise,
 )
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
 from raftkv.consensus.types import Entry, EntryKind, StorageWrite
@@ -77,14 +77,20 @@ def message_text(message: Message) -> str:
             return f"{name} {prev} entries={entries_text(message.entries)} commit={message.leader_commit}"
         case AppendEntriesReply():
             return f"{name} match={message.match_index}"
-        case AppendEntriesRefusal():
+        case AppendEntriesRejection():
             return f"{name} prev={message.prev_log_index} hint={message.hint_index}@{message.hint_term}"
         case InstallSnapshot():
             return f"{name} {message.meta.index}@{message.meta.term}"
         case Heartbeat():
             return f"{name} round={message.round} commit={message.leader_commit} match={message.match_index}"
         case HeartbeatReply():
-            unfit = f" unfit: {message.unfit}" if message.unfit else " slow" if message.is_slow else ""
+            unfit = (
+                f" unfit: {message.unhealthy_reason}"
+                if message.unhealthy_reason
+                else " slow"
+                if message.is_slow
+                else ""
+            )
             return f"{name} round={message.round}{unfit}"
         case LeaseGrant():
             return f"{name} round={message.round} for={message.lease_ms}"
@@ -100,7 +106,7 @@ def message_text(message: Message) -> str:
             return f"{name} to={message.target or 'anyone'}"
         case TransferRejected():
             return f"{name}: {message.reason}"
-        case ReportApplied() | AppliedIndex():
+        case AppliedIndexRequest() | AppliedIndexReply():
             return repr(message)
         case TimeoutNow():
             return name
@@ -119,7 +125,7 @@ def verdict_text(reply: ChangeMembersReply) -> str:
 
 def _commit(request: PreVote | RequestVote) -> str:
     """Where a Paxos candidate's committed entries end."""
-    if isinstance(request, WouldPromise | Prepare):
+    if isinstance(request, PaxosPreVote | Prepare):
         return f" commit={request.commit_index}@{request.commit_term}"
     return ""
 

@@ -20,9 +20,9 @@ from raftkv.consensus.types import (
     NO_SNAPSHOT,
     Entry,
     HardState,
-    Limits,
     Membership,
     NodeId,
+    RaftLimits,
     SnapshotMeta,
     Term,
 )
@@ -148,7 +148,7 @@ class Cluster:
         *,
         seed: int = 0,
         limits: ReplicaLimits = ReplicaLimits(),
-        node_limits: Limits = Limits(),
+        node_limits: RaftLimits = RaftLimits(),
     ) -> None:
         self.random = random.Random(seed)
         self.now_ms = 0.0

@@ -23,7 +23,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.messages import Heartbeat as HeartbeatMessage
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Entry, EntryKind, Index, Limits, Membership, NodeId, StorageWrite, Term
+from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, RaftLimits, StorageWrite, Term
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.state_machine.engine.machine import KvMachine
@@ -46,7 +46,7 @@ class Rig:
     """``events`` has, in order, what the driver asked of its disk and links: "write", or the message sent."""
 
     def __init__(
-        self, *voters: str, limits: Limits = Limits(), election: type[RaftElection] = RaftElection
+        self, *voters: str, limits: RaftLimits = RaftLimits(), election: type[RaftElection] = RaftElection
     ) -> None:
         loop = asyncio.get_running_loop()
         self.events: list[Any] = []

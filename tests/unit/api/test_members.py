@@ -7,7 +7,14 @@ from urllib.parse import quote
 
 import pytest
 
-from raftkv.consensus.types import AddLearner, MembershipChange, Move, NodeId, Promote, Remove
+from raftkv.consensus.types import (
+    AddLearner,
+    MembershipChange,
+    NodeId,
+    PromoteLearner,
+    RemoveMember,
+    UpdateAddress,
+)
 from raftkv.errors import ChangeRefused, NoQuorum, Outcome, RaftkvError, TimedOut
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -24,11 +31,11 @@ GOOD: list[tuple[str, str, bytes, MembershipChange, bool]] = [
         AddLearner(N4, "[::1]:4", False, NodeId("n1")),
         True,
     ),
-    ("POST", f"{PATH}/n4/promote", b"", Promote(N4), False),
-    ("POST", f"{PATH}/n4/promote?force=true", b"", Promote(N4), True),
-    ("DELETE", f"{PATH}/n4", b"", Remove(N4), False),
-    ("DELETE", f"{PATH}/n%34?force=true", b"", Remove(N4), True),
-    ("PUT", f"{PATH}/n4", b'{"address": "d.example:5"}', Move(N4, "d.example:5"), False),
+    ("POST", f"{PATH}/n4/promote", b"", PromoteLearner(N4), False),
+    ("POST", f"{PATH}/n4/promote?force=true", b"", PromoteLearner(N4), True),
+    ("DELETE", f"{PATH}/n4", b"", RemoveMember(N4), False),
+    ("DELETE", f"{PATH}/n%34?force=true", b"", RemoveMember(N4), True),
+    ("PUT", f"{PATH}/n4", b'{"address": "d.example:5"}', UpdateAddress(N4, "d.example:5"), False),
 ]
 
 

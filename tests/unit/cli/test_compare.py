@@ -14,7 +14,7 @@ from rich.console import Console
 
 from raftkv.cli import main
 from raftkv.cli.lab.side_by_side import render_comparison
-from raftkv.consensus.types import Timing
+from raftkv.consensus.types import RaftTiming
 from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play_scenario
 from raftkv.sim.explain.recording import ProtocolRecording
 
@@ -55,7 +55,7 @@ def test_only_paxos_elects_a_stale_hub() -> None:
     found = recordings("stale-hub")
     assert found["raft"].leader is None
     assert found["paxos"].leader == "n3"
-    assert found["paxos"].leaderless_ms <= 2 * Timing().election_timeout_max_ms
+    assert found["paxos"].leaderless_ms <= 2 * RaftTiming().election_timeout_max_ms
 
 
 def test_a_killed_leader_is_replaced_in_the_same_steps() -> None:

@@ -139,7 +139,7 @@ async def test_no_change_is_forced(tmp_path: Path) -> None:
             successor = start_successor(cluster, "n3", n1)
             await until_voters(cluster, successor, "n1", "n2", "n3")
         asked = {(type(call.args[1]).__name__, call.kwargs["force"]) for call in spy.call_args_list}
-        assert asked == {("RegisterRun", False), ("Remove", False), ("AddLearner", False)}
+        assert asked == {("RegisterIncarnation", False), ("RemoveMember", False), ("AddLearner", False)}
 
 
 async def test_a_node_that_was_added_at_another_address_before_it_had_data(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from raftkv.consensus import ConsensusNode, Envelope
 from raftkv.consensus.messages import (
     AppendEntries,
-    AppendEntriesRefusal,
+    AppendEntriesRejection,
     AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
@@ -106,7 +106,7 @@ UNASKED: dict[str, list[Message]] = {
         PreVoteReply(Term(4), granted=True),
         RequestVoteReply(granted=True),
         AppendEntriesReply(Index(9)),
-        AppendEntriesRefusal(Index(2), Index(0), Term(0)),
+        AppendEntriesRejection(Index(2), Index(0), Term(0)),
         HeartbeatReply(9),
         LeaseGrant(9, 300),
         Propose((b"x",)),

@@ -9,7 +9,7 @@ import pytest
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import Timing
+from raftkv.consensus.types import RaftTiming
 from tests.support.consensus.harness import Cluster, entries
 from tests.support.scale import scaled
 
@@ -63,7 +63,7 @@ def candidates(size: int) -> Iterator[list[float]]:
     """After how many ms each of ``size`` candidates, all of one moment, stands again; ``ROUNDS`` times."""
     for seed in range(ROUNDS):
         cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
-        cluster.now_ms = Timing().election_timeout_max_ms
+        cluster.now_ms = RaftTiming().election_timeout_max_ms
         drop_votes(cluster)
         for server in cluster.living:
             cluster.tick(server.node_id)
@@ -85,7 +85,7 @@ def drop_votes(cluster: Cluster) -> None:
 
 def test_candidates_timeouts_are_spread_over_the_whole_interval() -> None:
     """5.2: each candidate restarts its randomized election timeout at the start of an election."""
-    timing = Timing()
+    timing = RaftTiming()
     low, high = timing.election_timeout_min_ms, timing.election_timeout_max_ms
     draws = [each for waits in candidates(3) for each in waits]
     assert all(low <= each <= high for each in draws)

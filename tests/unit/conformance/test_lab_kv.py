@@ -13,11 +13,11 @@ from dataclasses import dataclass
 import pytest
 
 from raftkv.consensus import Envelope
-from raftkv.consensus.types import Limits, Timing
+from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.sim import play
 from raftkv.sim import run as run_module
-from raftkv.sim.world.plan import NetworkPlan, Plan, SnapshotPlan
+from raftkv.sim.world.plan import NetworkPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.commands.results import PutResult
 from tests.support.conformance.lab import Lab
 from tests.support.replica.harness import Cluster, Server
@@ -25,7 +25,7 @@ from tests.support.scale import scaled, spread
 from tests.support.state_machine.encoded import encode_compact
 
 SEEDS = max(2, scaled(2))  # faults come at random, and a single run may have none
-HEARTBEAT_MS = Timing().heartbeat_ms
+HEARTBEAT_MS = RaftTiming().heartbeat_ms
 
 
 @dataclass(frozen=True)
@@ -42,13 +42,13 @@ class Generic:
     snapshots: bool = False  # else none is ever taken
     long_cuts: bool = False  # of a follower, while the others take snapshots
 
-    def plan(self) -> Plan:
+    def plan(self) -> SimulationPlan:
         faults = [("mass_power_cut", 2.0)] * self.crashes + [("split", 3.0)] * self.partitions
         faults += [("isolate_long", 2.0)] * self.long_cuts
-        return Plan(
+        return SimulationPlan(
             size=self.servers,
-            timing=Timing(),
-            limits=Limits(),
+            timing=RaftTiming(),
+            limits=RaftLimits(),
             replica_limits=ReplicaLimits(),
             network=NetworkPlan(
                 min_delay_ms=0.1,

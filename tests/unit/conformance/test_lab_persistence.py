@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from raftkv.consensus.types import Limits
+from raftkv.consensus.types import RaftLimits
 from tests.support.conformance.lab import ELECTION_MS, Lab
 from tests.support.scale import scaled
 
@@ -102,7 +102,7 @@ def test_figure_8(seed: int, paxos: bool) -> None:
 
     NB: an entry a message, one at a time: so that an old entry can be on a majority before the new term's is.
     """
-    lab = Lab(5, seed=seed, limits=Limits(max_append_bytes=1, max_inflight_messages=1), paxos=paxos)
+    lab = Lab(5, seed=seed, limits=RaftLimits(max_append_bytes=1, max_inflight_messages=1), paxos=paxos)
     lab.one(b"first", 1)
     for server in lab.living:
         server.disk.slow = True

@@ -7,7 +7,7 @@ import pytest
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import (
     AppendEntries,
-    AppendEntriesRefusal,
+    AppendEntriesRejection,
     Heartbeat,
     PreVote,
     ReadIndex,
@@ -244,7 +244,7 @@ def test_backing_up_over_many_wrong_entries(seed: int) -> None:
     lab.disconnect(*lab.names)
     refusals: list[Envelope] = []
     lab.on_send = lambda sent: (
-        refusals.append(sent) if isinstance(sent.message, AppendEntriesRefusal) else None
+        refusals.append(sent) if isinstance(sent.message, AppendEntriesRejection) else None
     )
     lab.connect(first, ally, away)
     lab.all_of([b"right 2 %d" % i for i in range(50)], 3)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import pytest
 
 from raftkv.consensus import Envelope, Ready
-from raftkv.consensus.types import Timing
+from raftkv.consensus.types import RaftTiming
 from tests.support.conformance.lab import Lab
 from tests.support.consensus.harness import Server, Stream
 from tests.support.scale import scaled
@@ -172,5 +172,5 @@ def test_a_write_waits_for_no_heartbeat(through: str) -> None:
         data = b"%d" % number
         assert lab.propose(name, data)
         assert lab.run(1000, lambda data=data: name in lab.where.get(data, {}))  # type: ignore[misc]
-    assert (lab.now_ms - began_ms) / 200 < Timing().heartbeat_ms / 3
+    assert (lab.now_ms - began_ms) / 200 < RaftTiming().heartbeat_ms / 3
     assert all(server.disk.boundary.index >= 190 for server in lab.living)

@@ -9,13 +9,13 @@ import pytest
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import (
     AppendEntries,
-    AppendEntriesRefusal,
+    AppendEntriesRejection,
     AppendEntriesReply,
     HeartbeatReply,
     Message,
 )
 from raftkv.consensus.progress import Progress, ReplicationMode
-from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term
+from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term
 from tests.support.consensus.harness import Cluster, entries
 from tests.support.consensus.single import Single, messages
 
@@ -24,7 +24,7 @@ N2 = NodeId("n2")
 
 def leading(log: Sequence[int] = (), **limits: int) -> tuple[Single, Progress]:
     """n1 leads three, its first messages are out; and its view of n2, which it still probes."""
-    single = Single(log=log, limits=Limits(**limits))
+    single = Single(log=log, limits=RaftLimits(**limits))
     single.lead()
     return single, single.leader_role.progress[N2]
 
@@ -38,9 +38,9 @@ def sent_to_n2(sent: list[Message]) -> list[tuple[int, int]]:
     ("answer", "mode", "match", "next_index", "probes"),
     [
         # refused, but not about the probe that is out: late
-        (AppendEntriesRefusal(Index(2), Index(0), Term(0)), ReplicationMode.PROBE, 0, 4, []),
+        (AppendEntriesRejection(Index(2), Index(0), Term(0)), ReplicationMode.PROBE, 0, 4, []),
         # refused: back to where the logs may agree, and another probe
-        (AppendEntriesRefusal(Index(3), Index(2), Term(1)), ReplicationMode.PROBE, 0, 3, [(2, 2)]),
+        (AppendEntriesRejection(Index(3), Index(2), Term(1)), ReplicationMode.PROBE, 0, 3, [(2, 2)]),
         # all is there; nothing is left to send
         (AppendEntriesReply(Index(4)), ReplicationMode.REPLICATE, 4, 5, []),
         # what was probed matches, but the no-op isn't there yet: it is sent again
@@ -62,7 +62,7 @@ def test_answers_to_a_probe(
 def test_an_empty_log_is_probed_from_its_begin() -> None:
     """Match 0 is an answer like others where nothing is shared: the entries follow."""
     single, progress = leading(log=[1, 1])
-    sent = single.receive("n2", AppendEntriesRefusal(Index(2), Index(0), Term(0)))
+    sent = single.receive("n2", AppendEntriesRejection(Index(2), Index(0), Term(0)))
     assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(0, 3)]
     single.receive("n2", AppendEntriesReply(Index(0)))
     assert (progress.mode, progress.match_index) == (ReplicationMode.REPLICATE, 0)
@@ -79,7 +79,7 @@ def test_a_late_refusal_after_a_broken_link_goes_not_below_what_matches(prev: in
     single.end_turn()
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
     for _ in range(2):
-        sent = single.receive("n2", AppendEntriesRefusal(Index(prev), Index(0), Term(0)))
+        sent = single.receive("n2", AppendEntriesRejection(Index(prev), Index(0), Term(0)))
         assert messages(sent, AppendEntries, "n2") == []
         assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
 
@@ -91,7 +91,7 @@ def test_a_late_refusal_in_a_pipeline_goes_not_below_what_matches() -> None:
     single.node.propose([b"a", b"b"])
     single.end_turn()
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 2, 5)
-    sent = single.receive("n2", AppendEntriesRefusal(Index(4), Index(1), Term(1)))
+    sent = single.receive("n2", AppendEntriesRejection(Index(4), Index(1), Term(1)))
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
     assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(2, 2)]
 

@@ -8,7 +8,7 @@ import heapq
 
 import pytest
 
-from raftkv.consensus import Envelope, InvariantBroken
+from raftkv.consensus import Envelope, InvariantViolation
 from raftkv.consensus.messages import AppendEntries, Heartbeat
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import NO_MEMBERS, Index, NodeId, Term
@@ -22,7 +22,7 @@ SECONDS = 4
 def test_a_member_whose_disk_was_emptied_stops() -> None:
     """S3: it comes back under its old id, and the leader still counts on what it acknowledged."""
     single = Single(log=[])
-    with pytest.raises(InvariantBroken, match="data directory was lost or replaced"):
+    with pytest.raises(InvariantViolation, match="data directory was lost or replaced"):
         single.receive("n2", Heartbeat(Index(3), Index(2), 1), term=1)
 
 

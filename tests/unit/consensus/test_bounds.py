@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from raftkv.consensus.types import Limits
+from raftkv.consensus.types import RaftLimits
 from tests.support.consensus.harness import Cluster
 
 
 def test_a_leader_whose_disk_hangs_takes_no_more_than_the_bound() -> None:
-    cluster = Cluster(["n1", "n2", "n3"], limits=Limits(max_pending_bytes=100))
+    cluster = Cluster(["n1", "n2", "n3"], limits=RaftLimits(max_pending_bytes=100))
     cluster.elect("n1")
     cluster.servers["n1"].disk.slow = True
     for _ in range(2):

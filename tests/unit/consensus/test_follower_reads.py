@@ -5,14 +5,22 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.messages import Heartbeat, HeartbeatReply, LeaseRead, ReadIndex, ReadIndexReply
-from raftkv.consensus.types import AddLearner, Index, Limits, NodeId, Promote, Remove, Timing
+from raftkv.consensus.types import (
+    AddLearner,
+    Index,
+    NodeId,
+    PromoteLearner,
+    RaftLimits,
+    RaftTiming,
+    RemoveMember,
+)
 from tests.support.consensus.harness import Cluster
 from tests.support.consensus.single import Single, messages
 
 N1, N2, N3, N4 = map(NodeId, ("n1", "n2", "n3", "n4"))
 
 
-def established_leader(size: int = 3, timing: Timing = Timing()) -> Single:
+def established_leader(size: int = 3, timing: RaftTiming = RaftTiming()) -> Single:
     """Return a leader whose peers have all acknowledged its no-op and its first heartbeat."""
     leader = Single(size, timing=timing)
     leader.lead()
@@ -60,7 +68,7 @@ def test_granted_read_does_not_wait_for_commit_index_on_bulk_connection() -> Non
     leader.node.propose([b"small"])
     leader.end_turn()
     leader.acknowledge(N2, 2)
-    leader.node.propose([bytes(Limits().max_urgent_bytes + 1)])
+    leader.node.propose([bytes(RaftLimits().max_urgent_bytes + 1)])
     assert [envelope.bulk for envelope in leader.end_turn() if envelope.receiver == N2] == [True]
 
     sent = leader.receive(N2, ReadIndex(7))
@@ -91,7 +99,7 @@ def test_learner_request_needs_round() -> None:
 
 def test_joint_membership_needs_majority_of_old_voters() -> None:
     leader = leader_with_learner(2)
-    leader.node.change_members(2, Promote(N4), force=True)
+    leader.node.change_members(2, PromoteLearner(N4), force=True)
     assert leader.node.membership.is_joint
     assert not is_granted_immediately(leader, N4)
     assert is_granted_immediately(leader, N2)
@@ -100,7 +108,7 @@ def test_joint_membership_needs_majority_of_old_voters() -> None:
 @pytest.mark.parametrize(("removed", "expected"), [(N1, False), (N2, False), (N3, True)])
 def test_joint_membership_needs_majority_of_new_voters(removed: NodeId, expected: bool) -> None:
     leader = established_leader()
-    leader.node.change_members(1, Remove(removed), force=False)
+    leader.node.change_members(1, RemoveMember(removed), force=False)
     assert leader.node.membership.is_joint
     assert is_granted_immediately(leader, N2) is expected
 
@@ -115,7 +123,7 @@ def test_request_does_not_confirm_other_reads() -> None:
 
 
 def test_request_does_not_extend_lease_or_freshness() -> None:
-    leader = established_leader(timing=Timing(lease_ms=100))
+    leader = established_leader(timing=RaftTiming(lease_ms=100))
     node = leader.node
     before = (node.lease_until_ms, node.leadership_confirmed_ms, node.up_to_date_ms)
     leader.wait(node.timing.heartbeat_ms)

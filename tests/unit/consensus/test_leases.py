@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus import InvariantBroken
+from raftkv.consensus import InvariantViolation
 from raftkv.consensus.messages import (
     Heartbeat,
     HeartbeatReply,
@@ -19,13 +19,13 @@ from raftkv.consensus.messages import (
     RequestVote,
     TimeoutNow,
 )
-from raftkv.consensus.types import Index, NodeId, Term, Timing
+from raftkv.consensus.types import Index, NodeId, RaftTiming, Term
 from tests.support.consensus.script_runner import rendered
 from tests.support.consensus.single import Single, messages, votes
 from tools.mutants.leases import ALL
 from tools.mutants.mutant import Mutant
 
-LEASES = Timing(lease_ms=200)
+LEASES = RaftTiming(lease_ms=200)
 SCRIPTS = sorted((Path(__file__).parents[1] / "scripts" / "leases").glob("*.txt"))
 
 
@@ -109,14 +109,14 @@ def test_nobody_is_bound_without_leases() -> None:
 def test_the_settings_are_checked() -> None:
     for wrong in ({"lease_ms": 301}, {"lease_ms": -1}, {"max_clock_drift": 1}, {"max_clock_drift": -0.1}):
         with pytest.raises(ValueError, match=next(iter(wrong))):
-            Timing(**wrong)  # type: ignore[arg-type]
+            RaftTiming(**wrong)  # type: ignore[arg-type]
 
 
 def differs(path: Path) -> bool:
     script = path.read_text(encoding="utf-8")
     try:
         return rendered(script) != script
-    except InvariantBroken:
+    except InvariantViolation:
         return True
 
 

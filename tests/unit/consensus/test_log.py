@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.consensus import InvariantBroken, Log
+from raftkv.consensus import InvariantViolation, Log
 from raftkv.consensus.quorum import VoteResult, count_votes, majority, majority_value
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
 from tests.support.consensus.harness import entry
@@ -116,11 +116,11 @@ def test_hints_never_skip_the_last_shared_entry(leader: list[int], follower: lis
 def test_what_a_log_refuses() -> None:
     log = Log([entry(1, 1), entry(2, 3)])
     for bad in (entry(4, 3), entry(2, 3), entry(3, 2)):
-        with pytest.raises(InvariantBroken):
+        with pytest.raises(InvariantViolation):
             log.append(bad)
-    with pytest.raises(InvariantBroken, match="committed index 2"):
+    with pytest.raises(InvariantViolation, match="committed index 2"):
         log.splice([entry(2, 4)], Index(2))
-    with pytest.raises(InvariantBroken):
+    with pytest.raises(InvariantViolation):
         Log([entry(6, 2)], SnapshotMeta(Index(5), Term(2), 50)).slice(Index(5), 1)
 
 

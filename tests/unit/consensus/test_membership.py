@@ -25,15 +25,15 @@ from raftkv.consensus.types import (
     Entry,
     EntryKind,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     Learner,
     Membership,
     MembershipChange,
-    Move,
     NodeId,
-    Promote,
-    Remove,
+    PromoteLearner,
+    RemoveMember,
     Term,
+    UpdateAddress,
 )
 from tests.support.consensus.members import check_step, membership_text
 from tests.support.transport.wire.strategies import memberships
@@ -135,7 +135,7 @@ def test_which_is_in_force_where() -> None:
     assert known.membership_at(Index(4)) == THREE
     known.compact(Index(5))
     assert known.membership_at(Index(6)).voters == (N1, N2)
-    with pytest.raises(InvariantBroken, match="no longer known"):
+    with pytest.raises(InvariantViolation, match="no longer known"):
         known.membership_at(Index(4))
     known.compact(Index(9))
     known.truncate(Index(1))
@@ -143,7 +143,7 @@ def test_which_is_in_force_where() -> None:
 
 
 def test_an_entry_that_holds_no_membership_stops_the_node() -> None:
-    with pytest.raises(InvariantBroken, match="entry 4 has no valid membership"):
+    with pytest.raises(InvariantViolation, match="entry 4 has no valid membership"):
         MembershipHistory(THREE, Index(3), [Entry(Index(4), Term(1), EntryKind.CONFIG, 0, b"?")])
 
 
@@ -161,12 +161,12 @@ LEARNING = Membership(THREE.voters, (), (Learner(N4, True, N3),), (*THREE.addres
         (THREE, AddLearner(N3, "c:1", True, N5), "{n1 n2 n3}"),  # it was replaced already
         (LEARNING, AddLearner(N4, "d:1", True, N3), "{n1 n2 n3 +n4!n3}"),
         (LEARNING, AddLearner(N4, "d:1", False), "{n1 n2 n3 +n4}"),
-        (LEARNING, Promote(N4), "{n1 n2 n4}"),
-        (THREE, Promote(N3), "{n1 n2 n3}"),
-        (LEARNING, Remove(N3), "{n1 n2 +n4!}"),
-        (LEARNING, Remove(N4), "{n1 n2 n3}"),
-        (THREE, Remove(N5), "{n1 n2 n3}"),
-        (THREE, Move(N2, "x:9"), "{n1 n2 n3}"),
+        (LEARNING, PromoteLearner(N4), "{n1 n2 n4}"),
+        (THREE, PromoteLearner(N3), "{n1 n2 n3}"),
+        (LEARNING, RemoveMember(N3), "{n1 n2 +n4!}"),
+        (LEARNING, RemoveMember(N4), "{n1 n2 n3}"),
+        (THREE, RemoveMember(N5), "{n1 n2 n3}"),
+        (THREE, UpdateAddress(N2, "x:9"), "{n1 n2 n3}"),
     ],
 )
 def test_what_changes_make(before: Membership, change: MembershipChange, after: str) -> None:
@@ -176,8 +176,12 @@ def test_what_changes_make(before: Membership, change: MembershipChange, after: 
 
 
 def test_a_move_changes_one_address() -> None:
-    assert dict(apply_change(THREE, Move(N2, "x:9")).addresses) == {"n1": "a:1", "n2": "x:9", "n3": "c:1"}
-    assert apply_change(THREE, Move(N2, "b:1")) == THREE
+    assert dict(apply_change(THREE, UpdateAddress(N2, "x:9")).addresses) == {
+        "n1": "a:1",
+        "n2": "x:9",
+        "n3": "c:1",
+    }
+    assert apply_change(THREE, UpdateAddress(N2, "b:1")) == THREE
 
 
 @pytest.mark.parametrize(
@@ -187,8 +191,8 @@ def test_a_move_changes_one_address() -> None:
         (AddLearner(N3, "c:1", True, N2), "n3 can't replace n2"),
         (AddLearner(N4, "d:1", True, N4), "n4 can't replace n4"),
         (AddLearner(N4, "d:1", True, N5), "n5 can't be replaced: it is not a voter"),
-        (Promote(N4), "n4 is not a member; add it first"),
-        (Move(N4, "d:1"), "n4 is not a member"),
+        (PromoteLearner(N4), "n4 is not a member; add it first"),
+        (UpdateAddress(N4, "d:1"), "n4 is not a member"),
     ],
 )
 def test_changes_that_cannot_be(change: MembershipChange, why: str) -> None:
@@ -198,7 +202,7 @@ def test_changes_that_cannot_be(change: MembershipChange, why: str) -> None:
 
 def test_the_last_voter_stays() -> None:
     with pytest.raises(ChangeRejected, match="the last voter"):
-        apply_change(Membership.from_voters("n1"), Remove(N1))
+        apply_change(Membership.from_voters("n1"), RemoveMember(N1))
 
 
 def test_a_cluster_has_a_largest_size() -> None:
@@ -218,9 +222,9 @@ def test_any_change_is_two_sound_steps(current: Membership, name: str, data: st.
     replaces = data.draw(st.sampled_from([None, N1, N2]))
     kinds: list[MembershipChange] = [
         AddLearner(node, "x:1", True, replaces),
-        Promote(node),
-        Remove(node),
-        Move(node, "y:1"),
+        PromoteLearner(node),
+        RemoveMember(node),
+        UpdateAddress(node, "y:1"),
     ]
     change = data.draw(st.sampled_from(kinds))
     if current.is_joint or not current.voters:

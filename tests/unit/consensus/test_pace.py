@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.types import Limits, Timing
+from raftkv.consensus.types import RaftLimits, RaftTiming
 from tests.support.consensus.harness import Cluster
 
-TIMING = Timing(pace_ms=5)
+TIMING = RaftTiming(pace_ms=5)
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def test_one_message_has_several_entries(cluster: Cluster) -> None:
 
 def test_a_follower_that_is_several_windows_behind_does_not_wait() -> None:
     """It would get one window per pause, and might never catch up (seed 611676)."""
-    limits = Limits(max_append_entries=1, max_inflight_messages=1)
+    limits = RaftLimits(max_append_entries=1, max_inflight_messages=1)
     cluster = Cluster(["n1", "n2", "n3"], timing=TIMING, limits=limits)
     cluster.elect("n1")
     cluster.advance(TIMING.pace_ms)

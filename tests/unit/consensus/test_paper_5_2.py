@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.consensus.messages import AppendEntries, Heartbeat, RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import EntryKind, Index, Term, Timing
+from raftkv.consensus.types import EntryKind, Index, RaftTiming, Term
 from tests.support.consensus.harness import Cluster, entry
 from tests.support.consensus.single import Single, append, votes
 
@@ -173,7 +173,7 @@ def test_a_node_does_not_stand_again_while_its_disk_is_busy_with_its_term() -> N
     single.time_out()
     single.grant_pre_vote("n2")
     for _ in range(10):
-        single.wait(Timing().election_timeout_max_ms)
+        single.wait(RaftTiming().election_timeout_max_ms)
     assert isinstance(single.node.role, Candidate)
     assert single.node.current_term == 1
     single.write_done()
@@ -231,7 +231,7 @@ def test_a_new_leader_announces_itself_at_once() -> None:
 
 def test_election_timeouts_are_spread_over_the_whole_interval() -> None:
     """Raft uses randomized election timeouts to ensure that split votes are rare."""
-    timing = Timing()
+    timing = RaftTiming()
     low, high = timing.election_timeout_min_ms, timing.election_timeout_max_ms
     draws = [Cluster(["n1", "n2", "n3"], seed=seed).node("n1").due_ms for seed in range(600)]
     assert all(low <= each <= high for each in draws)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus import Envelope, InvariantBroken
+from raftkv.consensus import Envelope, InvariantViolation
 from raftkv.consensus.messages import (
     AppendEntries,
-    AppendEntriesRefusal,
+    AppendEntriesRejection,
     AppendEntriesReply,
     Heartbeat,
     Propose,
@@ -15,7 +15,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.progress import ReplicationMode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term, WriteMark
+from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term, WriteMark
 from tests.support.consensus.harness import Cluster, entries, entry
 from tests.support.consensus.single import Single, append, messages
 
@@ -141,12 +141,12 @@ def test_a_heartbeat_commits_no_further_than_the_known_match() -> None:
         ([1, 1, 2], 0, 0, AppendEntriesReply(Index(0))),
         ([1, 1, 2], 2, 1, AppendEntriesReply(Index(2))),
         ([1, 1, 2], 3, 2, AppendEntriesReply(Index(3))),
-        ([1, 1, 2], 4, 2, AppendEntriesRefusal(Index(4), Index(3), Term(2))),
-        ([1, 1, 2], 9, 3, AppendEntriesRefusal(Index(9), Index(3), Term(2))),
-        ([1, 1, 2], 3, 1, AppendEntriesRefusal(Index(3), Index(2), Term(1))),
-        ([1, 1, 2], 2, 2, AppendEntriesRefusal(Index(2), Index(2), Term(1))),
-        ([2, 2, 2], 2, 1, AppendEntriesRefusal(Index(2), Index(0), Term(0))),
-        ([], 1, 1, AppendEntriesRefusal(Index(1), Index(0), Term(0))),
+        ([1, 1, 2], 4, 2, AppendEntriesRejection(Index(4), Index(3), Term(2))),
+        ([1, 1, 2], 9, 3, AppendEntriesRejection(Index(9), Index(3), Term(2))),
+        ([1, 1, 2], 3, 1, AppendEntriesRejection(Index(3), Index(2), Term(1))),
+        ([1, 1, 2], 2, 2, AppendEntriesRejection(Index(2), Index(2), Term(1))),
+        ([2, 2, 2], 2, 1, AppendEntriesRejection(Index(2), Index(0), Term(0))),
+        ([], 1, 1, AppendEntriesRejection(Index(1), Index(0), Term(0))),
     ],
 )
 def test_the_consistency_check(log: list[int], prev: int, prev_term: int, answer: object) -> None:
@@ -216,7 +216,7 @@ def test_committed_entries_are_never_cut() -> None:
     """L13: a node that is asked to has seen the impossible, and stops."""
     single = Single(log=[1, 1])
     single.receive("n2", append(2, 1, commit=2), term=1)
-    with pytest.raises(InvariantBroken, match="committed index 2"):
+    with pytest.raises(InvariantViolation, match="committed index 2"):
         single.receive("n3", append(1, 1, entries(2, first=2)), term=2)
 
 
@@ -234,7 +234,7 @@ def test_a_refusal_moves_next_index_back_and_never_match_index() -> None:
     """After a rejection, the leader decrements nextIndex and retries; L8: a refusal is no acknowledgement."""
     single = Single(log=[1, 1, 2, 2, 2])
     single.lead()
-    sent = single.receive("n2", AppendEntriesRefusal(Index(5), Index(4), Term(1)))
+    sent = single.receive("n2", AppendEntriesRejection(Index(5), Index(4), Term(1)))
     (request,) = messages(sent, AppendEntries, "n2")
     assert isinstance(request, AppendEntries)
     assert (request.prev_log_index, request.prev_log_term) == (2, 1)
@@ -252,7 +252,7 @@ def test_stale_and_repeated_answers_move_nothing_back() -> None:
     single.end_turn()
     progress = single.leader_role.progress[N2]
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 4, 6)
-    for stale in (AppendEntriesReply(Index(1)), AppendEntriesRefusal(Index(3), Index(0), Term(0))):
+    for stale in (AppendEntriesReply(Index(1)), AppendEntriesRejection(Index(3), Index(0), Term(0))):
         single.receive("n2", stale)
         assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 4, 6)
 
@@ -260,7 +260,7 @@ def test_stale_and_repeated_answers_move_nothing_back() -> None:
 def test_a_repeated_refusal_is_not_counted_twice() -> None:
     single = Single(log=[1, 2, 3, 4])
     single.lead()
-    refusal = AppendEntriesRefusal(Index(4), Index(3), Term(3))
+    refusal = AppendEntriesRejection(Index(4), Index(3), Term(3))
     single.receive("n2", refusal)
     assert single.leader_role.progress[N2].next_index == 4
     assert messages(single.receive("n2", refusal), AppendEntries) == []
@@ -270,7 +270,7 @@ def test_a_repeated_refusal_is_not_counted_twice() -> None:
 def test_an_acknowledgement_of_what_was_never_sent_stops_the_node() -> None:
     single = Single()
     single.lead()
-    with pytest.raises(InvariantBroken, match="never sent"):
+    with pytest.raises(InvariantViolation, match="never sent"):
         single.acknowledge("n2", 7)
 
 
@@ -320,7 +320,7 @@ def test_a_candidate_takes_no_proposals() -> None:
 
 
 def test_uncommitted_data_is_bounded() -> None:
-    single = Single(limits=Limits(max_pending_bytes=10))
+    single = Single(limits=RaftLimits(max_pending_bytes=10))
     single.lead()
     single.acknowledge("n2", 1)
     assert single.node.propose([b"x" * 50])
@@ -331,7 +331,7 @@ def test_uncommitted_data_is_bounded() -> None:
 
 
 def test_committed_entries_are_handed_out_once_and_in_bounded_turns() -> None:
-    single = Single(limits=Limits(max_apply_bytes=2), instant_disk=False)
+    single = Single(limits=RaftLimits(max_apply_bytes=2), instant_disk=False)
     five = [entry(i, 1, b"x") for i in range(1, 6)]
     single.receive("n2", append(0, 0, five, commit=5), term=1)
     sizes = [len(single.applied)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, RequestVote
-from raftkv.consensus.types import HardState, Index, Limits, Term
+from raftkv.consensus.types import HardState, Index, RaftLimits, Term
 from tests.support.consensus.harness import Cluster, entries
 from tests.support.consensus.single import Single, messages, votes
 
@@ -125,7 +125,7 @@ def figure_8(*, s3_logs: list[int]) -> Cluster:
         "n4": entries(1),
         "n5": entries(1, 3),
     }
-    return Cluster(logs, logs=logs, limits=Limits(max_append_bytes=1))
+    return Cluster(logs, logs=logs, limits=RaftLimits(max_append_bytes=1))
 
 
 def test_figure_8_an_old_entry_on_a_majority_can_still_be_overwritten() -> None:

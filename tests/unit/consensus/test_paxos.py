@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import Heartbeat, Promise, RequestVote
-from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term
+from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term
 from tests.support.consensus.harness import Cluster, entries
 
 
@@ -15,7 +15,7 @@ def test_a_late_log_replaces_nothing_that_others_count_on() -> None:
     logs = {name: entries(1, 2) for name in ("n1", "n4", "n5")} | {"n2": entries(1, 3), "n3": entries(1)}
     names = sorted(logs)
     states = {name: HardState(Term(4), NodeId("n3") if name in ("n2", "n3") else None) for name in names}
-    limits = Limits(max_append_entries=1)
+    limits = RaftLimits(max_append_entries=1)
     cluster = Cluster(names, logs=logs, hard_states=states, limits=limits, paxos=names)
     promise = Promise(True, prev_log_index=Index(1), prev_log_term=Term(1), entries=tuple(entries(1, 3)[1:]))
     late = Envelope(NodeId("n2"), NodeId("n3"), Term(4), promise)

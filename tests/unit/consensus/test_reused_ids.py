@@ -7,15 +7,17 @@ import pytest
 from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.roles import Follower, Leader, PreCandidate
-from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
+from raftkv.consensus.types import Entry, EntryKind, HardState, Incarnation, Index, Membership, NodeId, Term
 
 ME, OTHER = NodeId("n1"), NodeId("n2")
 
 
 def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
     """n1 with this data directory. Its log has a list of ``voters``, all with the directory "old"."""
-    runs = tuple((voter, Run("old", 1, "first")) for voter in voters)
-    entry = Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(Membership(voters, runs=runs)))
+    runs = tuple((voter, Incarnation("old", 1, "first")) for voter in voters)
+    entry = Entry(
+        Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(Membership(voters, incarnations=runs))
+    )
     node = ConsensusNode(
         ME,
         Membership(()),

@@ -19,12 +19,12 @@ from raftkv.consensus.messages import (
     TransferLeadership,
 )
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import Index, Membership, NodeId, Term, Timing
+from raftkv.consensus.types import Index, Membership, NodeId, RaftTiming, Term
 from tests.support.consensus.harness import Cluster
 from tests.support.consensus.single import Single, append, messages, votes
 
 N2, N3 = NodeId("n2"), NodeId("n3")
-TIMEOUT_MS = Timing().election_timeout_min_ms
+TIMEOUT_MS = RaftTiming().election_timeout_min_ms
 
 
 def leading(size: int = 3, *, up_to_date: tuple[str, ...] = ("n2", "n3")) -> Single:

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus.messages import Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply
 from raftkv.consensus.ready import ReadGrant
-from raftkv.consensus.types import Index, Limits
+from raftkv.consensus.types import Index, RaftLimits
 from tests.support.consensus.harness import Cluster
 from tests.support.consensus.single import Single, messages
 
@@ -138,7 +138,7 @@ def test_a_follower_answers_a_round_once() -> None:
 
 
 def test_waiting_reads_are_bounded() -> None:
-    single = Single(limits=Limits(max_waiting_reads=2))
+    single = Single(limits=RaftLimits(max_waiting_reads=2))
     single.lead()
     assert [single.node.request_read_index(i) for i in range(3)] == [True, True, False]
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus.messages import Heartbeat, HeartbeatReply, PreVote, PreVoteReply, RequestVote
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import Index, NodeId, Term, Timing
+from raftkv.consensus.types import Index, NodeId, RaftTiming, Term
 from tests.support.consensus.harness import Cluster
 from tests.support.consensus.single import Single, messages
 from tests.support.scale import scaled
@@ -246,4 +246,4 @@ def test_timings_that_cannot_work_are_refused() -> None:
     """E12: the heartbeat must be shorter than the election timeout."""
     for heartbeat, low, high in [(300, 300, 600), (50, 600, 300), (0, 300, 600), (50, 300, 300)]:
         with pytest.raises(ValueError, match="heartbeat"):
-            Timing(heartbeat_ms=heartbeat, election_timeout_min_ms=low, election_timeout_max_ms=high)
+            RaftTiming(heartbeat_ms=heartbeat, election_timeout_min_ms=low, election_timeout_max_ms=high)

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from raftkv.consensus.types import Timing
+from raftkv.consensus.types import RaftTiming
 from tests.support.pages import read
 
 PAGE = read("docs/raft.md")
@@ -24,7 +24,7 @@ def test_an_excerpt_only_leaves_out_lines_where_it_says_so(script: str, excerpt:
 
 
 def test_the_timings_are_the_defaults() -> None:
-    timing = Timing()
+    timing = RaftTiming()
     text = " ".join(PAGE.split())
     assert f"every {timing.heartbeat_ms:g} ms" in text
     assert f"between {timing.election_timeout_min_ms:g} and {timing.election_timeout_max_ms:g} ms" in text

@@ -27,14 +27,14 @@ from raftkv.consensus.types import (
     Entry,
     EntryKind,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     MembershipChange,
-    Move,
     NodeId,
-    Promote,
-    Remove,
+    PromoteLearner,
+    RemoveMember,
     SnapshotMeta,
     Term,
+    UpdateAddress,
 )
 from raftkv.errors import Outcome, RaftkvError, TooManyRequests
 from tests.support.fuzz.player import ME, Player, batch, entry
@@ -84,7 +84,7 @@ def test_what_a_node_stops_for(name: str) -> None:
     player = Player()
     prepare(player)
     before = [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)]
-    with pytest.raises(InvariantBroken, match=words) as broken:
+    with pytest.raises(InvariantViolation, match=words) as broken:
         player.hear(message)
     assert FATAL_WORDS.fullmatch(str(broken.value))
     assert [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)] == before, "and nothing was cut"
@@ -106,10 +106,10 @@ NAMES = st.sampled_from(["n1", "n2", "n3", "n9"])
 CHANGES: list[MembershipChange] = [
     AddLearner(NodeId("n9"), "h:1"),
     AddLearner(NodeId("n9"), "h:1", True, NodeId("n1")),
-    Promote(NodeId("n9")),
-    Remove(NodeId("n1")),
-    Remove(NodeId("n2")),
-    Move(NodeId("n3"), "h:2"),
+    PromoteLearner(NodeId("n9")),
+    RemoveMember(NodeId("n1")),
+    RemoveMember(NodeId("n2")),
+    UpdateAddress(NodeId("n3"), "h:2"),
 ]
 configs = memberships(NAMES).map(encode_membership)
 
@@ -141,12 +141,12 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     m.PreVoteReply: st.builds(m.PreVoteReply, terms | numbers, st.booleans()),
     m.RequestVote: st.builds(m.RequestVote, numbers, numbers, st.booleans()),
     m.RequestVoteReply: st.builds(m.RequestVoteReply, st.booleans()),
-    m.WouldPromise: st.builds(m.WouldPromise, numbers, numbers, numbers, numbers, numbers),
+    m.PaxosPreVote: st.builds(m.PaxosPreVote, numbers, numbers, numbers, numbers, numbers),
     m.Prepare: st.builds(m.Prepare, numbers, numbers, st.booleans(), numbers, numbers),
     m.Promise: st.nothing(),  # depends on the term, as the next one does: ``messages``
     m.AppendEntries: st.nothing(),
     m.AppendEntriesReply: st.builds(m.AppendEntriesReply, near | near | numbers),
-    m.AppendEntriesRefusal: st.builds(m.AppendEntriesRefusal, numbers, numbers, numbers),
+    m.AppendEntriesRejection: st.builds(m.AppendEntriesRejection, numbers, numbers, numbers),
     m.Heartbeat: st.builds(m.Heartbeat, numbers, near | near | numbers, numbers),
     m.HeartbeatReply: st.builds(m.HeartbeatReply, numbers, st.sampled_from(["", "ill"]), st.booleans()),
     m.LeaseGrant: st.builds(m.LeaseGrant, numbers, numbers),
@@ -154,8 +154,8 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     m.ReadIndex: st.builds(m.ReadIndex, numbers),
     m.ReadIndexReply: st.builds(m.ReadIndexReply, READ_IDS, numbers),
     m.Propose: st.builds(m.Propose, st.lists(blobs, max_size=4).map(tuple)),
-    m.ReportApplied: st.builds(m.ReportApplied, numbers, numbers),
-    m.AppliedIndex: st.builds(m.AppliedIndex, numbers),
+    m.AppliedIndexRequest: st.builds(m.AppliedIndexRequest, numbers, numbers),
+    m.AppliedIndexReply: st.builds(m.AppliedIndexReply, numbers),
     m.TransferRejected: st.builds(m.TransferRejected, numbers, st.just("no")),
     m.TransferLeadership: st.builds(
         m.TransferLeadership, st.sampled_from([None, NodeId("n1"), NodeId("n2"), NodeId("n9")])
@@ -238,7 +238,7 @@ def test_anything_a_peer_may_say(prepare: Callable[[Player], None] | None, data:
     try:
         for _ in range(data.draw(st.integers(1, 15), label="steps")):
             one_step(player, data)
-    except InvariantBroken as broken:
+    except InvariantViolation as broken:
         if FATAL_WORDS.fullmatch(str(broken)) is None:
             raise
         return

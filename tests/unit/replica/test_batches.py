@@ -39,7 +39,7 @@ def test_while_batches_are_under_way_commands_gather_into_the_next() -> None:
 
 @pytest.mark.parametrize("limits", [{"max_batch_commands": 5}, {"max_batch_bytes": 1000}], ids=str)
 def test_only_a_full_batch_joins_many_that_are_under_way(limits: dict[str, int]) -> None:
-    cluster = Cluster(limits=ReplicaLimits(max_inflight_batches=4, max_inflight_unfilled=2, **limits))
+    cluster = Cluster(limits=ReplicaLimits(max_inflight_batches=4, max_inflight_partial=2, **limits))
     leader = cluster.elect()
     before = leader.replica.node.log.last_index
     cluster.drop = {AppendEntries}

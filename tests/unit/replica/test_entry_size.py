@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.config import MAX_BODY_BYTES
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose
-from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, Index, InvariantBroken, Term
+from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, Index, InvariantViolation, Term
 from raftkv.errors import Outcome, TooLarge
 from raftkv.replica.batching import MAX_COMMAND_BYTES
 from raftkv.replica.pending import ReplicaLimits
@@ -43,7 +43,7 @@ def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
 
 def test_an_entry_of_any_kind_that_is_too_large_is_a_broken_invariant() -> None:
     node = Cluster().elect().replica.node
-    with pytest.raises(InvariantBroken, match="couldn't be replicated"):
+    with pytest.raises(InvariantViolation, match="couldn't be replicated"):
         node._replication.append(node._core.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
 
 

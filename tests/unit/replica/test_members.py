@@ -12,15 +12,15 @@ from raftkv.consensus.messages import AppendEntries, ChangeMembers, ChangeMember
 from raftkv.consensus.types import (
     AddLearner,
     HardState,
+    Incarnation,
     Index,
     MembershipChange,
-    Move,
     NodeId,
-    Promote,
-    RegisterRun,
-    Remove,
-    Run,
+    PromoteLearner,
+    RegisterIncarnation,
+    RemoveMember,
     Term,
+    UpdateAddress,
 )
 from raftkv.errors import (
     ChangeRefused,
@@ -76,7 +76,7 @@ def test_a_voter_is_removed(through_the_leader: bool) -> None:
     cluster = elected()
     leader, (other, gone) = cluster.leader, cluster.followers
     asked = leader if through_the_leader else other
-    request(cluster, asked, Remove(gone.name))
+    request(cluster, asked, RemoveMember(gone.name))
     cluster.advance(100)
     assert asked.answer("request") == asked.replica.node.membership_index  # type: ignore[comparison-overlap]
     assert asked.replica.last_applied >= asked.replica.node.membership_index
@@ -86,7 +86,7 @@ def test_a_voter_is_removed(through_the_leader: bool) -> None:
 def test_it_is_not_answered_before_the_joint_membership_is_left() -> None:
     cluster = elected()
     leader, gone = cluster.leader, cluster.followers[1]
-    request(cluster, leader, Remove(gone.name))
+    request(cluster, leader, RemoveMember(gone.name))
     leader.turn()
     joint = leader.replica.node.membership_index
     while leader.replica.last_applied < joint:
@@ -104,7 +104,7 @@ def test_who_asks_for_its_own_removal_hears_of_it(self_asked: bool) -> None:
     """A follower, or the leader, which then transfers its leadership."""
     cluster = elected()
     gone = cluster.followers[0] if self_asked else cluster.leader
-    request(cluster, gone, Remove(gone.name))
+    request(cluster, gone, RemoveMember(gone.name))
     cluster.advance(200)
     assert gone.answer("request") == gone.replica.node.membership_index  # type: ignore[comparison-overlap]
     assert gone.name not in voters(gone)
@@ -116,7 +116,7 @@ def test_a_removal_that_a_peer_reports_outlasts_the_memberships_before_it() -> N
     behind = cluster.followers[0].replica
     assert behind.up_to_date_ms > -inf
     behind.on_removal_reported(Index(behind.last_applied + 10))
-    request(cluster, cluster.leader, Remove(cluster.followers[1].name))
+    request(cluster, cluster.leader, RemoveMember(cluster.followers[1].name))
     cluster.advance(100)
     assert behind.last_applied == cluster.leader.replica.node.membership_index
     assert (behind.up_to_date_ms, behind.read_confirmed_ms) == (-inf, -inf)
@@ -143,7 +143,7 @@ def test_a_cluster_grows_and_shrinks_while_clients_write() -> None:
         assert first.answers.pop("request")
         assert server.name in voters(first)
     for server in (cluster["n1"], cluster["n2"]):
-        request(cluster, cluster["n3"], Remove(server.name))
+        request(cluster, cluster["n3"], RemoveMember(server.name))
         for _ in range(40):
             written += 1
             cluster["n3"].put(b"%d" % written)
@@ -162,7 +162,7 @@ def test_a_learner_is_added_and_promoted_on_request() -> None:
     cluster.advance(1000)
     assert asked.answers.pop("request")
     assert N4 not in voters(asked)
-    request(cluster, asked, Promote(N4))
+    request(cluster, asked, PromoteLearner(N4))
     cluster.advance(100)
     assert asked.answers.pop("request")
     assert N4 in voters(asked)
@@ -180,7 +180,9 @@ def test_a_new_member_votes_once_its_data_directory_is_registered() -> None:
     request(cluster, leader, AddLearner(N4, "n4:1"))
     cluster.advance(1000)
     assert N4 not in voters(leader)
-    leader.replica.node.change_members(7, RegisterRun(N4, "n4:1", Run("another", 1, "first")), force=False)
+    leader.replica.node.change_members(
+        7, RegisterIncarnation(N4, "n4:1", Incarnation("another", 1, "first")), force=False
+    )
     cluster.advance(1000)
     assert N4 in voters(leader)
 
@@ -202,7 +204,7 @@ def test_a_new_member_may_start_again_with_an_empty_disk_before_it_is_registered
 def test_what_is_there_already_is_done() -> None:
     cluster = elected()
     asked = cluster.followers[0]
-    request(cluster, asked, Remove(NodeId("n9")))
+    request(cluster, asked, RemoveMember(NodeId("n9")))
     cluster.settle()
     assert isinstance(asked.answer("request"), int)
     assert asked.replica.node.membership_index == 0
@@ -211,7 +213,7 @@ def test_what_is_there_already_is_done() -> None:
 def test_what_cannot_be_is_refused() -> None:
     cluster = elected()
     asked = cluster.followers[0]
-    request(cluster, asked, Promote(NodeId("n9")))
+    request(cluster, asked, PromoteLearner(NodeId("n9")))
     cluster.settle()
     assert "n9 is not a member" in failure(asked, ChangeRefused, Outcome.NOT_APPLIED)
 
@@ -221,11 +223,11 @@ def test_without_enough_healthy_voters_it_is_refused_unless_forced() -> None:
     leader, (other, dead) = cluster.leader, cluster.followers
     cluster.kill(dead)
     cluster.advance(700)
-    request(cluster, leader, Remove(other.name))
+    request(cluster, leader, RemoveMember(other.name))
     cluster.settle()
     assert "1 of 2 voters would be reachable" in failure(leader, ChangeRefused, Outcome.NOT_APPLIED)
     leader.answers.clear()
-    request(cluster, leader, Remove(dead.name))
+    request(cluster, leader, RemoveMember(dead.name))
     cluster.advance(100)
     assert isinstance(leader.answer("request"), int)
 
@@ -235,7 +237,7 @@ def test_who_has_just_died_is_not_counted_on() -> None:
     cluster = elected()
     leader, (dead, other) = cluster.leader, cluster.followers
     cluster.kill(dead)
-    request(cluster, leader, Remove(other.name))
+    request(cluster, leader, RemoveMember(other.name))
     cluster.advance(50)
     assert "not reachable" in failure(leader, ChangeRefused, Outcome.NOT_APPLIED)
     assert len(voters(leader)) == 3
@@ -244,8 +246,8 @@ def test_who_has_just_died_is_not_counted_on() -> None:
 def test_the_second_waits_for_the_first() -> None:
     cluster = elected()
     leader, (other, gone) = cluster.leader, cluster.followers
-    request(cluster, leader, Remove(gone.name))
-    leader.replica.change_members(Move(other.name, "x:1"), False, "second", cluster.now_ms + 5000)
+    request(cluster, leader, RemoveMember(gone.name))
+    leader.replica.change_members(UpdateAddress(other.name, "x:1"), False, "second", cluster.now_ms + 5000)
     cluster.advance(1000)
     assert isinstance(leader.answer("request"), int)
     assert isinstance(leader.answer("second"), int)
@@ -257,8 +259,8 @@ def test_one_that_never_gets_its_turn_is_not_applied() -> None:
     cluster = elected()
     leader, followers = cluster.leader, cluster.followers
     cluster.drop = {AppendEntries}
-    leader.replica.change_members(Move(N1, "x:1"), False, "first", cluster.now_ms + 1000)
-    leader.replica.change_members(Move(N2, "x:1"), False, "request", cluster.now_ms + 1000)
+    leader.replica.change_members(UpdateAddress(N1, "x:1"), False, "first", cluster.now_ms + 1000)
+    leader.replica.change_members(UpdateAddress(N2, "x:1"), False, "request", cluster.now_ms + 1000)
     cluster.advance(1100)
     assert "another membership change is in progress" in failure(leader, ChangeRefused, Outcome.NOT_APPLIED)
     error = leader.answer("first")
@@ -272,7 +274,7 @@ def test_a_lost_message_is_made_up_for(lost: type[ChangeMembers | ChangeMembersR
     cluster = elected()
     leader, (asked, gone) = cluster.leader, cluster.followers
     cluster.drop = {lost}
-    request(cluster, asked, Remove(gone.name))
+    request(cluster, asked, RemoveMember(gone.name))
     cluster.advance(200)
     assert not asked.answers
     cluster.drop = set()
@@ -285,7 +287,7 @@ def test_what_an_old_leader_took_and_lost_is_asked_of_the_next() -> None:
     cluster = elected()
     old, asked = cluster.leader, cluster.followers[0]
     cluster.drop = {AppendEntries}
-    request(cluster, asked, Move(N1, "x:1"))
+    request(cluster, asked, UpdateAddress(N1, "x:1"))
     cluster.advance(20)
     cluster.kill(old)
     cluster.drop = set()
@@ -298,7 +300,7 @@ def test_what_was_taken_may_happen_yet_though_its_leader_is_lost() -> None:
     """The leader appends it, and is cut off with it: whoever finds it in a log may still commit it."""
     cluster = elected()
     leader, (_, gone) = cluster.leader, cluster.followers
-    request(cluster, leader, Remove(gone.name), timeout_ms=3000)
+    request(cluster, leader, RemoveMember(gone.name), timeout_ms=3000)
     leader.turn()
     assert leader.replica.node.membership.is_joint
     cluster.cut = {leader.name}
@@ -313,7 +315,7 @@ def test_nobody_hears_it() -> None:
     asked = cluster.followers[0]
     cluster.cut = {server.name for server in cluster.living}
     cluster.advance(1000)
-    request(cluster, asked, Remove(N1), timeout_ms=500)
+    request(cluster, asked, RemoveMember(N1), timeout_ms=500)
     cluster.advance(600)
     failure(asked, NoQuorum, Outcome.NOT_APPLIED)
 
@@ -322,7 +324,7 @@ def test_an_answer_that_never_comes_is_unknown() -> None:
     cluster = elected()
     asked = cluster.followers[0]
     cluster.drop = {ChangeMembersReply}
-    request(cluster, asked, Move(N1, "x:1"), timeout_ms=500)
+    request(cluster, asked, UpdateAddress(N1, "x:1"), timeout_ms=500)
     cluster.advance(600)
     failure(asked, TimedOut, Outcome.UNKNOWN)
 
@@ -330,11 +332,11 @@ def test_an_answer_that_never_comes_is_unknown() -> None:
 def test_a_node_that_stops_answers() -> None:
     cluster = elected()
     asked = cluster.followers[0]
-    request(cluster, asked, Move(N1, "x:1"))
+    request(cluster, asked, UpdateAddress(N1, "x:1"))
     answers = dict(asked.replica.fail_all(ShuttingDown, "stopping"))
     assert isinstance(answers["request"], ShuttingDown)
     assert answers["request"].outcome is Outcome.NOT_APPLIED
-    request(cluster, asked, Move(N1, "x:1"))
+    request(cluster, asked, UpdateAddress(N1, "x:1"))
     asked.turn()
     answers = dict(asked.replica.fail_all(ShuttingDown, "stopping"))
     assert answers["request"].outcome is Outcome.UNKNOWN
@@ -343,9 +345,9 @@ def test_a_node_that_stops_answers() -> None:
 def test_only_so_many_wait() -> None:
     cluster = elected()
     for _ in range(MAX_PENDING_CHANGES):
-        request(cluster, cluster.leader, Move(N1, "x:1"))
+        request(cluster, cluster.leader, UpdateAddress(N1, "x:1"))
     with pytest.raises(TooManyRequests):
-        request(cluster, cluster.leader, Move(N1, "x:1"))
+        request(cluster, cluster.leader, UpdateAddress(N1, "x:1"))
     assert cluster.leader.replica.pending_counts["changes"] == MAX_PENDING_CHANGES
 
 
@@ -354,7 +356,7 @@ def test_a_joining_node_gets_a_snapshot_and_the_membership_in_it() -> None:
     leader = cluster.leader
     leader.put(b"k")
     cluster.settle()
-    request(cluster, leader, Move(N1, "x:1"))
+    request(cluster, leader, UpdateAddress(N1, "x:1"))
     cluster.settle()
     leader.take_snapshot()
     server = cluster.join("n4")

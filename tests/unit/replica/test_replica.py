@@ -11,7 +11,7 @@ from raftkv.consensus.messages import (
     ReadIndex,
 )
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Limits
+from raftkv.consensus.types import RaftLimits
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown, TimedOut, TooManyRequests
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.state_machine.commands.results import PutResult
@@ -316,7 +316,7 @@ def test_a_batch_that_is_stuck_holds_up_those_that_would_overgrow_the_session_ta
 
 
 def test_a_batch_that_a_full_leader_did_not_take_is_offered_again_also_by_the_leader_itself() -> None:
-    cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
+    cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     old = cluster.elect()
     cluster.drop = {AppendEntries}
     large = cluster.followers[0]

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.messages import Envelope, InstallSnapshot
-from raftkv.consensus.types import Index, InvariantBroken, Membership, NodeId, SnapshotMeta
+from raftkv.consensus.types import Index, InvariantViolation, Membership, NodeId, SnapshotMeta
 from raftkv.errors import Outcome, RaftkvError
 from tests.support.replica.harness import Cluster, Server, feed
 
@@ -113,7 +113,7 @@ def test_a_log_that_keeps_entries_for_slow_followers_is_not_applied_twice() -> N
 
 
 def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
-    with pytest.raises(InvariantBroken, match="isn't adjacent"):
+    with pytest.raises(InvariantViolation, match="isn't adjacent"):
         ConsensusNode(
             NodeId("n1"),
             Membership.from_voters("n1"),
@@ -134,7 +134,7 @@ def test_only_the_snapshot_that_came_is_installed() -> None:
     assert ready.installed_snapshot == meta
     behind.replica.apply(ready)
     assert behind.replica.last_applied == meta.index
-    with pytest.raises(InvariantBroken, match="not received"):
+    with pytest.raises(InvariantViolation, match="not received"):
         behind.replica.apply(ready)
 
 

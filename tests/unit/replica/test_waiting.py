@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, Envelope, ReadIndexReply
-from raftkv.consensus.types import Limits
+from raftkv.consensus.types import RaftLimits
 from raftkv.errors import Outcome, TimedOut
 from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster
@@ -51,7 +51,7 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
         cluster.leader.put(b"%d" % i, b"x" * 100)
         cluster.settle()
     follower = cluster.followers[0]
-    cluster.node_limits = Limits(max_apply_bytes=1)
+    cluster.node_limits = RaftLimits(max_apply_bytes=1)
     follower.start()
     assert follower.replica.up_to_date_ms == float("-inf")
     began_ms = cluster.now_ms
@@ -92,7 +92,7 @@ def test_who_leaves_a_batch_that_others_wait_for_is_told_that_its_outcome_is_ope
 
 
 def test_a_write_for_which_the_leader_had_no_room_in_time_is_not_applied() -> None:
-    cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
+    cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
     leader.put(b"large", b"x" * 200)
@@ -111,7 +111,7 @@ def test_a_write_for_which_the_leader_had_no_room_in_time_is_not_applied() -> No
 
 def test_a_leader_that_had_no_room_takes_its_own_large_value_soon() -> None:
     """It waited for as long as the value might have taken to another leader, 8 s for 1 MiB."""
-    cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
+    cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
     leader.put(b"first", b"x" * 200)
@@ -125,7 +125,7 @@ def test_a_leader_that_had_no_room_takes_its_own_large_value_soon() -> None:
 
 def test_where_the_leader_has_room_for_one_batch_everyone_has_its_turn() -> None:
     """Handed on again at the same moments, always the same one would be late."""
-    cluster = Cluster(7, node_limits=Limits(max_pending_bytes=1))
+    cluster = Cluster(7, node_limits=RaftLimits(max_pending_bytes=1))
     cluster.elect()
     writers = cluster.followers
     for follower in writers:

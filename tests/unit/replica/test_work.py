@@ -76,7 +76,7 @@ def test_a_small_command_does_not_wait_for_all_large_costly_ones() -> None:
     cluster.advance(200)
     result = follower.answer("small")
     assert isinstance(result, PutResult)
-    assert (result.revision - before) // 500 == ReplicaLimits().max_inflight_costly
+    assert (result.revision - before) // 500 == ReplicaLimits().max_inflight_expensive
     revisions = [follower.answer(ticket).revision for ticket in range(30)]  # type: ignore[union-attr]
     assert revisions == sorted(revisions), "the others keep their order"
 

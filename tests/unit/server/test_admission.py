@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.log import Log
-from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Run, Term
+from raftkv.consensus.types import Entry, EntryKind, Incarnation, Index, Membership, NodeId, Term
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
@@ -23,7 +23,7 @@ INITIAL_MEMBER = InitialMember(NodeId("n2"), "d2", "b:2", (NodeId("n1"), NodeId(
 MEMBERS = Membership(
     (NodeId("n1"), NodeId("n2")),
     addresses=((NodeId("n1"), "a:1"), (NodeId("n2"), "b:2")),
-    runs=((NodeId("n1"), Run("d1", 4, "x")), (NodeId("n2"), Run("d2", 0, ""))),
+    incarnations=((NodeId("n1"), Incarnation("d1", 4, "x")), (NodeId("n2"), Incarnation("d2", 0, ""))),
 )
 
 
@@ -53,7 +53,7 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
         "c", {NodeId("n1"): "a:1", NodeId("n2"): "b:2"}, ((EntryKind.NOOP, b""),)
     )
     started = Membership(
-        MEMBERS.voters, addresses=MEMBERS.addresses, runs=((NodeId("n2"), Run("d2", 3, "y")),)
+        MEMBERS.voters, addresses=MEMBERS.addresses, incarnations=((NodeId("n2"), Incarnation("d2", 3, "y")),)
     )
     for rejected in (asked(INITIAL_MEMBER, started), asked(INITIAL_MEMBER, has_started=True)):
         assert isinstance(rejected, BootstrapRejected)
@@ -85,7 +85,9 @@ def test_who_is_not_let_in_is_told_the_commands(initial_member: InitialMember, c
 
 
 def test_a_member_that_was_added_again_is_told_to_join() -> None:
-    added = Membership(MEMBERS.voters, addresses=MEMBERS.addresses, runs=((NodeId("n1"), Run("d1", 4, "x")),))
+    added = Membership(
+        MEMBERS.voters, addresses=MEMBERS.addresses, incarnations=((NodeId("n1"), Incarnation("d1", 4, "x")),)
+    )
     rejected = asked(INITIAL_MEMBER, added)
     assert isinstance(rejected, BootstrapRejected)
     text = format_rejection_advice(rejected, INITIAL_MEMBER)
@@ -95,7 +97,9 @@ def test_a_member_that_was_added_again_is_told_to_join() -> None:
 
 def test_only_committed_memberships_reject() -> None:
     """A removal that isn't committed yet may be undone, and the initial member would have stopped."""
-    removed = Membership((NodeId("n1"),), addresses=MEMBERS.addresses[:1], runs=MEMBERS.runs[:1])
+    removed = Membership(
+        (NodeId("n1"),), addresses=MEMBERS.addresses[:1], incarnations=MEMBERS.incarnations[:1]
+    )
     assert asked(INITIAL_MEMBER, removed, committed=MEMBERS) is None
     assert isinstance(asked(INITIAL_MEMBER, removed), BootstrapRejected)
 

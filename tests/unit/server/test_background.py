@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from raftkv import Node
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import FatalNodeError
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
@@ -27,7 +27,7 @@ class Work:
     def __init__(self, *errors: BaseException, after_ms: float = 0) -> None:
         self.called_s: list[float] = []
         self.failures: dict[str, int] = {}
-        self.fatal: list[InvariantBroken] = []
+        self.fatal: list[InvariantViolation] = []
         self._errors, self._after_ms = list(errors), after_ms
         self.tasks = BackgroundTasks(self.failures, self.fatal.append)
         self.tasks.start("work", self._run)
@@ -95,7 +95,7 @@ async def test_a_broken_invariant_in_a_task_stops_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def run(*_: object) -> None:
-        raise InvariantBroken("two leaders")
+        raise InvariantViolation("two leaders")
 
     monkeypatch.setattr(LeaderHousekeeper, "run", run)
     (config,) = configs(tmp_path, 1)

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import EntryKind, Run
+from raftkv.consensus.types import EntryKind, Incarnation
 from raftkv.server.bootstrap.rules import (
     InitialMember,
     decode_bootstrap_message,
@@ -50,7 +50,9 @@ async def test_a_cluster_is_created_once_all_initial_members_have_answered() -> 
     assert "" not in ids
     members = decode_membership(n3.log[0].data)
     assert members.cluster_ids == (ids[0],)
-    assert dict(members.runs) == {each.name: Run(each.identity.directory, 0, "") for each in (n1, n2, n3)}
+    assert dict(members.incarnations) == {
+        each.name: Incarnation(each.identity.directory, 0, "") for each in (n1, n2, n3)
+    }
     assert members.addresses == (("n1", "n1:1"), ("n2", "n2:1"), ("n3", "n3:1"))
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply, ReadIndex, ReadIndexReply
-from raftkv.consensus.types import Index, InvariantBroken, NodeId
+from raftkv.consensus.types import Index, InvariantViolation, NodeId
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown
 from tests.support.server.rig import Heartbeat, Rig, append, outcome
 from tests.support.virtual_time import advance, after, settle
@@ -88,7 +88,7 @@ async def test_a_promise_whose_write_failed_never_leaves() -> None:
 async def test_a_broken_invariant_stops_the_node_once() -> None:
     rig, waiters = await with_waiters()
     await rig.hear("n2", Heartbeat(Index(0), Index(0), 1))  # another leader of our own term
-    assert [type(error) for error in rig.fatal] == [InvariantBroken]
+    assert [type(error) for error in rig.fatal] == [InvariantViolation]
     check_told(waiters)
     await check_silent(rig)
     assert len(rig.fatal) == 1

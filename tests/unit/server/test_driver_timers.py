@@ -15,7 +15,7 @@ from raftkv.consensus.messages import (
     HeartbeatReply,
     PreVote,
 )
-from raftkv.consensus.types import ChangeStatus, Index, NodeId, Remove
+from raftkv.consensus.types import ChangeStatus, Index, NodeId, RemoveMember
 from tests.support.server.rig import Rig, append
 from tests.support.virtual_time import advance, after, settle, stand_still
 
@@ -93,7 +93,7 @@ async def test_what_is_due_at_once_stops_no_timer() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1, commit=1))
     await rig.complete()
-    change = rig.driver.change_members(Remove(NodeId("n3")), force=False, deadline=after(TEN_S))
+    change = rig.driver.change_members(RemoveMember(NodeId("n3")), force=False, deadline=after(TEN_S))
     await advance(1)
     (asked,) = rig.sent(ChangeMembers)
     assert isinstance(asked, ChangeMembers)

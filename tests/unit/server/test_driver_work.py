@@ -17,7 +17,7 @@ from raftkv.consensus.messages import (
     ReadIndex,
     ReadIndexReply,
 )
-from raftkv.consensus.types import Index, Limits, NodeId, Remove, Term
+from raftkv.consensus.types import Index, NodeId, RaftLimits, RemoveMember, Term
 from raftkv.replica.reads import PendingReads
 from raftkv.replica.writes import PendingWrites
 from raftkv.state_machine.commands.results import PutResult
@@ -71,7 +71,7 @@ async def test_a_small_batch_waits_for_a_larger_one_only_until_that_may_be_lost(
 
 
 async def test_a_write_is_appended_when_the_disk_of_the_leader_makes_room() -> None:
-    rig = Rig("n1", "n2", "n3", limits=Limits(max_pending_bytes=1))
+    rig = Rig("n1", "n2", "n3", limits=RaftLimits(max_pending_bytes=1))
     await rig.lead()
     first = rig.put(b"a")
     await settle()
@@ -100,7 +100,7 @@ async def test_a_write_is_sent_when_a_pause_ends() -> None:
 async def test_a_read_is_confirmed_when_the_member_that_it_waits_for_is_removed() -> None:
     rig = Rig("n1", "n2")
     await rig.lead()
-    rig.driver.change_members(Remove(NodeId("n2")), force=False, deadline=after(5000))
+    rig.driver.change_members(RemoveMember(NodeId("n2")), force=False, deadline=after(5000))
     await settle()
     await rig.complete()
     read = rig.driver.barrier(after(5000))
@@ -115,7 +115,7 @@ async def test_a_read_is_confirmed_when_the_member_that_it_waits_for_is_removed(
 
 async def test_a_change_of_members_is_sent_when_a_leader_is_known() -> None:
     rig = Rig("n1", "n2", "n3")
-    rig.driver.change_members(Remove(NodeId("n3")), force=False, deadline=after(5000))
+    rig.driver.change_members(RemoveMember(NodeId("n3")), force=False, deadline=after(5000))
     await settle()
     await rig.hear("n2", append(1, 1))
     assert len(rig.sent(ChangeMembers)) == 1

@@ -11,7 +11,7 @@ import pytest
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.environment import Intervals
+from raftkv.server.environment import TaskIntervals
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.state_machine.commands.commands import Level, Tick, Trim
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
@@ -62,8 +62,8 @@ async def test_a_restored_history_is_dated_before_the_first_write(monkeypatch: p
     table = Table()
     table.machine.timeline.start_history_at(0)
     monkeypatch.setattr(table.machine, "wall_clock", lambda: 1_000_000)
-    running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
-    await advance(Intervals().housekeeping_s * 1000 + 1)
+    running = asyncio.create_task(housekeeping(table).run(TaskIntervals().housekeeping_s))
+    await advance(TaskIntervals().housekeeping_s * 1000 + 1)
     running.cancel()
     assert (table.machine.timeline.begins_ms, housekeeping(table)._next_command()) == (1_000_000, None)
 
@@ -74,7 +74,7 @@ async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
     assert housekeeping(table)._next_command() is None
     await advance(1001)
     assert housekeeping(table, leads=False)._next_command() is None
-    running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
+    running = asyncio.create_task(housekeeping(table).run(TaskIntervals().housekeeping_s))
     table.failure = NoQuorum("no leader")
     await advance(500)
     table.failure = None
@@ -92,7 +92,7 @@ async def test_an_idle_follower_frees_compacted_history() -> None:
     history = table.machine.store.history
     assert history is not None
     assert history._blocks_to_free
-    running = asyncio.create_task(housekeeping(table, leads=False).run(Intervals().housekeeping_s))
+    running = asyncio.create_task(housekeeping(table, leads=False).run(TaskIntervals().housekeeping_s))
     await advance(150)
     assert not history._blocks_to_free
     running.cancel()
@@ -104,8 +104,8 @@ async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> N
     for _ in range(2_000):
         table.grant(1000)
     await advance(6_000)
-    running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
-    await advance(1000 * Intervals().housekeeping_s + 1)
+    running = asyncio.create_task(housekeeping(table).run(TaskIntervals().housekeeping_s))
+    await advance(1000 * TaskIntervals().housekeeping_s + 1)
     assert dict(table.machine.leases.rows()) == {}
     assert len(table.commands) > 2
     running.cancel()

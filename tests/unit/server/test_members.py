@@ -17,15 +17,15 @@ from raftkv.consensus.types import (
     AddLearner,
     Entry,
     EntryKind,
+    Incarnation,
     Index,
     Learner,
     Membership,
     MembershipChange,
     NodeId,
-    RegisterRun,
-    Run,
+    RaftTiming,
+    RegisterIncarnation,
     Term,
-    Timing,
 )
 from raftkv.errors import ChangeRefused
 from raftkv.replica.interfaces import PeerView
@@ -39,7 +39,7 @@ from tests.support.virtual_time import advance, after, settle
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 DISK, START = "0123456789abcdef", "fedcba9876543210"
-RUN = Run(DISK, 3, START)
+RUN = Incarnation(DISK, 3, START)
 AT = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
 THREE = Membership.from_voters("n1", "n2", "n3", addresses=AT)
 WITHOUT_ME = Membership.from_voters("n2", "n3", addresses={"n2": "b:2", "n3": "c:3"})
@@ -69,7 +69,7 @@ class Process:
             leader=N2,
             commit_index=Index(0),
             role=None,
-            timing=Timing(),
+            timing=RaftTiming(),
             log=log or Log(),
             can_campaign=N1 in membership.all_voters,
         )
@@ -91,7 +91,9 @@ class Process:
         )
         self.members = MemberTracker(core, self._on_removed)
 
-    def set_peers(self, peers: Mapping[NodeId, str], own_address: str, runs: Mapping[NodeId, Run]) -> None:
+    def set_peers(
+        self, peers: Mapping[NodeId, str], own_address: str, runs: Mapping[NodeId, Incarnation]
+    ) -> None:
         self.linked.append((dict(peers), own_address))
         self.runs = runs
 
@@ -136,14 +138,14 @@ async def test_links_follow_the_membership_in_force() -> None:
 
 async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() -> None:
     """Else it would reject the new one for ever, which may lead."""
-    runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
+    runs = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
     process = Process(replace(THREE, incarnations=runs))
     process.members.start()
     for index, directories in ((0, {N3: "new"}), (7, {N2: "disk2", N3: 7}), (7, {N2: "disk2", N3: "new"})):
         assert process.runs == dict(runs)
         process.statuses[N2] = {"members_index": index, "members": [], "directories": directories}
         process.members.check()
-    assert process.runs == {N2: runs[0][1], N3: Run("new", 0, "")}
+    assert process.runs == {N2: runs[0][1], N3: Incarnation("new", 0, "")}
     process.turn(THREE, 7)
     process.members.check()
     assert process.runs == {}
@@ -151,7 +153,7 @@ async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() ->
 
 async def test_one_that_counts_no_votes_hears_whoever_leads() -> None:
     """A new member's log begins with lists from long ago, and all the others may have been replaced since."""
-    runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
+    runs = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
     process = Process(replace(WITHOUT_ME, incarnations=runs))
     process.members.start()
     assert process.runs == {}
@@ -161,8 +163,8 @@ async def test_one_that_counts_no_votes_hears_whoever_leads() -> None:
 
 def test_learners_are_not_reported_as_replaced() -> None:
     """One that is behind might vote for whoever was away, who would take it for the voter that had its id."""
-    runs = ((N1, RUN), (N2, Run("disk2", 4, START)))
-    membership = Membership((N1,), learners=(Learner(N2, True),), runs=runs)
+    runs = ((N1, RUN), (N2, Incarnation("disk2", 4, START)))
+    membership = Membership((N1,), learners=(Learner(N2, True),), incarnations=runs)
     node: Any = SimpleNamespace(committed_membership=(Index(7), membership))
     assert build_members_report(node)["directories"] == {N1: DISK}
 
@@ -236,13 +238,15 @@ async def test_each_start_is_registered_with_where_it_is() -> None:
     process.move_error = ChangeRefused("another membership change is in progress")
     with capture_logs() as lines:
         await process.look_for(4)
-    assert process.asked[0] == RegisterRun(N1, "new:1", RUN)
+    assert process.asked[0] == RegisterIncarnation(N1, "new:1", RUN)
     assert 3 <= len(process.asked) <= 4
     assert len(lines) == 1, "said once"
     process.move_error = None
     process.members.check()
     await settle()
-    process.node.membership = Membership((N1, N2), addresses=((N1, "new:1"), (N2, "b:2")), runs=((N1, RUN),))
+    process.node.membership = Membership(
+        (N1, N2), addresses=((N1, "new:1"), (N2, "b:2")), incarnations=((N1, RUN),)
+    )
     count = len(process.asked)
     await process.look_for(3)
     assert len(process.asked) == count
@@ -254,7 +258,7 @@ async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> N
     process.members.start()
     process.members.check()
     await settle()
-    assert process.asked == [RegisterRun(N1, "a:1", RUN)]
+    assert process.asked == [RegisterIncarnation(N1, "a:1", RUN)]
     await process.members.stop()
 
 

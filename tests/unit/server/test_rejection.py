@@ -13,7 +13,7 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Follower, Leader
-from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
+from raftkv.consensus.types import Entry, EntryKind, HardState, Incarnation, Index, Membership, NodeId, Term
 from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.rejection import RejectionMonitor
@@ -26,8 +26,8 @@ WRONG_DATA = (CloseCode.WRONG_DATA, "older copy")
 
 class Process:
     def __init__(self, *voters: str, node: ConsensusNode | None = None) -> None:
-        runs = tuple((NodeId(voter), Run(f"disk of {voter}", 1, "x")) for voter in sorted(voters))
-        membership = Membership(Membership.from_voters(*voters).voters, runs=runs)
+        runs = tuple((NodeId(voter), Incarnation(f"disk of {voter}", 1, "x")) for voter in sorted(voters))
+        membership = Membership(Membership.from_voters(*voters).voters, incarnations=runs)
         self.node: Any = node or SimpleNamespace(
             node_id=N1, membership=membership, join_index=5, leader=None, role=Follower(None, 0.0)
         )
@@ -97,7 +97,7 @@ async def test_a_later_committed_list_without_it_is_evidence() -> None:
 
 
 WITH, WITHOUT = Membership.from_voters("n1", "n2", "n3"), Membership.from_voters("n2", "n3")
-NAMESAKE = Membership(WITH.voters, runs=((N1, Run("lost", 1, "x")),))
+NAMESAKE = Membership(WITH.voters, incarnations=((N1, Incarnation("lost", 1, "x")),))
 
 
 @pytest.mark.parametrize(
@@ -136,6 +136,6 @@ async def test_what_followers_acknowledged_is_remembered_by_their_directories() 
     process.standing.check()
     process.node.role = Follower(None, 0.0)  # it leads no more, and knows it still
     assert (process.standing.acknowledged_index(N2), process.standing.acknowledged_index(N3)) == (20, 10)
-    runs = ((N2, Run("new disk", 1, "x")),)
-    process.node.membership = Membership(process.node.membership.voters, runs=runs)
+    runs = ((N2, Incarnation("new disk", 1, "x")),)
+    process.node.membership = Membership(process.node.membership.voters, incarnations=runs)
     assert process.standing.acknowledged_index(N2) == 0

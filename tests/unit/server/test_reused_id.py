@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftkv.consensus.membership import encode_membership
-from raftkv.consensus.types import EntryKind, Membership, Run
+from raftkv.consensus.types import EntryKind, Incarnation, Membership
 from raftkv.server.bootstrap import startup
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.disk import OsFileSystem
@@ -17,7 +17,7 @@ def test_it_remembers_its_own_starts(tmp_path: Path) -> None:
     """It forgot those before the removed member's last start, and was rejected (seed 708255)."""
     files, config = OsFileSystem(), config_of(tmp_path)
     former = replace(
-        Membership.from_voters("n1"), incarnations=((config.node_id, Run("a" * 16, 7, "b" * 16)),)
+        Membership.from_voters("n1"), incarnations=((config.node_id, Incarnation("a" * 16, 7, "b" * 16)),)
     )
     cluster = InitialClusterState("0" * 16, {}, ((EntryKind.CONFIG, encode_membership(former)),))
     identity = initialize_log(

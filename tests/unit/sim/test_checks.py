@@ -10,7 +10,7 @@ from raftkv.consensus.types import (
     EntryKind,
     HardState,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     NodeId,
     SnapshotMeta,
     StorageWrite,
@@ -34,7 +34,7 @@ def disk(term: int, *entry_terms: int) -> DurableState:
 
 def test_a_transfer_target_must_have_the_whole_log() -> None:
     check_transfer_target(TOLD, LAST, disk(1, 1, 1))
-    with pytest.raises(InvariantBroken, match="n2 is the target, but lacks entry 2"):
+    with pytest.raises(InvariantViolation, match="n2 is the target, but lacks entry 2"):
         check_transfer_target(TOLD, LAST, disk(1, 1))
 
 
@@ -49,9 +49,9 @@ def test_room_may_be_made_before_an_installed_snapshot_is_in_the_log() -> None:
     node.add_snapshot(SnapshotMeta(Index(24), Term(1), 0))
     installed = SnapshotMeta(Index(40), Term(1), 0)
     begins_after = [StorageWrite(None, (), installed)]
-    with pytest.raises(InvariantBroken, match="but needed from 24"):  # it isn't durable
+    with pytest.raises(InvariantViolation, match="but needed from 24"):  # it isn't durable
         node.remove_log_before(installed.index, waiting=begins_after)
     node.add_snapshot(installed)
-    with pytest.raises(InvariantBroken, match="but needed from 24"):  # it wasn't installed
+    with pytest.raises(InvariantViolation, match="but needed from 24"):  # it wasn't installed
         node.remove_log_before(installed.index)
     node.remove_log_before(installed.index, waiting=begins_after)

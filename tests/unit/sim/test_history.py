@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import RevisionCompacted
 from raftkv.sim import play
 from raftkv.sim.history.clients import RelativeTime
@@ -79,14 +79,14 @@ def test_the_command_gives_archives_to_every_eighth_seed() -> None:
 @pytest.mark.parametrize("shown", [None, BLUE, ObservedVersion(1, b"rod")])
 def test_a_wrong_version_is_noticed(model: HistoryModel, shown: ObservedVersion | None) -> None:
     model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, RED, 30)
-    with pytest.raises(InvariantBroken, match="at then, not"):
+    with pytest.raises(InvariantViolation, match="at then, not"):
         model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, shown, 30)
 
 
 def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) -> None:
     moment = model.resolve_time_range("then", 15, 25)
     model.check_key("n1", moment, KEY, BLUE, 30)
-    with pytest.raises(InvariantBroken, match="others"):
+    with pytest.raises(InvariantViolation, match="others"):
         model.check_key("n2", moment, KEY, RED, 30)
 
 
@@ -96,25 +96,25 @@ def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -
         "n1", model.resolve_time_range("then", 15, 15), KEY, RED, 29
     )  # asked before the purge had ended
     model.check_erased("n1", b"..blue..")
-    with pytest.raises(InvariantBroken, match="purged"):
+    with pytest.raises(InvariantViolation, match="purged"):
         model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, RED, 31)
-    with pytest.raises(InvariantBroken, match="purged"):
+    with pytest.raises(InvariantViolation, match="purged"):
         model.check_erased("n1", b"..red..")
 
 
 def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
     model.check_versions("n1", KEY, [ModelVersion(*BLUE)], 30, since_ms=15)
-    with pytest.raises(InvariantBroken, match="lists"):
+    with pytest.raises(InvariantViolation, match="lists"):
         model.check_versions("n1", KEY, [ModelVersion(*BLUE)], 30, since_ms=5)
-    with pytest.raises(InvariantBroken, match="no change"):
+    with pytest.raises(InvariantViolation, match="no change"):
         model.check_unchanged(
             "n1", (model.resolve_time_range("then", 15, 15), model.resolve_now("now", 30)), KEY
         )
-    with pytest.raises(InvariantBroken, match="a watch"):
+    with pytest.raises(InvariantViolation, match="a watch"):
         model.check_watch_events(
             "n1", KEY, model.get_versions(KEY)[1], [ObservedWatchEvent(2, RED, BLUE)], 30
         )
-    with pytest.raises(InvariantBroken, match="was deleted"):
+    with pytest.raises(InvariantViolation, match="was deleted"):
         model.check_deleted("n1", KEY, 2, 30)
 
 
@@ -124,9 +124,9 @@ def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryMode
     )
     model.rollbacks += [rollback] * 3
     model.check_rolled_back("n1", rollback, skipped=[KEY])
-    with pytest.raises(InvariantBroken, match="reports a rollback"):
+    with pytest.raises(InvariantViolation, match="reports a rollback"):
         model.check_rolled_back("n1", rollback, skipped=[])
-    with pytest.raises(InvariantBroken, match="wrongly changes"):
+    with pytest.raises(InvariantViolation, match="wrongly changes"):
         model.record_version(KEY, "cluster", ModelVersion(3, None))
     model.record_version(KEY, "cluster", ModelVersion(3, b"red", proposed_ms=30))
     model.check_rolled_back("n1", rollback, skipped=[])

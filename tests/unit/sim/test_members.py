@@ -48,7 +48,7 @@ def test_what_is_committed_last_counts() -> None:
 def test_every_change_is_drawn() -> None:
     random, names = Random(1), [NodeId("n1"), NodeId("n2")]
     drawn = {type(draw_membership_change(random, names)).__name__ for _ in range(100)}
-    assert drawn == {"AddLearner", "Promote", "Remove", "Move"}
+    assert drawn == {"AddLearner", "PromoteLearner", "RemoveMember", "UpdateAddress"}
 
 
 @pytest.mark.deep

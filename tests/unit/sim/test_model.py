@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.checks.reference import ReferenceChecker
 from raftkv.state_machine.commands import cost
 from raftkv.state_machine.commands.commands import BatchId
@@ -97,7 +97,7 @@ def test_it_says_what_the_machine_says(steps: int) -> None:
     reference.check_machine("n1", steps, machine)
     reference.check_snapshot("n1", steps, machine.export())
     if steps < len(STEPS):
-        with pytest.raises(InvariantBroken, match="another state"):
+        with pytest.raises(InvariantViolation, match="another state"):
             reference.check_snapshot("n1", steps + 1, machine.export())
 
 
@@ -114,7 +114,7 @@ def test_what_differs_is_seen(steps: int, instead: bytes, what: str) -> None:
     reference, machine = played(steps)
     name = BatchId("n1", 1, steps + 1, steps + 1)
     machine.apply(STEPS[steps][0], machine.encode_batch(name, [instead]))
-    with pytest.raises(InvariantBroken, match=f"its {what} are"):
+    with pytest.raises(InvariantViolation, match=f"its {what} are"):
         reference.check_snapshot("n1", steps + 1, machine.export())
 
 
@@ -158,7 +158,7 @@ def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
 def test_a_change_that_differs_is_seen_at_once() -> None:
     reference, machine = played(4)
     machine.apply(30, machine.encode_batch(BatchId("n1", 1, 5, 5), [encode_put(b"b", b"x", lease=9)]))
-    with pytest.raises(InvariantBroken, match="checksum"):
+    with pytest.raises(InvariantViolation, match="checksum"):
         reference.check_machine("n1", 5, machine)
 
 
@@ -168,5 +168,5 @@ def test_time_that_goes_back_is_seen() -> None:
         machine.encode_batch(BatchId("n1", 1, seq, seq), [encode_delete(b"k")]) for seq in (1, 2)
     )
     reference.check_batch_results(0, 10, first, machine.apply(10, first))
-    with pytest.raises(InvariantBroken, match="goes back"):
+    with pytest.raises(InvariantViolation, match="goes back"):
         reference.check_batch_results(1, 9, second, machine.apply(9, second))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.types import Entry, EntryKind, Index, InvariantBroken, NodeId, Term
+from raftkv.consensus.types import Entry, EntryKind, Index, InvariantViolation, NodeId, Term
 from raftkv.sim.checks.paxos_checks import PaxosChecker
 from raftkv.sim.world.world import SimWorld
 
@@ -28,7 +28,7 @@ def checks() -> PaxosChecker:
 
 def test_an_entry_of_an_older_term_is_not_chosen_by_copies(checks: PaxosChecker) -> None:
     checks.record_ack(B, Term(4), 1)
-    with pytest.raises(InvariantBroken, match="a commits 1 in 4, but it wasn't chosen"):
+    with pytest.raises(InvariantViolation, match="a commits 1 in 4, but it wasn't chosen"):
         checks.check_commit(A, Term(4), 1, [OF_TERM_2], VOTERS)
 
 
@@ -39,11 +39,11 @@ def test_an_entry_of_the_own_term_chooses_all_before_it(checks: PaxosChecker) ->
 
 def test_the_leader_counts_what_its_disk_has(checks: PaxosChecker) -> None:
     checks.record_ack(B, Term(4), 2)
-    with pytest.raises(InvariantBroken, match="wasn't chosen"):
+    with pytest.raises(InvariantViolation, match="wasn't chosen"):
         checks.check_commit(A, Term(4), 2, [OF_TERM_2], VOTERS)
 
 
 def test_who_has_promised_a_later_term_accepts_nothing_of_an_older_one(checks: PaxosChecker) -> None:
     checks.record_promise(B, Term(5))
-    with pytest.raises(InvariantBroken, match="b accepts 2 in 4 after 5"):
+    with pytest.raises(InvariantViolation, match="b accepts 2 in 4 after 5"):
         checks.record_ack(B, Term(4), 2)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.consensus.types import Run as Start
+from raftkv.consensus.types import Incarnation as Incarnation
 from raftkv.sim.run import Simulation
 
 
@@ -15,7 +15,7 @@ def test_who_dismisses_a_peer_and_wants_it_again_is_linked_both_ways() -> None:
     one, other = list(sim.servers.values())[:2]
     assert one.peers is not None
     addresses = {name: f"{name}:1" for name in sim.servers if name != one.name}
-    one.peers.set_peers(addresses, incarnations={other.name: Start("another disk", 9, "id")})
+    one.peers.set_peers(addresses, incarnations={other.name: Incarnation("another disk", 9, "id")})
     links = {view.node: view.connected for view in one.peers.get_peer_views()}
     assert not links[other.name]
     one.peers.set_peers(addresses)

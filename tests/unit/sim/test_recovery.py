@@ -12,9 +12,11 @@ from raftkv.sim.history.plan import SETTINGS_ARCHIVE_BYTES, HistoryPlan
 from raftkv.sim.history.run import HistorySimulation
 from raftkv.sim.report import play_and_report
 from raftkv.sim.run import Simulation
-from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.plan import SimulationPlan
 
-QUIET = Plan(duration_ms=3_000.0, outage_ms=200.0, timeout_ms=1_000.0, clients=1, keys=1, think_ms=100.0)
+QUIET = SimulationPlan(
+    duration_ms=3_000.0, outage_ms=200.0, timeout_ms=1_000.0, clients=1, keys=1, think_ms=100.0
+)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from raftkv.consensus.types import (
     EntryKind,
     HardState,
     Index,
-    InvariantBroken,
+    InvariantViolation,
     NodeId,
     SnapshotMeta,
     StorageWrite,
@@ -78,7 +78,7 @@ def test_an_image_of_another_position_is_seen(batches: int) -> None:
     """... but for one that differs by a batch that was dropped."""
     reference, machine = played(batches)
     if batches != 2:
-        with pytest.raises(InvariantBroken, match="another state"):
+        with pytest.raises(InvariantViolation, match="another state"):
             reference.check_snapshot("n1", batches + 1, machine.export())
 
 
@@ -86,7 +86,7 @@ def test_an_image_of_another_position_is_seen(batches: int) -> None:
 def test_a_session_that_differs_is_seen(name: BatchId) -> None:
     reference, machine = played(3)
     machine.apply(0, machine.encode_batch(name, BATCHES[3][1]))
-    with pytest.raises(InvariantBroken, match="another state"):
+    with pytest.raises(InvariantViolation, match="another state"):
         reference.check_snapshot("n1", 4, machine.export())
 
 
@@ -94,7 +94,7 @@ def test_a_session_that_differs_is_seen(name: BatchId) -> None:
 def test_a_value_that_differs_is_seen(value: bytes) -> None:
     reference, machine = played(3)
     machine.apply(0, machine.encode_batch(BATCHES[3][0], [encode_put(b"b", value)]))
-    with pytest.raises(InvariantBroken, match="another state"):
+    with pytest.raises(InvariantViolation, match="another state"):
         reference.check_snapshot("n1", 4, machine.export())
 
 
@@ -123,7 +123,7 @@ def test_of_the_newest_two_snapshots_none_may_go() -> None:
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 6, 8)]
     durable.check_snapshots_retained(set(names[1:]))
-    with pytest.raises(InvariantBroken, match="of the newest 2"):
+    with pytest.raises(InvariantViolation, match="of the newest 2"):
         durable.check_snapshots_retained(set(names[2:]))
 
 
@@ -139,7 +139,7 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
     for index in (4, 8):
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
-    with pytest.raises(InvariantBroken, match="at 8 was durable"):
+    with pytest.raises(InvariantViolation, match="at 8 was durable"):
         durable.check_startup_snapshot(names, [], meta(4))
     durable.check_startup_snapshot(names, names[1:], meta(4))
 

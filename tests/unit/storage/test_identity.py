@@ -9,7 +9,7 @@ from pathlib import Path
 import google_crc32c
 import pytest
 
-from raftkv.consensus.types import Index, NodeId, Run, SnapshotMeta, Term
+from raftkv.consensus.types import Incarnation, Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import (
@@ -42,7 +42,7 @@ def test_each_start_is_noted_with_an_id_of_its_own(tmp_path: Path) -> None:
         identity = record_incarnation(files, tmp_path, identity, number, registered=2)
     assert list(identity.runs) == [2, 3, 4, 5]
     assert len(set(identity.runs.values())) == 4
-    assert identity.incarnation == Run("00ff" * 4, 5, identity.runs[5])
+    assert identity.incarnation == Incarnation("00ff" * 4, 5, identity.runs[5])
     assert read_identity(files, tmp_path) == identity
 
 

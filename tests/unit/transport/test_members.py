@@ -8,7 +8,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from raftkv.consensus.types import NodeId, Run
+from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.hello import CloseCode
 from raftkv.transport.link import OutgoingLink
 from raftkv.transport.peers import MAX_NON_MEMBERS
@@ -207,7 +207,7 @@ def test_no_node_is_its_own_peer() -> None:
 # -- whose data directory it is ----------------------------------------------------------------------------
 
 DISK = {"directory": "d1", "incarnation": 7, "runs": {6: "f", 7: "g"}}
-REGISTERED = Run("d1", 7, "g")
+REGISTERED = Incarnation("d1", 7, "g")
 
 
 async def says(node: Node, **fields: Any) -> CloseCode | None:
@@ -242,14 +242,14 @@ async def test_only_the_registered_data_directory_is_let_in(
 
 async def test_a_later_start_is_known_from_its_link_before_it_is_registered() -> None:
     one = Node("n1", {"n2": NOWHERE})
-    one.network.set_peers({N2: NOWHERE}, incarnations={N2: Run("d1", 5, "e")})
+    one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 5, "e")})
     async with running(one):
         assert await says(one, **DISK) is None
         await until(lambda: one.lost == [N2])
         assert await says(one, directory="d1", incarnation=6, runs={6: "f"}) is CloseCode.WRONG_DATA
         assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is CloseCode.WRONG_DATA
         # The log says that the other of two copies is the member.
-        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Run("d1", 7, "other")})
+        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 7, "other")})
         assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is None
 
 
@@ -261,14 +261,16 @@ async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place
     async with running(one):
         assert await says(one, **DISK) is None
         assert await says(one, **copy) is None, "as after a restart"
-        await until(lambda: one.network._registry.get_known_peer(N2).last_incarnation == Run("d1", 8, "copy"))
+        await until(
+            lambda: one.network._registry.get_known_peer(N2).last_incarnation == Incarnation("d1", 8, "copy")
+        )
         assert await says(one, **DISK) is None, "it lives"
         await until(lambda: one.network._registry.get_known_peer(N2).last_incarnation == REGISTERED)
         assert await says(one, **copy) is CloseCode.WRONG_DATA
         again = {"directory": "d1", "incarnation": 9, "runs": {7: "g", 8: "copy", 9: "i"}}
         assert await says(one, **again) is CloseCode.WRONG_DATA
         assert await says(one, directory="d1", incarnation=8, runs={7: "g", 8: "h"}) is None
-        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Run("d1", 8, "copy")})
+        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 8, "copy")})
         assert await says(one, **copy) is None, "the log decides"
 
 
@@ -295,7 +297,7 @@ async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
         code, reason = two.network.get_rejections()[N1]
         assert code is CloseCode.WRONG_DATA
         assert "started from a copy" in reason
-        one.network.set_peers({N2: two.address}, incarnations={N2: Run("d1", 7, "x")})
+        one.network.set_peers({N2: two.address}, incarnations={N2: Incarnation("d1", 7, "x")})
         await until(lambda: not two.network.get_rejections())
 
 

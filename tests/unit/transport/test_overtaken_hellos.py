@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from raftkv.consensus.types import NodeId, Run
+from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.hello import CloseCode
 from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.logs import capture_logs
@@ -26,7 +26,7 @@ async def leader() -> AsyncIterator[Node]:
     """n1, to which n2 is connected, and has acknowledged entry 10."""
     one = Node("n1", {})
     async with running(one), raw_link(one) as link:
-        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Run("d1", 7, "g")})
+        one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 7, "g")})
         await greeted(link, **RUN)
         one.acknowledged = 10
         yield one
@@ -84,7 +84,7 @@ async def test_the_last_hello_of_a_run_does_not_make_the_next_run_a_copy() -> No
 @pytest.mark.parametrize("is_peer", [True, False])
 async def test_a_run_is_an_older_copy_only_if_it_connects_after_the_next_is_known(is_peer: bool) -> None:
     async with leader() as one, raw_link(one) as late:
-        one.network.set_peers({N2: NOWHERE} if is_peer else {}, incarnations={N2: Run("d1", 8, "h")})
+        one.network.set_peers({N2: NOWHERE} if is_peer else {}, incarnations={N2: Incarnation("d1", 8, "h")})
         fields = {**RUN, "last_index": 10, "peer_address": NOWHERE}
         assert await rejection_of(late, **fields) == CloseCode.STOPPING
         async with raw_link(one) as again:

@@ -14,17 +14,17 @@ from raftkv.consensus.types import (
     ChangeStatus,
     Entry,
     EntryKind,
+    Incarnation,
     Index,
     Learner,
     Membership,
     MembershipChange,
-    Move,
     NodeId,
-    Promote,
-    RegisterRun,
-    Remove,
-    Run,
+    PromoteLearner,
+    RegisterIncarnation,
+    RemoveMember,
     Term,
+    UpdateAddress,
 )
 
 numbers = st.integers(0, MAX_NUMBER) | st.integers(0, 300)
@@ -34,7 +34,7 @@ blobs = st.binary(max_size=300)
 
 addresses = st.sampled_from(["n1:7101", "[::1]:80", "!" * 262, "~"])
 drawn = st.sampled_from(["0123456789abcdef", "fedcba9876543210"])
-runs = st.builds(Run, drawn, st.integers(0, MAX_NUMBER), drawn, st.integers(0, MAX_NUMBER))
+runs = st.builds(Incarnation, drawn, st.integers(0, MAX_NUMBER), drawn, st.integers(0, MAX_NUMBER))
 few_names = st.sampled_from(["n1", "n2", "n3", "n4", "n5", "A.b_c-9" * 9])
 
 
@@ -73,10 +73,10 @@ def changes(draw: st.DrawFn) -> MembershipChange:
     replaces = draw(st.none() | few_names.map(NodeId))
     kinds: list[MembershipChange] = [
         AddLearner(node, address, draw(st.booleans()), replaces),
-        Promote(node),
-        Remove(node),
-        Move(node, address),
-        RegisterRun(node, address, draw(runs)),
+        PromoteLearner(node),
+        RemoveMember(node),
+        UpdateAddress(node, address),
+        RegisterIncarnation(node, address, draw(runs)),
     ]
     return draw(st.sampled_from(kinds))
 
@@ -105,12 +105,12 @@ messages: st.SearchStrategy[Any] = st.one_of(
     st.builds(m.PreVoteReply, numbers, st.booleans()),
     st.builds(m.RequestVote, numbers, numbers, st.booleans()),
     st.builds(m.RequestVoteReply, st.booleans(), numbers, numbers),
-    st.builds(m.WouldPromise, numbers, numbers, numbers, numbers, numbers),
+    st.builds(m.PaxosPreVote, numbers, numbers, numbers, numbers, numbers),
     st.builds(m.Prepare, numbers, numbers, st.booleans(), numbers, numbers),
     promises(),
     append_entries(),
     st.builds(m.AppendEntriesReply, numbers),
-    st.builds(m.AppendEntriesRefusal, numbers, numbers, numbers),
+    st.builds(m.AppendEntriesRejection, numbers, numbers, numbers),
     st.builds(m.Heartbeat, numbers, numbers, numbers, numbers),
     st.builds(m.HeartbeatReply, numbers, st.text(max_size=40), st.booleans()),
     st.builds(m.LeaseGrant, numbers, numbers),
@@ -119,8 +119,8 @@ messages: st.SearchStrategy[Any] = st.one_of(
     st.builds(m.ReadIndexReply, numbers, numbers),
     st.builds(m.Propose, st.lists(blobs, max_size=4).map(tuple)),
     st.builds(m.TransferLeadership, st.none() | names.map(NodeId), numbers),
-    st.builds(m.ReportApplied, numbers, numbers),
-    st.builds(m.AppliedIndex, numbers),
+    st.builds(m.AppliedIndexRequest, numbers, numbers),
+    st.builds(m.AppliedIndexReply, numbers),
     st.builds(m.TransferRejected, numbers, st.text(max_size=40)),
     st.builds(m.TimeoutNow),
     st.builds(m.ChangeMembers, numbers, changes(), st.booleans()),

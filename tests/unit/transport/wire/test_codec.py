@@ -16,17 +16,17 @@ from raftkv.consensus.types import (
     ChangeStatus,
     Entry,
     EntryKind,
+    Incarnation,
     Index,
     Membership,
     MembershipChange,
-    Move,
     NodeId,
-    Promote,
-    RegisterRun,
-    Remove,
-    Run,
+    PromoteLearner,
+    RegisterIncarnation,
+    RemoveMember,
     SnapshotMeta,
     Term,
+    UpdateAddress,
 )
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 from raftkv.transport.wire.frames import WireError
@@ -58,8 +58,8 @@ GOLDEN: dict[type, tuple[Any, str]] = {
         "95 04 cd012c 06 92 95 cd012d 07 00 05 c400 95 cd012e 07 01 cd04d2 c40464617461 cd012b",
     ),
     m.AppendEntriesReply: (m.AppendEntriesReply(Index(302)), "92 05 cd012e"),
-    m.AppendEntriesRefusal: (
-        m.AppendEntriesRefusal(Index(300), Index(250), Term(3)),
+    m.AppendEntriesRejection: (
+        m.AppendEntriesRejection(Index(300), Index(250), Term(3)),
         "94 06 cd012c ccfa 03",
     ),
     m.Heartbeat: (
@@ -82,11 +82,11 @@ GOLDEN: dict[type, tuple[Any, str]] = {
     ),
     m.LeaseGrant: (m.LeaseGrant(9, 300), "93 11 09 cd012c"),
     m.LeaseRead: (m.LeaseRead(2**40), "92 12 cf0000010000000000"),
-    m.ReportApplied: (m.ReportApplied(Index(5), Index(7)), "93 17 05 07"),
-    m.AppliedIndex: (m.AppliedIndex(Index(5)), "92 18 05"),
+    m.AppliedIndexRequest: (m.AppliedIndexRequest(Index(5), Index(7)), "93 17 05 07"),
+    m.AppliedIndexReply: (m.AppliedIndexReply(Index(5)), "92 18 05"),
     m.TransferRejected: (m.TransferRejected(5, "no"), "93 13 05 a26e6f"),
-    m.WouldPromise: (
-        m.WouldPromise(Term(8), Index(300), Term(7), Index(299), Term(6)),
+    m.PaxosPreVote: (
+        m.PaxosPreVote(Term(8), Index(300), Term(7), Index(299), Term(6)),
         "96 14 08 cd012c 07 cd012b 06",
     ),
     m.Prepare: (
@@ -133,10 +133,10 @@ def test_round_trip(sent: list[m.Envelope]) -> None:
 @pytest.mark.parametrize(
     ("change", "sent"),
     [
-        (Promote(NodeId("n4")), [1, "n4"]),
-        (Remove(NodeId("n4")), [2, "n4"]),
-        (Move(NodeId("n4"), "h:1"), [3, "n4", "h:1"]),
-        (RegisterRun(NodeId("n4"), "h:1", Run("d", 1, "a")), [4, "n4", "h:1", RUN]),
+        (PromoteLearner(NodeId("n4")), [1, "n4"]),
+        (RemoveMember(NodeId("n4")), [2, "n4"]),
+        (UpdateAddress(NodeId("n4"), "h:1"), [3, "n4", "h:1"]),
+        (RegisterIncarnation(NodeId("n4"), "h:1", Incarnation("d", 1, "a")), [4, "n4", "h:1", RUN]),
     ],
 )
 def test_golden_change(change: MembershipChange, sent: list[Any]) -> None:
