@@ -6,6 +6,9 @@ The public names are listed in ``__init__.pyi``. Each is imported when it is fir
 
 import lazy_loader
 
+from raftkv.deprecations import make_alias_getattr
+
 __version__ = "0.3.0"
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+_load_export, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__ = make_alias_getattr(__name__, fallback=_load_export)

@@ -7,6 +7,9 @@ whether it was or will be.
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from raftkv.deprecations import make_alias_getattr
 
 
 class Outcome(StrEnum):
@@ -527,3 +530,8 @@ class FatalNodeError(Exception):
 def format_one_line(error: object, max_chars: int | None = None) -> str:
     """The text of ``error`` without line breaks, or the name of its class if it has none."""
     return " ".join(str(error).split())[:max_chars] or type(error).__name__
+
+
+# Hidden from type checkers, which would otherwise accept any name in this module.
+if not TYPE_CHECKING:
+    __getattr__ = make_alias_getattr(__name__)

@@ -5,8 +5,9 @@ that only clients have. ``outcome`` says whether the request was applied.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from raftkv.deprecations import make_alias_getattr
 from raftkv.errors import LeaseLost, Outcome, RaftkvError, TooManyRequests, WrongCluster
 
 _STANDARD_FIELDS = frozenset(
@@ -166,3 +167,8 @@ def is_outage(error: RaftkvError) -> bool:
     has answered.
     """
     return error.status >= TooManyRequests.status or isinstance(error, InvalidResponse)
+
+
+# Hidden from type checkers, which would otherwise accept any name in this module.
+if not TYPE_CHECKING:
+    __getattr__ = make_alias_getattr(__name__)
