@@ -78,9 +78,9 @@ class NodeMetrics:
     errors: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     """Error responses, by code."""
     websockets: int = 0
-    """WebSocketPool that are open now."""
+    """WebSockets that are open now."""
     websocket_calls: int = 0
-    """Calls that were answered over a WebSocketProtocol, without those that had to use REST."""
+    """Calls that were answered over a WebSocket, without those that had to use REST."""
     etcd_calls: defaultdict[tuple[str, str, str], int] = field(default_factory=lambda: defaultdict(int))
     """Finished calls of etcd's API, by gRPC's path, type and code."""
     etcd_failed_writes: int = 0

@@ -15,7 +15,7 @@ PACKED_PREFERENCE = "raftkv-packed"
 """The header and value that ask for packed headers (RFC 7240). A node or a proxy may ignore them."""
 
 SOCKET_OFFER_HEADER = "Raftkv-Socket"
-"""This header is only sent packed. It says that the node accepts calls over a WebSocketProtocol."""
+"""This header is only sent packed. It says that the node accepts calls over a WebSocket."""
 
 _PREFIX = "raftkv-"
 _PACKED_HEADER_LOWER = PACKED_HEADER.lower()

@@ -1,4 +1,4 @@
-"""The messages of the WebSocketProtocol at ``/v1/socket``, which carries REST requests as calls (decision 130).
+"""The messages of the WebSocket at ``/v1/socket``, which carries REST requests as calls (decision 130).
 
 All messages are binary, in msgpack. The node begins with a ``ServerHello``. Each message of the client is a list of
 calls. A number in that list cancels the call with that number, as closing its connection cancels a request.

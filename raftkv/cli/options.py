@@ -231,7 +231,7 @@ def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = Fa
     By default, the client generates no idempotency keys, because nodes would keep a key for each command. So
     a write that may have been applied is retried only if the user has given a key.
 
-    The client uses no WebSocketProtocol. Its library would slow down the start of each command, and a worker spends
+    The client uses no WebSocket. Its library would slow down the start of each command, and a worker spends
     far more time on starting its programs than on its calls.
     """
     return raftkv.Client(

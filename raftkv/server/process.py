@@ -154,7 +154,7 @@ async def _run_node(
 async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
     """Collect all garbage once a minute, unless that could take long (decision 65). Runs until cancelled.
 
-    aiohttp leaves a closed WebSocketProtocol in a reference cycle, together with its buffers. Python counts objects,
+    aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python counts objects,
     not bytes, so a quiet node could keep thousands of such connections before its first full collection.
     """
     # A key and its row are two objects. The collector skips their dictionary, but only up to Python 3.13.

@@ -1,4 +1,4 @@
-"""The connections to peers: one HTTP connection in each direction per pair, upgraded to a WebSocketProtocol
+"""The connections to peers: one HTTP connection in each direction per pair, upgraded to a WebSocket
 (``docs/internals/protocol.md``).
 
 ``network.PeerNetwork`` is the interface for other packages. Its parts: ``hello`` (which nodes may connect),

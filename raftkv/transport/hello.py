@@ -23,7 +23,7 @@ LINK_PATH = "/raft/v1/link"
 # Large messages use this path (``link.py``).
 BULK_PATH = "/raft/v1/bulk"
 
-# A WebSocketProtocol close frame has 125 bytes, of which the code takes two.
+# A WebSocket close frame has 125 bytes, of which the code takes two.
 _MAX_REASON_BYTES = 123
 
 

@@ -65,7 +65,7 @@ async def _require_node_certificate(request: web.Request, handler: Handler) -> w
 async def _reject_browsers_and_clients(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Rejects browsers, and tells clients that have the wrong port where to go.
 
-    Browsers send ``Origin`` with every POST and WebSocketProtocol handshake, and peers never do. Browsers also send
+    Browsers send ``Origin`` with every POST and WebSocket handshake, and peers never do. Browsers also send
     ``Sec-Fetch-*`` with requests to this machine or over TLS (Fetch Metadata, section 2).
     """
     if any(name.lower() == "origin" or name.lower().startswith("sec-fetch-") for name in request.headers):

@@ -7,7 +7,7 @@ between the workers and the nodes. There are three of them:
 - nginx with ``examples/nginx.conf``. It offers the nodes under a path, and passes on the upgrade.
 - Traefik with only the necessary settings. It tidies paths, and passes on the upgrade.
 
-The nodes' metrics must show that the calls use WebSocketPool wherever the upgrade is passed on, and only there.
+The nodes' metrics must show that the calls use WebSockets wherever the upgrade is passed on, and only there.
 A further check lets nginx close idle sockets.
 """
 
@@ -270,7 +270,7 @@ async def check_carrier(cluster: Cluster, proxy: Proxy) -> None:
 
 
 async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_sockets: bool) -> int:
-    """Return the number of reports. ``has_sockets`` says that the site's client tries to use WebSocketPool."""
+    """Return the number of reports. ``has_sockets`` says that the site's client tries to use WebSockets."""
 
     async def was_refused() -> bool:
         return await metric(cluster, "raftkv_request_seconds_count", route="/v1/socket") > 0

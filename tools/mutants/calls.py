@@ -1,4 +1,4 @@
-"""Mutants of calls that share a WebSocketProtocol, for ``table.py``. Shared clients notice them."""
+"""Mutants of calls that share a WebSocket, for ``table.py``. Shared clients notice them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The workload of shared clients: tasks share an ``AsyncClient``, and threads a ``Client``.
 
-Their calls use WebSocketPool and the keys of the single-key clients, and are part of the same history.
+Their calls use WebSockets and the keys of the single-key clients, and are part of the same history.
 ``SharedClient`` checks everything else at once: if it raises, the process exits with an error.
 """
 

@@ -1,1 +1,1 @@
-"""Runs with real clients: tasks that share their WebSocketPool, and queues (docs/internals/simulator.md)."""
+"""Runs with real clients: tasks that share their WebSockets, and queues (docs/internals/simulator.md)."""

@@ -1,4 +1,4 @@
-"""What an open WebSocketProtocol must do when there are no faults, so that no call has an excuse."""
+"""What an open WebSocket must do when there are no faults, so that no call has an excuse."""
 
 from __future__ import annotations
 

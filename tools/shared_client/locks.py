@@ -1,4 +1,4 @@
-"""Tasks that wait for one lock, on the WebSocketPool that also carry the other calls of their clients.
+"""Tasks that wait for one lock, on the WebSockets that also carry the other calls of their clients.
 
 They manage their leases themselves, because ``AsyncClient.lock`` reads the real clock.
 """

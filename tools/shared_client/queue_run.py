@@ -108,7 +108,7 @@ class QueueRun(StoreRun):
             await self.operators.add_second_group()
         token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
 
-        # In one of five seeds, the workers have no WebSocketPool.
+        # In one of five seeds, the workers have no WebSockets.
         if self.seed % 5 == 4:
             self.clusters.sockets.proxy = IdleTimeoutProxy(_WORKERS, 60_000.0, "closes", passes_upgrade=False)
         connect = partial(self._connect, token)

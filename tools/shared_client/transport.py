@@ -1,4 +1,4 @@
-"""Real clients that record, as probes, what becomes of the calls on their WebSocketPool."""
+"""Real clients that record, as probes, what becomes of the calls on their WebSockets."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from raftkv.base.certificate_names import NODE_URI, get_common_name, is_node_cer
 from raftkv.base.cluster_id import CERT_NAME_HEADER, FORWARDED_HEADER, NODE_TOKEN_HEADER, SENDER_HEADER
 from raftkv.database import NodeDatabase
 from raftkv.database.auth.accounts import ROOT
-from raftkv.database.auth.etcd_logins import LOGIN_TOKEN_PREFIX as LOGIN_PREFIX
+from raftkv.database.auth.etcd_logins import ETCD_LOGIN_PREFIX
 from raftkv.database.auth.passwords import LoginSource
 from raftkv.database.auth.sessions import Authenticator, Session, looks_like_token
 from raftkv.database.authorized import UserDatabase
@@ -191,7 +191,7 @@ class RequestAuthenticator:
         ``Unauthenticated``.
         """
         logins = self.database.etcd_tokens
-        is_login = token.startswith(LOGIN_PREFIX)
+        is_login = token.startswith(ETCD_LOGIN_PREFIX)
         if is_login and not logins.touch_token(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)

@@ -32,7 +32,7 @@ MAX_JOINED_BYTES = 16 << 10
 class HttpExchange:
     """One request on a connection, from its headers until its response is sent."""
 
-    # A call on a WebSocketProtocol has arrived with its whole ``body``, and its response can't be a stream.
+    # A call on a WebSocket has arrived with its whole ``body``, and its response can't be a stream.
     is_socket_call = False
     body: bytes | None = None
 

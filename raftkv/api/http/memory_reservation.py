@@ -25,7 +25,7 @@ from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import NO_USER
 
 SMALL_BYTES = 128 << 10
-# A call on a WebSocketProtocol reserves a larger answer than this, because one socket has many calls.
+# A call on a WebSocket reserves a larger answer than this, because one socket has many calls.
 TINY_BYTES = 4 << 10
 # A page of a list has this much of keys and values.
 PAGE_BYTES = 4 << 20

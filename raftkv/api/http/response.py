@@ -27,7 +27,7 @@ AUTH_CHALLENGE = 'Bearer realm="raftkv", Basic realm="raftkv", charset="UTF-8"'
 
 
 class Response(Struct, kw_only=True):
-    """A complete response as plain data, which HTTP or a WebSocketProtocol can carry.
+    """A complete response as plain data, which HTTP or a WebSocket can carry.
 
     Its other members are those that it shares with aiohttp's streams.
     """

@@ -1,4 +1,4 @@
-"""``GET /v1/socket``: opens a WebSocketProtocol that carries calls (``http/call_socket.py``)."""
+"""``GET /v1/socket``: opens a WebSocket that carries calls (``http/call_socket.py``)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NO_LIMIT = 1 << 62
 
 @routes.add(f"GET {SOCKET_PATH}", returns=ResponseSpec("The connection is a WebSocket now", {}, status=101))
 async def open_socket(request: Request) -> AnyResponse:
-    """Open a WebSocketProtocol that carries requests for keys, transactions, leases and locks.
+    """Open a WebSocket that carries requests for keys, transactions, leases and locks.
 
     The Python clients use it, because it is faster. It offers nothing that ordinary requests don't.
     """

@@ -68,7 +68,7 @@ def simulate(
     version always print the same hash. Exits with 1 if a run failed.
     """
     from raftkv.sim.probes import PROBES, find_missed_probes  # noqa: PLC0415 - no other command needs the simulator
-    from raftkv.sim.report import record_story as record_story  # noqa: PLC0415
+    from raftkv.sim.report import record_story  # noqa: PLC0415
 
     chosen = _parse_fault_numbers(only)
     if chosen is not None and seeds != 1:

@@ -1,4 +1,4 @@
-"""Makes one attempt at one node, over REST or a WebSocketProtocol, and learns from the response.
+"""Makes one attempt at one node, over REST or a WebSocket, and learns from the response.
 
 Whether another attempt follows is decided in ``retries``.
 """
@@ -94,7 +94,7 @@ class RequestSender:
         await self.sockets.close()
 
     async def send_attempt(self, attempt: RequestAttempt) -> BufferedResponse | RaftkvError:
-        """Makes an attempt over REST. One that had to wait for other requests may use a WebSocketProtocol instead."""
+        """Makes an attempt over REST. One that had to wait for other requests may use a WebSocket instead."""
         request = attempt.request
         endpoint = attempt.endpoint
         asked_for = self.cluster.id
@@ -125,7 +125,7 @@ class RequestSender:
         return reply
 
     def _try_switch_to_websocket(self, request: Request, endpoint: str) -> None:
-        """Sends a request on a WebSocketProtocol if one is ready by now, and raises ``_SwitchedToWebSocket`` then."""
+        """Sends a request on a WebSocket if one is ready by now, and raises ``_SwitchedToWebSocket`` then."""
         if self.sockets.can_send(request) and (
             call := self.sockets.send(request, (), endpoint, self.credentials, self.cluster.id)
         ):
@@ -134,7 +134,7 @@ class RequestSender:
     async def finish_websocket_attempt(
         self, sent: WebSocketCall, sent_at: float, attempt: RequestAttempt
     ) -> BufferedResponse | RaftkvError:
-        """Finishes an attempt that was ``sent`` on a WebSocketProtocol. Its time limit counts from ``sent_at``."""
+        """Finishes an attempt that was ``sent`` on a WebSocket. Its time limit counts from ``sent_at``."""
         request = attempt.request
         endpoint = attempt.endpoint
         deadline = sent_at + attempt.limit_s

@@ -12,7 +12,7 @@ from contextlib import closing, nullcontext
 from math import inf
 from typing import TypeVar
 
-from raftkv.base.cluster_id import CLUSTER_HEADER as CLUSTER
+from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
 from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
@@ -43,7 +43,7 @@ T = TypeVar("T")
 _CERT_FALLBACK_S = 1.0
 
 # The responses of a node have one of these headers.
-_CLUSTER_HEADER = CLUSTER.lower()
+_CLUSTER_HEADER = CLUSTER_HEADER.lower()
 _PACKED_HEADER = PACKED_HEADER.lower()
 
 # They are missing while a node waits for its cluster, and when it says that its port expects TLS. Then the

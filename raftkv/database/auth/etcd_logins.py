@@ -21,7 +21,7 @@ from raftkv.state_machine.commands.commands import Etcd
 from raftkv.state_machine.commands.etcd import EtcdLogin
 from raftkv.state_machine.engine.machine import KvMachine
 
-LOGIN_TOKEN_PREFIX = "login."
+ETCD_LOGIN_PREFIX = "login."
 MAX_IDLE_MS = 3_600_000
 
 # Logins within this time share a token. Keep it short: a node that lacks the token only learns of a new one.
@@ -53,7 +53,7 @@ class EtcdTokenProvider:
         issued = self._latest_tokens.get(user)
         if issued is None or issued.password_digest != password or now_s - issued.issued_s >= _TOKEN_REUSE_S:
             issued = self._latest_tokens[user] = _IssuedToken(
-                LOGIN_TOKEN_PREFIX + token_urlsafe(24), password, now_s
+                ETCD_LOGIN_PREFIX + token_urlsafe(24), password, now_s
             )
         if not self.touch_token(issued.token):
             command = Etcd(EtcdLogin(_hash_secret(issued.token), user, password))

@@ -1,6 +1,6 @@
 """etcd's JSON gateway: ``POST /v3/...``, ``/version`` and ``/health``.
 
-In a stream, each message is one line and exactly one HTTP chunk, or one WebSocketProtocol message. Clients rely
+In a stream, each message is one line and exactly one HTTP chunk, or one WebSocket message. Clients rely
 on that.
 """
 
@@ -281,7 +281,7 @@ class _WebSocketCall(_HttpCall):
 
 
 def _make_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> bytes:
-    """Returns the header for a fragment of a WebSocketProtocol's text message (RFC 6455 section 5.2)."""
+    """Returns the header for a fragment of a WebSocket's text message (RFC 6455 section 5.2)."""
     flags = is_last << 7 | (WSMsgType.TEXT if is_first else WSMsgType.CONTINUATION)
     if size_bytes < 126:
         return bytes([flags, size_bytes])

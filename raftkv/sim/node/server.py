@@ -403,7 +403,7 @@ class SimServer:
 
     def transfer_leadership(self, target: NodeId | None, timeout_ms: float) -> None:
         self._spawn_request(
-            "transfer", timeout_ms, lambda service, deadline: service.transfer(target, deadline)
+            "transfer", timeout_ms, lambda service, deadline: service.transfer_leadership(target, deadline)
         )
 
     def put(self, key: bytes, value: bytes, timeout_ms: float) -> None:

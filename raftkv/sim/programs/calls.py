@@ -129,7 +129,7 @@ async def _observe_request(
 
 
 async def _observe_attempts(loop: ProgramLoop, method: Method, call: RetryingCall[Any]) -> Any:
-    """Observes a call's attempts. Each error passes here, also that of a call on a WebSocketProtocol."""
+    """Observes a call's attempts. Each error passes here, also that of a call on a WebSocket."""
     try:
         return await method(call)
     except RaftkvError as error:

@@ -306,7 +306,7 @@ class ProgramFaults:
         idle_s = random.choice(_PROXY_IDLE_TIMEOUTS_S)
         manner = random.choice(tuple(_PROXY_DESCRIPTIONS))
 
-        # The proxy that answers is like nginx, which by default lets no WebSocketProtocol through.
+        # The proxy that answers is like nginx, which by default lets no WebSocket through.
         passes_upgrade = manner != "answers"
         self._run.sockets.proxy = IdleTimeoutProxy(self._run.processes, idle_s * 1000, manner, passes_upgrade)
         self._world.record_step(

@@ -155,7 +155,7 @@ class SimClients:
         try:
             deadline = request.timeout_at_ms / 1000
             if command is None:
-                response = node.service.barrier(deadline, by_lease=request.by_lease)
+                response = node.service.read_barrier(deadline, by_lease=request.by_lease)
             else:
                 response = node.service.propose(encode(command), deadline)
         except RaftkvError as error:

@@ -39,7 +39,7 @@ class ReplicationAckClient:
         server = self._world.random.choice(servers)
         assert server.node is not None
         deadline = (server.clock_ms + self._context.plan.timeout_ms) / 1000
-        response = server.node.service.unconfirmed_members(deadline)
+        response = server.node.service.wait_for_members_to_apply(deadline)
         response.add_done_callback(partial(self._on_response, server.node.replica.last_applied))
 
     def _on_response(self, index: int, response: asyncio.Future[list[NodeId]]) -> None:

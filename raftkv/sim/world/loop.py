@@ -119,9 +119,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
 
-    def call_at(
+    def call_at(  # type: ignore[override]
         self, when: float, callback: Callback, *args: Any, context: Context | None = None
-    ) -> CallbackHandle:  # type: ignore[override]
+    ) -> CallbackHandle:
         handle = CallbackHandle(callback, args, context, when)
         at_ms = self.to_world_ms(when)
 

@@ -57,7 +57,7 @@ class IdleTimeoutProxy:
     only tells the client when that sends again. Or it "answers" as nginx does: with 504 if a request waits
     for its response, and with 502 if the node is down.
 
-    Unless it ``passes_upgrade``, it removes the header that asks for a WebSocketProtocol.
+    Unless it ``passes_upgrade``, it removes the header that asks for a WebSocket.
     """
 
     hosts: Container[str]
@@ -230,7 +230,7 @@ class _SimSocket(asyncio.Transport):
         self.peer: _SimSocket | None = None
         self.may_upgrade = True
 
-        # The node has accepted this client's WebSocketProtocol, so what follows isn't HTTP.
+        # The node has accepted this client's WebSocket, so what follows isn't HTTP.
         self._is_upgraded = False
 
         # A proxy has forgotten the connection, and ends it when more data arrives.

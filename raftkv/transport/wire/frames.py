@@ -1,4 +1,4 @@
-"""Each WebSocketProtocol message is a *frame*: a MessagePack array ``[kind, content]``, defined by a tagged struct.
+"""Each WebSocket message is a *frame*: a MessagePack array ``[kind, content]``, defined by a tagged struct.
 
 - Anyone who can reach the port can send frames. So decoding any data gives a value or a ``WireError``, and
   uses memory in proportion to the data.

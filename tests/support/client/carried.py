@@ -1,4 +1,4 @@
-"""Shows whether a client really uses its WebSocketPool. It would silently use REST if they didn't work."""
+"""Shows whether a client really uses its WebSockets. It would silently use REST if they didn't work."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.client.requests import BufferedResponse
 
 
 class CarriedCalls:
-    """Counts the calls of a client that were answered over a WebSocketProtocol. Threads may lose some counts."""
+    """Counts the calls of a client that were answered over a WebSocket. Threads may lose some counts."""
 
     def __init__(self, client: BaseClient) -> None:
         self.count = 0

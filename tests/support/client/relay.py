@@ -1,4 +1,4 @@
-"""A proxy before a node, which shows whether a call uses REST or a WebSocketProtocol, and disturbs the latter."""
+"""A proxy before a node, which shows whether a call uses REST or a WebSocket, and disturbs the latter."""
 
 from __future__ import annotations
 

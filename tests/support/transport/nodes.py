@@ -168,7 +168,7 @@ def free_port() -> int:
 
 @asynccontextmanager
 async def raw_link(node: Node) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
-    """A WebSocketProtocol to ``node``'s peer port that has said nothing yet."""
+    """A WebSocket to ``node``'s peer port that has said nothing yet."""
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(f"http://{node.address}{LINK_PATH}", autoclose=False) as socket,
@@ -240,7 +240,7 @@ def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -
 
 
 def frame(payload: bytes) -> bytes:
-    """A binary WebSocketProtocol frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
+    """A binary WebSocket frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
     size, key = len(payload), bytes(4)
     if size < 126:
         return bytes([0x82, 0x80 | size]) + key + payload

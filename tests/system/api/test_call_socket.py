@@ -1,4 +1,4 @@
-"""The clients of other libraries use the WebSocketProtocol of a real node, with TLS and client certificates."""
+"""The clients of other libraries use the WebSocket of a real node, with TLS and client certificates."""
 
 from __future__ import annotations
 

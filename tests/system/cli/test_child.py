@@ -85,7 +85,7 @@ def test_all_processes_of_a_command_end_when_the_watchdog_is_killed_too(node: Re
 
 SUSPENDS_ITSELF = """
 import os, signal, sys, time
-from raftkv.cli.coordination.child import child
+from raftkv.cli.coordination.child import supervise_command
 with supervise_command(tuple(sys.argv[1:]), {}, grace_s=10, lease=(0.5, float("inf"))) as running:
     input()
     running.set_deadline(time.monotonic() + 0.5)

@@ -80,7 +80,7 @@ async def test_calls_keep_their_spans_although_a_socket_is_open(
 
     async with Relay(node.port) as relay, AsyncClient(relay.url, timeout=DEADLINE_S, learn=False) as tasks:
         with Client(relay.url, timeout=DEADLINE_S, learn=False) as threads:
-            # The calls of a trace that isn't sampled use a WebSocketProtocol.
+            # The calls of a trace that isn't sampled use a WebSocket.
             with use_span(NonRecordingSpan(SpanContext(1, 1, is_remote=True))):
                 await relay.warm_up(get)
             await asyncio.gather(*map(work, keys))

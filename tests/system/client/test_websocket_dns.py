@@ -1,4 +1,4 @@
-"""How the WebSocketProtocol of ``AsyncClient`` resolves its endpoint."""
+"""How the WebSocket of ``AsyncClient`` resolves its endpoint."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ class Configuration(NamedTuple):
 
     @property
     def uses_sockets(self) -> bool:
-        """Whether the front end sends its calls over WebSocketPool."""
+        """Whether the front end sends its calls over WebSockets."""
         return self.has_python_client and self.websocket
 
     @property

@@ -180,7 +180,7 @@ class Deployment:
         return found[0]
 
     async def carried_calls(self) -> int:
-        """How many calls the nodes, which must all run, have answered over WebSocketPool since their start."""
+        """How many calls the nodes, which must all run, have answered over WebSockets since their start."""
         pages = [await self.rest(self.admin, node).request("GET", "/metrics") for node in self.nodes]
         return sum(int(metric_in(page.decode(), "raftkv_websocket_calls_total")) for page in pages)
 

@@ -94,7 +94,7 @@ class FrontEnd(ABC):
 
     @property
     def carried_calls(self) -> int:
-        """How many of its calls were answered over a WebSocketProtocol."""
+        """How many of its calls were answered over a WebSocket."""
         return 0
 
     def use_next_node(self) -> None:
@@ -324,7 +324,7 @@ class AsyncClient(FrontEnd):
         websocket: bool = True,
         opening_key: str | None = None,
     ) -> None:
-        """With ``opening_key``, the client reads that key before its first call, until it has a WebSocketProtocol.
+        """With ``opening_key``, the client reads that key before its first call, until it has a WebSocket.
 
         Most promises make so few calls that they would otherwise use only REST.
         """

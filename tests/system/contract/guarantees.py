@@ -163,7 +163,7 @@ async def concurrent_calls_keep_their_own_results(store: Store) -> None:
                 await client.get("forbidden")
 
     async def call_together() -> int:
-        """Returns how many of the calls were answered over a WebSocketProtocol."""
+        """Returns how many of the calls were answered over a WebSocket."""
         prefix, callers = store.key(f"{next(rounds)}/"), (write, transact, read, break_rules, intrude) * 4
         before = client.carried_calls
         async with asyncio.TaskGroup() as tasks:

@@ -92,7 +92,7 @@ def test_hellos(drawn: list[bytes]) -> None:
     asyncio.run(scenario())
 
 
-# -- what comes beneath frames: WebSocketProtocol, HTTP, TCP -----------------------------------------------------
+# -- what comes beneath frames: WebSocket, HTTP, TCP -----------------------------------------------------
 
 
 def ws_frame(payload: bytes, *, head: int = 0x82) -> bytes:

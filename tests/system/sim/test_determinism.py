@@ -22,7 +22,7 @@ RUNS = (
     (5, None, "raft", 3, False),
 )
 
-# The clients of this seed use WebSocketPool, with tokens, at a sharded store.
+# The clients of this seed use WebSockets, with tokens, at a sharded store.
 SHARED = 3
 DIGESTS = f"""
 from raftkv.sim import play

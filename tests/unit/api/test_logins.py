@@ -227,6 +227,7 @@ def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop, monkeypatch: 
 
 @pytest.mark.parametrize(("method", "staleness"), [("GET", None), ("PUT", None), ("PUT", 60_000.0)])
 def test_a_node_that_was_away_learns_of_tokens_first(
+    *,
     secured: RestNode,
     client: Connection,
     accounts: Accounts,

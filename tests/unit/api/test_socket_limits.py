@@ -1,4 +1,4 @@
-"""A WebSocketProtocol stays within the limits of its node, whatever its client sends or fails to read."""
+"""A WebSocket stays within the limits of its node, whatever its client sends or fails to read."""
 
 from __future__ import annotations
 

@@ -125,7 +125,7 @@ async def test_plain_keys_stay_in_the_path(client: AsyncClient, proxy: Proxy) ->
 
 
 async def test_a_proxy_that_drops_the_query_changes_no_key(node: RestNode, proxy: Proxy) -> None:
-    # A proxy can't change the calls on a WebSocketProtocol.
+    # A proxy can't change the calls on a WebSocket.
     async with AsyncClient(node.url, learn=False, websocket=False) as client:
         for key in ("/a", "a", "-"):
             await client.put(key, "kept")

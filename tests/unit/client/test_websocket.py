@@ -1,4 +1,4 @@
-"""``AsyncClient`` sends frequent calls over a WebSocketProtocol, and their callers can't tell."""
+"""``AsyncClient`` sends frequent calls over a WebSocket, and their callers can't tell."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What etcd's API parses before it knows the user: HTTP/2, gRPC, protobuf, JSON and WebSocketProtocol frames.
+"""What etcd's API parses before it knows the user: HTTP/2, gRPC, protobuf, JSON and WebSocket frames.
 
 Valid requests without credentials are changed at random. Nothing is written, no error is logged, all memory
 is freed (``conftest.node`` checks both), and the node keeps serving.

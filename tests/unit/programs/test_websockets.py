@@ -1,4 +1,4 @@
-"""The clients of simulated programs use WebSocketPool, as real clients do."""
+"""The clients of simulated programs use WebSockets, as real clients do."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.consensus.types import Incarnation as Incarnation
+from raftkv.consensus.types import Incarnation
 from raftkv.sim.run import Simulation
 
 

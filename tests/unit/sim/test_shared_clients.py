@@ -1,4 +1,4 @@
-"""Simulated stores whose real clients are shared by many tasks, whose calls go over WebSocketPool."""
+"""Simulated stores whose real clients are shared by many tasks, whose calls go over WebSockets."""
 
 from __future__ import annotations
 

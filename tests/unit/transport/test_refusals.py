@@ -164,7 +164,7 @@ def count_attempts(node: Node) -> list[float]:
     ids=["another node", "another cluster", "garbage", "status", "text", "close"],
 )
 async def test_the_connector_checks_the_answer(answer: bytes | str | None, says: str) -> None:
-    """The other side may be anything that speaks WebSocketProtocol."""
+    """The other side may be anything that speaks WebSocket."""
 
     async def impostor(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
         socket = aiohttp.web.WebSocketResponse()

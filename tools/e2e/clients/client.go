@@ -41,7 +41,7 @@ func main() {
 		log.Fatal("the lease is lost")
 	}()
 	fmt.Println("> ready")
-	var release func(context.ClusterContext) error
+	var release func(context.Context) error
 	if job == "lock" {
 		mutex := concurrency.NewMutex(session, key)
 		check(mutex.Lock(ctx))

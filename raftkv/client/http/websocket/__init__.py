@@ -1,1 +1,1 @@
-"""Calls over a WebSocketProtocol. ``dispatcher`` has the rules, and each client has its own kind of sockets."""
+"""Calls over a WebSocket. ``dispatcher`` has the rules, and each client has its own kind of sockets."""

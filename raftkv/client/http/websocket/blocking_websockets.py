@@ -1,4 +1,4 @@
-"""The WebSocketPool of a blocking client. Each call takes a socket for itself, so no thread reads for another.
+"""The WebSockets of a blocking client. Each call takes a socket for itself, so no thread reads for another.
 
 No thread opens them, either. An idle REST connection gets the handshake, and a later call finds the response.
 Threads share the sockets without a lock, because a signal handler may make a call at any time.

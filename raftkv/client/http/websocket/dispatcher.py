@@ -1,4 +1,4 @@
-"""Decides which requests are sent as calls over a WebSocketProtocol, and when one is opened (decision 130).
+"""Decides which requests are sent as calls over a WebSocket, and when one is opened (decision 130).
 
 Rules:
 
@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Mapping
 from math import inf
 from typing import NamedTuple, Protocol
 
-from raftkv.base.cluster_id import CLUSTER_HEADER as CLUSTER
+from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.base.packed_headers import SOCKET_OFFER_HEADER
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.credentials import Credentials
@@ -125,7 +125,7 @@ class _CachedPool(NamedTuple):
 
 
 class WebSocketDispatcher:
-    """The WebSocketPool of one client. Threads may share it: at worst, a race opens a socket in vain."""
+    """The WebSockets of one client. Threads may share it: at worst, a race opens a socket in vain."""
 
     def __init__(
         self, runtime: Runtime, transport: ClientTransport, tls: TlsContextProvider, *, enabled: bool
@@ -233,7 +233,7 @@ class WebSocketDispatcher:
             return None
         tls = self._get_tls_context() if endpoint.startswith("https:") else None
         sockets = self._transport.create_websocket_pool(
-            HandshakeParams(endpoint, {**credentials, CLUSTER: cluster_id}, tls)
+            HandshakeParams(endpoint, {**credentials, CLUSTER_HEADER: cluster_id}, tls)
         )
         return self._pools.setdefault(endpoint, _CachedPool(sockets, credentials, cluster_id, tls))
 

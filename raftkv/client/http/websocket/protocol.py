@@ -1,4 +1,4 @@
-"""The client's side of a WebSocketProtocol that carries calls (``base/socket_messages.py``). It does no I/O."""
+"""The client's side of a WebSocket that carries calls (``base/socket_messages.py``). It does no I/O."""
 
 from __future__ import annotations
 

@@ -50,9 +50,9 @@ def now() -> float:
 
 
 @pytest.fixture
-async def group(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
+async def group() -> AsyncIterator[Group]:
     others = HttpGroupTransport(None, lambda: [ROOT_TOKEN, "the-next-one"], 4)
-    monkeypatch.setattr(others, "get_local_identity", lambda: OWN)
+    others.get_local_identity = lambda: OWN
     async with Node().listening() as first, Node().listening() as second:
         yield Group(first, second, others)
         await others.close()
@@ -136,12 +136,10 @@ async def test_without_an_incarnation_only_that_group_of_that_store_is_asked(gro
     assert (len(group.first.asked), len(group.second.asked)) == (0, 1)
 
 
-async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(
-    group: Group, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(group: Group) -> None:
     """The node is asked again, but its refusal says nothing about the first copy."""
     keeping = replace(group, others=HttpGroupTransport(None, lambda: [ROOT_TOKEN], 16))
-    monkeypatch.setattr(keeping.others, "get_local_identity", lambda: OWN)
+    keeping.others.get_local_identity = lambda: OWN
     assert await keeping.status_of(REPEATABLE) == 200
     group.first.status = group.second.status = 503
     group.first.requests_to_drop = 1
