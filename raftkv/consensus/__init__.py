@@ -1,59 +1,69 @@
-"""Raft as a pure library: inputs in, one ``Ready`` out. It knows no asyncio, disks, sockets, clocks or
-randomness.
+"""The Raft consensus algorithm as a sans-I/O library.
 
-The protocol in short
----------------------
-A *cluster* of nodes keeps identical logs. Each *term* has at most one *leader*. The leader appends entries to
-its log and sends them to the other nodes. An entry of the leader's term is *committed* once a majority has it
-on disk. Every later leader has all committed entries, because nodes don't vote for a candidate whose log
-lacks entries that they have. So every node can apply committed entries in log order.
+The package uses no asyncio, disks or sockets, and takes the time and random numbers as arguments.
 
-- ``node.py``         a node: ``tick``, ``propose``, ``read`` ... ``take_ready``. Its ``step`` passes each
-  message to the module that handles it.
-- ``election.py``     leader election: first a PreVote that changes no terms, then the vote. ``paxos.py`` does
-  the same with Paxos: voters send the candidate the entries that its log lacks.
-- ``replication.py``  how the leader sends entries (it probes where the logs match, then pipelines) and when
-  they are committed. ``follower.py`` is the other side. ``backlog.py``: batches that wait for room.
-- ``changes.py``      membership changes by joint consensus. ``membership.py`` has the values: their encoding,
-  their history in the log, and the effect of each change.
-- ``transfer.py``     leadership transfer, on request and before a node stops.
-- ``reads.py``        linearizable reads that don't write to the log. With a lease (``lease.py``) they don't
-  need a round of heartbeats either.
-- ``log.py``, ``quorum.py``, ``roles.py``, ``progress.py``   the data that the modules above work on.
-- ``invariants.py``   what must always hold (Figure 3), as functions for tests and simulators.
+Raft in brief
+-------------
+The nodes of a *cluster* replicate a log. Time is divided into numbered *terms*, each with at most one elected
+*leader*. The leader appends entries to its log and sends them to the other nodes, its *followers*. An entry
+from the leader's own term is *committed*, along with all earlier entries, once a majority has it on disk.
+Every later leader has all committed entries, because it needs the votes of a majority, and nodes don't vote
+for a candidate whose log is less up to date than their own. Every node can therefore apply the committed
+entries in log order, and all nodes reach the same state.
 
-Time and randomness are arguments. The node works in *turns*: the caller passes inputs in, takes one ``Ready``
-and carries it out. It sends messages at once, sends *promises* (messages such as votes) when the disk has
-what they promise, and applies committed entries.
+Driving a node
+--------------
+A ``ConsensusNode`` works in *turns*. In each turn, the caller passes in the time, messages and client
+requests, and then takes one ``Ready``, which lists the messages to send, the state to persist and the
+committed entries to apply. Most messages are sent immediately. A *promise* is a message, such as a vote, that
+must not be sent until the state that it reports is durable.
+
+Where to start reading
+----------------------
+- ``node.py``: the entry point. ``ConsensusNode.step`` dispatches each message (``messages.py``) to its
+  handler, and ``take_ready`` ends the turn (``ready.py``).
+- ``election.py``: leader election, as a PreVote followed by the real vote. ``paxos.py`` is an alternative in
+  which voters send the candidate the entries that it lacks.
+- ``replication.py``: how the leader sends and commits entries. ``follower.py`` is the receiving side, and
+  ``backlog.py`` queues batches that the leader can't append yet.
+- ``reads.py``: linearizable reads, confirmed by a heartbeat round (``heartbeats.py``) instead of a log entry.
+  A leader lease (``lease.py``) saves the heartbeat round too.
+- ``changes.py``: membership changes by joint consensus. ``membership.py`` encodes memberships, tracks their
+  history in the log, and computes the effect of each change.
+- ``transfer.py``: leadership transfer, on request and before a node shuts down.
+- ``core.py``, ``log.py``, ``roles.py``, ``progress.py``, ``quorum.py``: the state and the majority
+  calculations that these modules share.
+- ``invariants.py``: Raft's safety properties (Figure 3), as checks for tests and the simulator.
+
+Creating, storing and sending snapshots is up to the caller. This package only tracks their log position.
+
+In comments, "section" and "Figure" refer to the Raft paper, and "thesis" to Ongaro's dissertation. Labels
+such as (L9) are rows of docs/internals/conformance.md, which lists the tests for each rule.
 
 Differences from the paper
 --------------------------
-- Heartbeats are a separate message, so that replies never wait for a disk, as those to an empty AppendEntries
-  would.
-- The leader writes to its own disk while it replicates. It counts itself when the write is done (thesis
-  10.2.1).
-- PreVote (9.6), CheckQuorum (6.2) and leader stickiness (4.2.3) are always on. They depend on each other.
-- During a leadership transfer (3.10) the leader appends nothing. The target's vote requests say that they
-  belong to a transfer, so that voters answer them although they hear from a leader.
-- Voters always change by joint consensus, never by single-server changes (4.1). A new voter starts as a
-  learner. The leader appends C_new when C_old,new is committed, even if it was elected in between.
-- The leader keeps sending to a removed member until that member knows of its removal, for a limited time. A
-  leader that is removed transfers leadership (3.10).
-- *Fast election*: when the connection to the leader breaks, followers ask for PreVotes within milliseconds.
+- Heartbeats are a separate message type, so that their replies never wait for a disk write, as replies to an
+  empty AppendEntries would.
+- The leader writes to its own disk in parallel with replication, and counts itself towards the majority once
+  that write completes (thesis 10.2.1).
+- PreVote (thesis 9.6), CheckQuorum (thesis 6.2) and leader stickiness (thesis 4.2.3) depend on each other,
+  and are always enabled.
+- During a leadership transfer (thesis 3.10), the leader appends nothing. The target flags its vote requests
+  as part of a transfer, so that voters respond even though they have an active leader.
+- Voters always change by joint consensus, never by single-server changes (thesis 4.1). A new voter starts as
+  a learner. Once C_old,new is committed, the leader appends C_new, even if an earlier leader started the
+  change.
+- For a limited time, the leader keeps replicating to a removed member, until that member learns of its
+  removal. A removed leader transfers leadership (thesis 3.10).
+- *Fast election*: when the connection to the leader breaks, followers request PreVotes within milliseconds.
   See ``election.py``.
-- An AppendEntries refusal has a hint that skips whole terms. Both sides use the same rule
-  (``Log.find_conflict_by_term``).
-- The leader sends a new commit index at once to followers that wait for it, and to others with the next
-  message or after a short pause.
-- *Leases* (6.4.1) are off by default. A follower is bound by the leases that it granted (``LeaseGrant``), not
-  by the time of the last heartbeat, so that a fast election can't break a lease. See ``lease.py``.
-
-Not included
-------------
-Snapshots: this package only knows their position in the log. The caller creates, stores and sends them.
-
-In comments, "section" and "Figure" refer to the Raft paper, and "thesis" to Ongaro's dissertation. Labels
-such as (L9) are rows of docs/internals/conformance.md, which names their tests.
+- An AppendEntries rejection carries a hint that lets the leader skip whole terms. Both sides use the same
+  rule (``Log.find_conflict_by_term``).
+- The leader sends a new commit index immediately to followers that are waiting for it. Other followers
+  receive it with the next message, or after a short delay.
+- *Leader leases* (thesis 6.4.1) are disabled by default. A follower is bound by the leases that it explicitly
+  granted (``LeaseGrant``), not by the time of the last heartbeat, so that a fast election can't violate a
+  lease. See ``lease.py``.
 """
 
 from raftkv.consensus.log import Log

@@ -1,8 +1,9 @@
-"""The batches that wait at the leader for room in its log.
+"""The leader's queue of proposed batches that can't be appended to the log yet.
 
-During a leadership transfer, or with too many pending bytes, the leader appends nothing. If it dropped the
-batches that followers forward meanwhile, they would have to send them again, after a wait that allows for a
-slow link. A large batch would stall for seconds, and be overtaken again and again.
+The leader appends no batches during a leadership transfer, or while ``RaftLimits.max_pending_bytes`` is
+exceeded. If it dropped the batches that followers forward in the meantime, the followers would have to resend
+them, after a timeout long enough for a slow link. A large batch would stall for seconds while other batches
+kept overtaking it.
 """
 
 from __future__ import annotations
@@ -16,24 +17,27 @@ from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, NodeId
 
 
 class ProposalBacklog:
-    """Appends batches to the leader's log as room becomes free. The queue itself is ``Leader.backlog``."""
+    """Queues batches in ``Leader.backlog``, and appends them to the log as capacity becomes available."""
 
     def __init__(self, core: RaftState, replication: LogReplicator) -> None:
         self._core = core
         self._replication = replication
 
     def add_forwarded(self, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
-        """Append the batches that a follower has forwarded, now or later. If the sender's share of the
-        backlog is full, its oldest batch is dropped, because the sender has probably given up on that batch.
+        """Append or queue the batches that a follower forwarded.
 
-        The sender retries after a long wait. A batch that waits here, or is in our log but not yet in the
-        sender's, is ignored: on a slow link it waits behind other entries, and copies would only add to them.
+        If the sender's share of the backlog is full, its oldest batch is dropped, because the sender has
+        probably abandoned that batch.
+
+        The sender resends a batch after a long timeout. The duplicate is ignored if the original is still
+        queued, or is in our log but not yet in the sender's. On a slow link the original is just waiting
+        behind other entries, and duplicates would add to the congestion.
         """
         log = self._core.log
         progress = leader.progress[sender]
         progress.prune_proposed_indexes(log.boundary.index)
         for batch in batches:
-            # No correct node sends a batch of this size.
+            # Only a faulty node sends an oversized batch.
             if len(batch) > MAX_ENTRY_BYTES:
                 continue
             is_appended = any(
@@ -42,29 +46,32 @@ class ProposalBacklog:
             if is_appended or (sender, batch) in leader.backlog:
                 continue
             if not self._free_slots(leader, sender):
-                leader.backlog.remove(next(each for each in leader.backlog if each[0] == sender))
+                oldest = next(queued for queued in leader.backlog if queued[0] == sender)
+                leader.backlog.remove(oldest)
             leader.backlog.append((sender, batch))
             self.append_waiting(leader)
 
     def can_accept_local(self, leader: Leader) -> bool:
-        """Whether a batch of the leader's own clients would be appended or queued now."""
+        """Return whether a batch from the leader's own clients would be appended or queued now."""
         if not leader.backlog:
             return self._replication.accepts_entries(leader)
         return leader.transfer is None and self._free_slots(leader, self._core.node_id) > 0
 
     def add_local(self, leader: Leader, batches: Sequence[bytes]) -> bool:
-        """Queue the leader's own batches behind the waiting batches, which would otherwise take all room that
-        becomes free. Returns False during a leadership transfer, or if the leader's share of the backlog is
-        full.
+        """Queue batches from the leader's own clients.
+
+        Local batches need a position in the queue, because forwarded batches would otherwise use up all
+        capacity as it frees up. Returns False during a leadership transfer, or if the batches don't fit in
+        the leader's share of the backlog.
         """
-        own = self._core.node_id
-        if leader.transfer is not None or len(batches) > self._free_slots(leader, own):
+        local_id = self._core.node_id
+        if leader.transfer is not None or len(batches) > self._free_slots(leader, local_id):
             return False
-        leader.backlog += [(own, batch) for batch in batches]
+        leader.backlog += [(local_id, batch) for batch in batches]
         return True
 
     def append_waiting(self, leader: Leader) -> None:
-        """Append the batches for which there is room, in the order of their arrival."""
+        """Append queued batches in arrival order, for as long as the leader accepts entries."""
         while leader.backlog and self._replication.accepts_entries(leader):
             sender, batch = leader.backlog.popleft()
             index = self._replication.append(leader, EntryKind.BATCH, batch)
@@ -73,5 +80,6 @@ class ProposalBacklog:
                 leader.forwarded_entries.append((index, sender))
 
     def _free_slots(self, leader: Leader, sender: NodeId) -> int:
-        """Return how many more batches of ``sender`` may wait."""
-        return self._core.limits.max_backlog_batches - sum(each == sender for each, _ in leader.backlog)
+        """Return how many more batches from ``sender`` may be queued."""
+        queued_count = sum(1 for proposer, _ in leader.backlog if proposer == sender)
+        return self._core.limits.max_backlog_batches - queued_count

@@ -1,23 +1,26 @@
-"""Cluster time: the milliseconds during which a leader could commit writes. Leases, idempotency keys and
-history expire by it.
+"""Cluster time: a replicated clock that counts the milliseconds during which a leader could commit writes.
 
-The leader stamps each entry with it, so every state machine gets it through the log. Rules:
+Client leases, idempotency keys and history expire by cluster time. The leader stamps each entry with it, so
+every state machine receives it through the log.
 
-1. *Only time in which writes could be committed counts*, because only then could the owner of a lease renew
-   it. While entries wait and nothing is committed, or while no majority confirms an idle leader, at most one
-   election timeout counts. The rest, until the next commit or confirmed heartbeat, doesn't. So a slow disk
-   extends leases, but not for ever. Likewise, time stops while the leader is far behind in applying
-   entries, as during a large deletion, because no renewal is answered then.
-2. *A new leader continues from the time of the previous leader*, even if that leader had appended nothing for
-   long: heartbeats carry the time, and each vote brings the latest time that the voter has heard.
-3. *Cluster time never runs faster than a real clock*, so that no lease ends before its TTL. Therefore times
-   are compared with the term in which they were heard, like the last entries of two logs (section 5.4.1). A
-   deposed leader may have counted an election timeout without a majority; its time loses to that of its
-   successor.
+Rules:
 
-Heard times are kept in memory only. The next leader needs a majority of votes, and one of those voters has
-heard the time of the last leader, unless they have all restarted since. Then time continues from the last
-entry, which makes leases live longer, never shorter. ``server/monitors/housekeeping.py`` limits by how much.
+1. *The clock runs only while writes can be committed*, because only then can a client renew its lease. If
+   entries are pending but none commits, or if no majority confirms an idle leader, the clock runs for at most
+   one election timeout and then stops until the next commit or confirmed heartbeat round. A slow disk
+   therefore extends leases, though not indefinitely. The clock also stops while the leader is far behind in
+   applying entries, such as during a large deletion, because renewals get no response then.
+2. *A new leader resumes from its predecessor's time*, even if the last entry is much older. To make this
+   possible, heartbeats carry the time, and each vote reports the latest time that the voter has observed.
+3. *Cluster time never runs faster than real time*, so that no lease expires before its TTL. A deposed leader
+   may have kept counting for an election timeout without a majority, and its time must not override its
+   successor's. Timestamps are therefore compared by term first, like the last entries of two logs (section
+   5.4.1).
+
+Observed times are held only in memory. A new leader needs the votes of a majority, and at least one of those
+voters has observed the previous leader's time, unless they have all restarted since. In that case the clock
+resumes from the last log entry, which can extend leases but never shortens them.
+``server/monitors/housekeeping.py`` bounds the extension.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from raftkv.consensus.types import Term
 
 
 class ClusterTimestamp(NamedTuple):
-    """A cluster time, with the term in which it was reached. The larger tuple is the later time."""
+    """A cluster time and the term in which it was reached. Timestamps compare by term first (rule 3)."""
 
     term: Term
     time_ms: int
@@ -40,36 +43,34 @@ ZERO_TIMESTAMP = ClusterTimestamp(Term(0), 0)
 
 @dataclass(slots=True)
 class LeaderClock:
-    """The cluster time of one leader in one term. ``now_ms`` is the node's monotonic clock."""
+    """A leader's source of cluster time for one term. ``now_ms`` is always the node's monotonic time."""
 
-    # The cluster time at ``last_progress_ms``. It doesn't advance before the first call of ``record_progress``.
+    # The cluster time at ``last_progress_ms``, before subtracting ``stopped_ms``.
     time_ms: float
 
-    # At most this much of the time between two calls of ``record_progress`` counts.
+    # The most that the clock advances between two calls to ``record_progress``.
     max_gap_ms: float
 
-    # The last time at which this leader could commit.
+    # When this leader was last able to commit. Initially infinite, so that the clock doesn't advance until
+    # the first call to ``record_progress``.
     last_progress_ms: float = float("inf")
 
-    # Cluster time stops when it reaches this value.
+    # The cluster time at which the clock stops, if any.
     limit_ms: int | None = None
 
-    # The total time for which earlier limits have stopped the clock.
+    # The total time that the clock has spent stopped at earlier limits.
     stopped_ms: int = 0
 
     def time_at(self, now_ms: float) -> int:
-        """Return the cluster time at ``now_ms``. It never decreases, and never runs faster than the node's
-        clock.
-        """
-        running_ms = (
-            int(self.time_ms + min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms))
-            - self.stopped_ms
-        )
-        return running_ms if self.limit_ms is None else min(running_ms, self.limit_ms)
+        """Return the cluster time at ``now_ms``. It never decreases or outpaces the node's clock."""
+        elapsed_ms = min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms)
+        unlimited_ms = int(self.time_ms + elapsed_ms) - self.stopped_ms
+        return unlimited_ms if self.limit_ms is None else min(unlimited_ms, self.limit_ms)
 
     def set_limit(self, now_ms: float, limit_ms: int | None) -> None:
-        """Make the clock stop at the cluster time ``limit_ms``, or at once if that time has passed. None lets
-        the clock run again.
+        """Stop the clock at cluster time ``limit_ms``, or immediately if that time has passed.
+
+        None removes the limit. The clock resumes from where it stopped, without jumping ahead.
         """
         reached_ms = self.time_at(now_ms)
         self.limit_ms = None
@@ -77,6 +78,6 @@ class LeaderClock:
         self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 
     def record_progress(self, now_ms: float) -> None:
-        """Record that the leader committed a write at ``now_ms``, or could have committed a write."""
+        """Record that the leader committed a write at ``now_ms``, or could have."""
         self.time_ms += min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms)
         self.last_progress_ms = now_ms

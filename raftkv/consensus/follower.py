@@ -1,4 +1,4 @@
-"""The follower's side of replication: how it handles what the leader sends (Figures 2 and 13)."""
+"""The follower's side of log replication (Figures 2 and 13). ``replication.py`` is the leader's side."""
 
 from __future__ import annotations
 
@@ -20,45 +20,47 @@ from raftkv.consensus.types import Index, InvariantViolation, NodeId
 
 
 class FollowerHandler:
-    """Handles the entries, heartbeats and snapshots that the leader sends."""
+    """Handles the leader's entries, heartbeats and snapshots after ``ConsensusNode.step`` checks the term."""
 
     def __init__(self, core: RaftState) -> None:
         self._core = core
 
     def on_append_entries(self, sender: NodeId, request: AppendEntries) -> None:
-        """Append the leader's entries if the logs match before them, else refuse (Figure 2, AppendEntries
-        rules 2-5).
+        """Append the leader's entries, or reject them if the logs don't match at ``prev_log_index``.
+
+        This implements rules 2-5 of AppendEntries in Figure 2.
         """
         core = self._core
 
-        # NB: any reply would make the leader send its entries again. Without one, it only sends an empty
-        # request with each heartbeat, as after the loss of a message.
+        # Don't reply while paused, because any reply would make the leader resend its entries. Without a
+        # reply, it sends only an empty request with each heartbeat, as it does after a lost message.
         if core.is_paused:
             return
         log = core.log
         entries = request.entries
         if request.prev_log_index < log.boundary.index:
-            # Entries before the beginning of our log are committed, hence equal (L9): skip them.
+            # Skip the entries that we have compacted. They are committed, so they match the leader's (L9).
             entries = entries[log.boundary.index - request.prev_log_index :]
         elif not log.matches(request.prev_log_index, request.prev_log_term):
-            hint = log.find_conflict_by_term(request.prev_log_index, request.prev_log_term)
-            hint_term = log.term_at(hint)
+            hint_index = log.find_conflict_by_term(request.prev_log_index, request.prev_log_term)
+            hint_term = log.term_at(hint_index)
             assert hint_term is not None
-            core.send(sender, AppendEntriesRejection(request.prev_log_index, hint, hint_term))
+            core.send(sender, AppendEntriesRejection(request.prev_log_index, hint_index, hint_term))
             return
         core.splice_entries(entries)
-        covered = Index(request.prev_log_index + len(request.entries))
+        covered_index = Index(request.prev_log_index + len(request.entries))
 
-        # While our disk hangs, an earlier promise already answers a request without entries. More promises
-        # would queue up without limit.
+        # Don't acknowledge empty requests while our disk is stalled. An earlier reply that covers them is
+        # already waiting for the disk, and further replies would pile up without limit.
         if entries or not core.health.is_disk_stalled(core.now_ms):
-            core.send_when_durable(sender, AppendEntriesReply(covered))
+            core.send_when_durable(sender, AppendEntriesReply(covered_index))
 
-        # NB: commit only what this request covers. Our later entries may be another leader's (L3).
-        core.commit_index = max(core.commit_index, min(request.leader_commit, covered))
+        # Commit no further than this request covers. Our later entries may be from another leader (L3).
+        core.commit_index = max(core.commit_index, min(request.leader_commit, covered_index))
         self._update_freshness(request.leader_commit)
 
     def on_heartbeat(self, follower: Follower, sender: NodeId, heartbeat: Heartbeat) -> None:
+        """Advance the commit index and cluster time, and acknowledge the round if it is new."""
         core = self._core
         core.observed_time = max(core.observed_time, ClusterTimestamp(core.current_term, heartbeat.time_ms))
         if heartbeat.match_index > core.log.last_index:
@@ -71,25 +73,26 @@ class FollowerHandler:
             )
         core.commit_index = max(core.commit_index, min(heartbeat.leader_commit, heartbeat.match_index))
         self._update_freshness(heartbeat.leader_commit)
-        # A repeated round is only a commit notice and needs no reply.
+        # A heartbeat that repeats a round only delivers the commit index, and needs no reply.
         if heartbeat.round > follower.acked_round:
             follower.acked_round = heartbeat.round
 
-            # NB: the grant must be sent before the reply. The reply may confirm the round, and the leader
+            # The lease grant must precede the reply, because the reply may confirm the round, and the leader
             # ignores grants for confirmed rounds.
             grant_vote_lease(core, sender, heartbeat.round)
-            fitness = core.health
+            health = core.health
             now_ms = core.now_ms
             reply = HeartbeatReply(
-                heartbeat.round, fitness.unhealthy_reason(now_ms), fitness.is_disk_slow(now_ms)
+                heartbeat.round, health.unhealthy_reason(now_ms), health.is_disk_slow(now_ms)
             )
             core.send(sender, reply)
 
     def _update_freshness(self, leader_commit: Index) -> None:
-        """Record when we last had everything that our leader had committed: stale reads are no older.
+        """Update ``up_to_date_ms`` if we have everything that the leader has committed.
 
-        NB: a new leader learns what is committed only with the first commit of its own term. After a restart
-        of all nodes, none of them knows of any until then.
+        That timestamp bounds the age of stale reads. The commit index must point to an entry from the current
+        term, because a new leader learns what is committed only with its own first commit. After a restart of
+        the whole cluster, no node knows of any commits until then.
         """
         core = self._core
         if core.commit_index < leader_commit or core.log.term_at(core.commit_index) != core.current_term:
@@ -98,25 +101,25 @@ class FollowerHandler:
             core.up_to_date_ms = core.now_ms
 
     def _has_caught_up_since_startup(self) -> bool:
-        """Whether we have committed every entry that all members may have confirmed before this run.
+        """Return whether we have committed every entry that all members may have confirmed before startup.
 
-        The leader's message doesn't prove that, because it may be old. But what we have confirmed ourselves
-        was in our log when we started, and what was confirmed without us precedes the entry that added us.
+        Members confirm entries for ``?replicated=all`` (``replica/confirmations.py``). Reaching the leader's
+        commit index isn't sufficient, because its message may be old. Instead, we rely on two bounds: entries
+        that we confirmed were in our log at startup, and entries that were confirmed without us precede the
+        entry that added us.
         """
         core = self._core
-        added_at = core.membership_history.find_join_index(core.node_id, core.directory_id)
-        kept_index = min(core.startup_last_index, core.log.last_index)
-        return added_at is not None and core.commit_index >= max(added_at, kept_index)
+        join_index = core.membership_history.find_join_index(core.node_id, core.directory_id)
+        startup_index = min(core.startup_last_index, core.log.last_index)
+        return join_index is not None and core.commit_index >= max(join_index, startup_index)
 
     def on_install_snapshot(self, sender: NodeId, message: InstallSnapshot) -> None:
-        """Replace the log by the leader's snapshot, unless the log already covers it (Figure 13,
-        rules 6-8).
-        """
+        """Install the leader's snapshot, unless our log already covers it (Figure 13, rules 6-8)."""
         core = self._core
         meta = message.meta
         if core.log.matches(meta.index, meta.term):
-            # NB: we may have acknowledged entries after the snapshot, so the log must stay (L12). The
-            # snapshot isn't needed then.
+            # The snapshot is redundant. The log must stay, because we may have acknowledged entries that
+            # follow the snapshot (L12).
             core.commit_index = max(core.commit_index, meta.index)
         elif meta.index > core.commit_index:
             core.install_snapshot(meta, message.membership)

@@ -1,18 +1,18 @@
-"""Whether a node is fit to lead. It isn't while its disk hangs, is slow or is nearly full.
+"""Tracking whether a node is healthy enough to lead, or has a stalled, slow or nearly full disk.
 
-A node may fail partially: its disk no longer completes writes, but its network still answers every heartbeat
-("gray failure", Huang et al., HotOS 2017). Heartbeats alone never replace such a leader. So each node
-measures how long its writes wait for the disk, and the caller can add other reasons. Followers report their
-fitness in each heartbeat reply. ``step_down.py`` has what an unfit leader does.
+A node can fail partially: its disk stops completing writes while it still exchanges heartbeats ("gray
+failure", Huang et al., HotOS 2017). Heartbeat timeouts alone would never replace such a leader. Each node
+therefore measures its own write latency, and the caller can add other reasons not to lead. Followers report
+their health in every heartbeat reply. ``step_down.py`` describes what an unhealthy leader does.
 
-There are three degrees:
+There are three levels of severity, each of which implies the previous one:
 
-- *unfit*: another member should lead if one is fit. This node stands for election only after the others had
-  time to, so that a cluster in which all members are unfit still gets a leader.
-- *slow*: a write took longer than ``disk_timeout_ms``, now or recently. Counts as unfit. The state outlasts
-  the write, so that a disk that hangs repeatedly doesn't move leadership back and forth.
-- *stalled*: a write is overdue now. This node can't vote, because a vote must be durable first. It doesn't
-  stand for election, and grants no PreVote, which would lead to an election that no node can win.
+- *unhealthy*: a healthy member should lead instead, if there is one. The node lets the others campaign first.
+  It does campaign eventually, so that a cluster with no healthy members still gets a leader.
+- *slow*: a current or recent write has taken longer than ``disk_timeout_ms``. This state lasts for a cooldown
+  period, so that a disk that stalls repeatedly doesn't make leadership flap.
+- *stalled*: a write is overdue right now. The node can't vote, because votes must be durable. It doesn't
+  campaign, and it rejects PreVotes, because granting them could start an election that no node can win.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _SLOW_DISK_COOLDOWN_TIMEOUTS = 10
 
 
 class HealthTracker:
-    """Tracks the delays of this node's disk, and the other reasons why the node should not lead."""
+    """Tracks this node's disk latency and any other reasons why it should not lead."""
 
     def __init__(self, timing: RaftTiming) -> None:
         self._disk_timeout_ms = timing.disk_timeout_ms
 
-        # Maps each source that was passed to ``set_unhealthy_reason`` to its reason.
+        # Reasons by source; see ``set_unhealthy_reason``.
         self._unhealthy_reasons: dict[str, str] = {}
 
         # The start time of each write that isn't durable yet, oldest first.
@@ -40,7 +40,7 @@ class HealthTracker:
         self._slow_until_ms = float("-inf")
 
     def set_unhealthy_reason(self, source: str, reason: str | None) -> None:
-        """Set why this node should not lead according to ``source``; None removes that reason."""
+        """Record the reason that ``source`` gives why this node should not lead. None clears it."""
         if reason is None:
             self._unhealthy_reasons.pop(source, None)
         else:
@@ -57,7 +57,10 @@ class HealthTracker:
         return now_ms < self._slow_until_ms or self.is_disk_stalled(now_ms)
 
     def unhealthy_reason(self, now_ms: float) -> str:
-        """Return why this node should not lead, even if an operator asks for it, or "" if it may lead."""
+        """Return why this node should not lead even at an operator's request, or "" if it may lead.
+
+        A disk that is merely slow isn't such a reason.
+        """
         if self.is_disk_stalled(now_ms):
             return "its disk hangs"
         return self._unhealthy_reasons[min(self._unhealthy_reasons)] if self._unhealthy_reasons else ""

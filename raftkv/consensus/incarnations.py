@@ -1,8 +1,10 @@
-"""Checks whether a node is the member that it claims to be, by comparing runs. The functions are pure.
+"""Pure functions that check whether a node really is the member that it claims to be.
 
-A data directory has a random id, and so has each run (start) from it. So a node that knows a member's last
-run can detect a new disk under the old id, an older copy of the right directory, and two processes started
-from copies of one directory. None of them knows what the member has promised.
+An *incarnation* is one start of a node from its data directory. The directory has a random id, and each
+incarnation has a sequence number and a random id of its own. Knowing a member's last incarnation is enough to
+detect three kinds of impostor: a new disk under the old node id, an outdated copy of the right directory, and
+a second process started from a copy of it. All three are unsafe, because they don't know which votes and
+entries the member has promised.
 """
 
 from __future__ import annotations
@@ -12,42 +14,51 @@ from types import MappingProxyType
 
 from raftkv.consensus.types import Incarnation
 
-# A data directory keeps the ids of at most this many runs.
+# The maximum number of incarnation ids that a data directory retains.
 MAX_INCARNATIONS = 256
 
 _NO_INCARNATIONS: Mapping[int, str] = MappingProxyType({})
 
 
 def find_incarnation_conflict(
-    known: Incarnation, claimed: Incarnation, earlier: Mapping[int, str] = _NO_INCARNATIONS
+    last_known: Incarnation, claimed: Incarnation, earlier_ids: Mapping[int, str] = _NO_INCARNATIONS
 ) -> str:
-    """Return why ``claimed`` can't be a run of the member whose last known run is ``known``; "" if it can.
+    """Return why ``claimed`` can't belong to the same member as ``last_known``, or "" if it can.
 
-    ``earlier`` has the ids, by number, of the runs before ``claimed`` that its directory has kept
-    (``prune_incarnations``).
+    ``earlier_ids`` maps incarnation numbers before ``claimed`` to their ids, as far as the claimant's data
+    directory has retained them (``prune_incarnations``).
     """
-    if claimed.directory != known.directory:
+    if claimed.directory != last_known.directory:
         return "another data directory is registered for it"
-    if claimed.number < known.number:
-        return f"older copy of its data directory: start {claimed.number}, but {known.number} is known"
-    if not known.number:
+    if claimed.number < last_known.number:
+        return f"older copy of its data directory: start {claimed.number}, but {last_known.number} is known"
+    if not last_known.number:
         return ""
-    if claimed.number == known.number:
-        return "" if claimed.id == known.id else "another process was started from a copy of its directory"
-    if earlier and known.number >= min(earlier) and earlier.get(known.number) != known.id:
-        return f"its data directory is a copy that doesn't include start {known.number}"
+    if claimed.number == last_known.number:
+        return (
+            "" if claimed.id == last_known.id else "another process was started from a copy of its directory"
+        )
+    if (
+        earlier_ids
+        and last_known.number >= min(earlier_ids)
+        and earlier_ids.get(last_known.number) != last_known.id
+    ):
+        return f"its data directory is a copy that doesn't include start {last_known.number}"
     return ""
 
 
-def prune_incarnations(runs: Mapping[int, str], registered: int) -> dict[int, str]:
-    """Return the runs that a directory must keep. ``registered`` is the last run that its own log contains.
+def prune_incarnations(ids_by_number: Mapping[int, str], last_registered: int) -> dict[int, str]:
+    """Return the incarnation ids that a data directory must retain.
 
-    Earlier runs are surely in its log. If there are too many later runs, the middle is dropped, never the
-    first: however often an older copy is started, it can't hide the gap in its history.
+    ``last_registered`` is the number of the last incarnation in the directory's own log. Earlier incarnations
+    are dropped, because the log is sure to have them. If too many remain, the middle ones are dropped, never
+    the first, so that an outdated copy can't hide the gap in its history by restarting many times.
     """
-    kept = [(number, run) for number, run in sorted(runs.items()) if number >= registered]
-    return dict(
-        kept
-        if len(kept) <= MAX_INCARNATIONS
-        else kept[: MAX_INCARNATIONS // 2] + kept[-MAX_INCARNATIONS // 2 :]
-    )
+    retained = [
+        (number, incarnation_id)
+        for number, incarnation_id in sorted(ids_by_number.items())
+        if number >= last_registered
+    ]
+    if len(retained) <= MAX_INCARNATIONS:
+        return dict(retained)
+    return dict(retained[: MAX_INCARNATIONS // 2] + retained[-MAX_INCARNATIONS // 2 :])

@@ -1,7 +1,8 @@
-"""The invariants of the paper's Figure 3 as functions. Tests and the simulator check them after every step.
+"""Checks for Raft's safety properties (Figure 3), which tests and the simulator run after every step.
 
-Each raises ``InvariantViolation``, which names the invariant and the nodes. The core raises it, too, where a
-single node can detect the violation. The caller must then stop the node: a wrong answer is worse than none.
+A failed check raises ``InvariantViolation``, naming the property and the nodes or entries involved.
+``ConsensusNode`` raises the same exception for violations that a single node can detect. The caller must then
+stop the node, because a wrong response is worse than none.
 """
 
 from __future__ import annotations
@@ -15,22 +16,23 @@ from raftkv.consensus.types import Entry, Index, InvariantViolation, NodeId, Ter
 
 def check_election_safety(leaders: Mapping[Term, NodeId], leader: NodeId, term: Term) -> None:
     """Check that a term has at most one leader. ``leaders`` has all leaders seen so far, by term."""
-    known = leaders.get(term, leader)
-    if known != leader:
-        raise InvariantViolation(f"election safety: both {known} and {leader} lead term {term}")
+    recorded_leader = leaders.get(term, leader)
+    if recorded_leader != leader:
+        raise InvariantViolation(f"election safety: both {recorded_leader} and {leader} lead term {term}")
 
 
-def check_log_matching(one: Log, other: Log) -> None:
+def check_log_matching(log_a: Log, log_b: Log) -> None:
     """Check that two logs with an entry of the same index and term are identical up to that entry."""
-    matched = False
-    first = max(one.boundary.index, other.boundary.index)
-    for index in range(min(one.last_index, other.last_index), first, -1):
-        mine = _entry_at(one, index)
-        theirs = _entry_at(other, index)
-        matched = matched or mine.term == theirs.term
-        if matched and mine != theirs:
+    must_match = False
+    boundary_index = max(log_a.boundary.index, log_b.boundary.index)
+    # Walk backwards. Once the terms agree at some index, that entry and all earlier ones must be equal.
+    for index in range(min(log_a.last_index, log_b.last_index), boundary_index, -1):
+        entry_a = _entry_at(log_a, index)
+        entry_b = _entry_at(log_b, index)
+        must_match = must_match or entry_a.term == entry_b.term
+        if must_match and entry_a != entry_b:
             raise InvariantViolation(
-                f"log matching: logs agree later but differ at {index}: {mine} / {theirs}"
+                f"log matching: logs agree later but differ at {index}: {entry_a} / {entry_b}"
             )
 
 
@@ -47,10 +49,10 @@ def check_leader_completeness(leader_log: Log, committed: Sequence[Entry]) -> No
 
 def check_state_machine_safety(applied: dict[Index, Entry], entry: Entry) -> None:
     """Check that no two nodes apply different entries at the same index. Adds ``entry`` to ``applied``."""
-    known = applied.setdefault(entry.index, entry)
-    if known != entry:
+    recorded_entry = applied.setdefault(entry.index, entry)
+    if recorded_entry != entry:
         raise InvariantViolation(
-            f"state machine safety: {known} and {entry} were both applied at {entry.index}"
+            f"state machine safety: {recorded_entry} and {entry} were both applied at {entry.index}"
         )
 
 
@@ -61,18 +63,17 @@ def check_commit_monotonic(node: NodeId, before: Index, after: Index) -> None:
 
 
 def check_durability(committed: Entry, durable_logs: Collection[Sequence[Entry]]) -> None:
-    """Check that a committed entry is on the disks of a majority. ``durable_logs`` has the log of each voter,
-    from index 1.
+    """Check that a committed entry is durable on a majority of the voters.
 
-    NB: because of log matching, checking the last committed entry covers all earlier ones.
+    ``durable_logs`` holds each voter's log, starting at index 1. By the Log Matching property, checking the
+    last committed entry also covers all earlier entries.
     """
-    holders = sum(
-        len(durable) >= committed.index and durable[committed.index - 1] == committed
-        for durable in durable_logs
+    copies = sum(
+        len(log) >= committed.index and log[committed.index - 1] == committed for log in durable_logs
     )
-    if holders < majority(len(durable_logs)):
+    if copies < majority(len(durable_logs)):
         raise InvariantViolation(
-            f"durability: committed entry {committed.index}@{committed.term} is on {holders} of "
+            f"durability: committed entry {committed.index}@{committed.term} is on {copies} of "
             f"{len(durable_logs)} disks"
         )
 

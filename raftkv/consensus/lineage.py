@@ -1,10 +1,13 @@
-"""The entries of ``Membership.cluster_ids``: a cluster's own id, followed by its predecessors.
+"""A cluster's lineage (``Membership.cluster_ids``): its own id, followed by the ids of its predecessors.
+
+There are two kinds of predecessor:
 
 - An *ancestor* is a cluster that the data came from, through a restore or a recovery.
-- A *replaced* cluster only ran on the same nodes before a restore. Its clients follow the restored cluster,
-  but its data may be unrelated, so it must never count as an ancestor.
+- A *replaced* cluster merely ran on the same nodes before a restore. Its clients switch to the restored
+  cluster, but its data may be unrelated, so it must never count as an ancestor.
 
-A replaced cluster's id has a prefix. Nodes of 0.3.0 preserve such an entry, and match it with no cluster.
+The ids of replaced clusters are marked with a prefix. Nodes running 0.3.0 preserve a prefixed id, but never
+match it to a cluster.
 """
 
 from __future__ import annotations
@@ -31,12 +34,13 @@ def replaced_ids(lineage: Sequence[str]) -> tuple[str, ...]:
 
 
 def new_lineage(cluster_id: str, source: Sequence[str], replaces: Sequence[str]) -> tuple[str, ...]:
-    """Return the lineage of a new cluster. ``source`` is the lineage of its starting data, if any, and
-    ``replaces`` has the clusters that ran on its nodes, newest first. The oldest ids may be dropped.
+    """Return the lineage of a new cluster, dropping the oldest ids if there are too many.
+
+    ``source`` is the lineage of the cluster's initial data, if any. ``replaces`` lists the clusters that
+    previously ran on its nodes, newest first.
     """
     ancestors = (*source[:1], *ancestor_ids(source))
     candidates = dict.fromkeys((*replaces, *replaced_ids(source)))
-    replaced = [_REPLACED_PREFIX + old_id for old_id in candidates if old_id not in ancestors][
-        :MAX_REPLACED_IDS
-    ]
+    replaced = [_REPLACED_PREFIX + old_id for old_id in candidates if old_id not in ancestors]
+    replaced = replaced[:MAX_REPLACED_IDS]
     return (cluster_id, *ancestors[: MAX_CLUSTER_IDS - 1 - len(replaced)], *replaced)

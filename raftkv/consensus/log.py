@@ -1,13 +1,16 @@
-"""The replicated log as one node holds it in memory.
+"""A node's in-memory copy of the replicated log.
 
-Invariants, which every method keeps:
+Compaction discards old entries that a snapshot covers. The log's *boundary* is the position of the last
+discarded entry, or index 0 if nothing has been discarded.
 
-1. Indexes are consecutive: the entry at position i has index ``boundary.index + 1 + i``.
-2. Terms never decrease along the log, and the first entry's is not below ``boundary.term``.
+Every method maintains these invariants:
+
+1. Indexes are consecutive: the entry at list position i has index ``boundary.index + 1 + i``.
+2. Terms never decrease along the log, and the first entry's term is at least ``boundary.term``.
 3. Entries at or below the boundary never change, and committed entries are never truncated (the caller passes
    the commit index to ``splice``).
 
-The log doesn't know what is durable, or how entries are replicated.
+Durability and replication are tracked elsewhere.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantViolation
 
 
 class Log:
-    """The entries after a boundary, which is the start of the log or the last compacted entry."""
+    """The log entries that follow ``boundary``, addressed by their Raft index."""
 
     __slots__ = ("_entries", "boundary", "first_unwritten", "last_index", "truncations")
 
@@ -27,10 +30,10 @@ class Log:
         self.boundary = boundary
         self.last_index = boundary.index
 
-        # Counts how often the end of the log was truncated (see ``WriteMark``).
+        # How many times the log's tail has been truncated (see ``WriteMark``).
         self.truncations = 0
 
-        # The entries from this index on aren't part of any ``StorageWrite`` yet.
+        # The index of the first entry that isn't part of a ``StorageWrite`` yet, if any.
         self.first_unwritten: Index | None = None
 
         self._entries: list[Entry] = []
@@ -47,18 +50,14 @@ class Log:
         return self._entries[-1].time_ms if self._entries else self.boundary.time_ms
 
     def term_at(self, index: Index) -> Term | None:
-        """Return the term of the entry at ``index``, or None if neither an entry nor the boundary
-        is there.
-        """
+        """Return the term at ``index``, or None if ``index`` is before the boundary or past the end."""
         if index == self.boundary.index:
             return self.boundary.term
         position = index - self.boundary.index - 1
         return self._entries[position].term if 0 <= position < len(self._entries) else None
 
     def meta_at(self, index: Index) -> SnapshotMeta:
-        """Return the position of a snapshot that ends with the entry at ``index``, which must be
-        in the log.
-        """
+        """Return the metadata of a snapshot that ends at ``index``, which must be in the log."""
         if index == self.boundary.index:
             return self.boundary
         entry = self._entries[index - self.boundary.index - 1]
@@ -66,21 +65,27 @@ class Log:
 
     def find_compaction_index(self, max_bytes: int) -> Index:
         """Return the index up to which to compact, so that at most ``max_bytes`` of entry data remain."""
-        kept = len(self._entries)
-        size = 0
-        while kept and (size := size + len(self._entries[kept - 1].data)) <= max_bytes:
-            kept -= 1
-        return Index(self.boundary.index + kept)
+        position = len(self._entries)
+        tail_bytes = 0
+        while position:
+            tail_bytes += len(self._entries[position - 1].data)
+            if tail_bytes > max_bytes:
+                break
+            position -= 1
+        return Index(self.boundary.index + position)
 
     def matches(self, index: Index, term: Term) -> bool:
-        """Whether a log with ``term`` at ``index`` equals this one up to there (section 5.3)."""
+        """Return whether the entry at ``index`` has ``term``.
+
+        By the Log Matching property, two logs that agree here are identical up to ``index`` (section 5.3).
+        """
         return self.term_at(index) == term
 
     def slice(self, start: Index, max_bytes: int, stop: Index | None = None) -> tuple[Entry, ...]:
-        """Return the entries from ``start`` to ``stop`` (inclusive; by default the last entry), with at most
-        ``max_bytes`` of data.
+        """Return the entries from ``start`` to ``stop`` inclusive, limited to ``max_bytes`` of data.
 
-        The first entry is always included, even if it is larger, so that readers make progress.
+        ``stop`` defaults to the last index. The first entry is included even if it exceeds the limit, so that
+        readers always make progress.
         """
         position = start - self.boundary.index - 1
         if position < 0:
@@ -89,17 +94,17 @@ class Log:
             )
         end = len(self._entries) if stop is None else min(stop - self.boundary.index, len(self._entries))
 
-        # This is a shortcut for the usual case of a single entry.
+        # Fast path for the common case of a single entry.
         if end == position + 1:
             return (self._entries[position],)
-        taken = position
-        size = 0
-        while taken < end:
-            size += len(self._entries[taken].data)
-            if size > max_bytes and taken > position:
+        cursor = position
+        total_bytes = 0
+        while cursor < end:
+            total_bytes += len(self._entries[cursor].data)
+            if total_bytes > max_bytes and cursor > position:
                 break
-            taken += 1
-        return tuple(self._entries[position:taken])
+            cursor += 1
+        return tuple(self._entries[position:cursor])
 
     def append(self, entry: Entry) -> None:
         """Append the next entry."""
@@ -113,17 +118,17 @@ class Log:
             self.first_unwritten = entry.index
 
     def splice(self, entries: Sequence[Entry], committed: Index) -> Sequence[Entry]:
-        """Store a leader's entries, whose predecessor must match, and return the new ones.
+        """Merge a leader's entries into the log, and return those that were new.
 
-        The log is truncated only at the first entry whose term differs (section 5.3), so that a late or
-        repeated message can't remove what a later one added. Raises InvariantViolation if that entry is at or
-        below ``committed``.
+        The logs must match at the entry before ``entries``. The log is truncated only at the first entry
+        whose term differs (section 5.3), so that a delayed or duplicated message can't remove entries that a
+        later message added. Raises InvariantViolation if the conflict is at or below ``committed``.
         """
         for offset, entry in enumerate(entries):
-            term = self.term_at(entry.index)
-            if term == entry.term:
+            existing_term = self.term_at(entry.index)
+            if existing_term == entry.term:
                 continue
-            if term is not None:
+            if existing_term is not None:
                 if entry.index <= committed:
                     raise InvariantViolation(
                         f"a leader of term {entry.term} sent another entry for committed index {entry.index}"
@@ -131,10 +136,10 @@ class Log:
                 del self._entries[entry.index - self.boundary.index - 1 :]
                 self.last_index = Index(entry.index - 1)
                 self.truncations += 1
-            new = entries[offset:]
-            for each in new:
-                self.append(each)
-            return new
+            new_entries = entries[offset:]
+            for new_entry in new_entries:
+                self.append(new_entry)
+            return new_entries
         return ()
 
     def compact(self, index: Index) -> None:
@@ -144,23 +149,27 @@ class Log:
         self.boundary = boundary
 
     def reset(self, boundary: SnapshotMeta) -> None:
-        """Discard all entries, and begin again after a snapshot whose last entry this log doesn't have."""
+        """Discard all entries, and restart the log after a snapshot whose last entry it doesn't have."""
         self.boundary = boundary
-        self._entries, self.last_index = [], boundary.index
+        self._entries = []
+        self.last_index = boundary.index
         self.truncations += 1
         self.first_unwritten = None
 
     def find_conflict_by_term(self, index: Index, term: Term) -> Index:
-        """Return the highest index that is at most ``index`` and whose term is at most ``term``. The result
-        is never below the boundary.
+        """Return the highest index, up to ``index``, whose term is at most ``term``.
 
-        Nothing above it can match, so both sides of a refused AppendEntries use it to skip whole terms (end
-        of section 5.3).
+        If another log has ``term`` at ``index``, this is the last position up to there at which the two logs
+        can match. After a rejected AppendEntries, both sides use it to skip whole terms (end of section 5.3).
+        The result is never below the boundary.
         """
-        upto = max(0, min(index, self.last_index) - self.boundary.index)
-        position = bisect_right(self._entries, term, 0, upto, key=lambda entry: entry.term)
+        search_end = max(0, min(index, self.last_index) - self.boundary.index)
+        position = bisect_right(self._entries, term, 0, search_end, key=lambda entry: entry.term)
         return Index(self.boundary.index + position)
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Whether a log with this last entry is at least as up to date as this one (section 5.4.1)."""
+        """Return whether a log with the given last entry is at least as up to date as this log.
+
+        The later last term wins. If the terms are equal, the longer log wins (section 5.4.1).
+        """
         return (last_term, last_index) >= (self.last_term, self.last_index)

@@ -1,10 +1,12 @@
-"""The membership of a cluster: its encoding, its history in the log, and the effect of each change. This
-module has only pure values, and ``changes.py`` has the leader's part.
+"""Cluster memberships: their encoding, their history in the log, and the effect of each kind of change.
 
-A membership is in force on a node as soon as its entry is in that node's log, committed or not (section 6).
-If the log is truncated, the previous one is in force again.
+The paper calls a membership a *configuration*. This module only computes values; ``changes.py`` decides when
+the leader makes a change.
 
-The encoding is plain text with one fact per line, always in this order::
+A membership takes effect on a node as soon as its entry is in that node's log, committed or not (section 6).
+If the entry is truncated, the node reverts to the previous membership.
+
+The encoding is plain text with one record per line, always in this order::
 
     membership 1
     voters n1 n2 n4
@@ -14,10 +16,13 @@ The encoding is plain text with one fact per line, always in this order::
     run n1 0f1e2d3c4b5a6978 7 a1b2c3d4e5f60718 2147483648
     cluster 1122334455667788 99aabbccddeeff00
 
-The first line has the version of the format. ``voters`` is always present. After a learner's id comes
-``promote``, ``force`` or ``stay``, and optionally the member that it replaces. A run has a data directory's
-id, a number, the id of that start (``-`` with number 0), and its memory in bytes if that is limited. The
-encoding is canonical: equal memberships have equal bytes.
+- The first line gives the format version. ``voters`` is always present.
+- ``learner`` gives the node id, a mode (``promote``, ``force`` or ``stay``), and optionally the member that
+  the learner replaces.
+- ``run`` gives a node's ``Incarnation``: the data directory id, the incarnation number, the incarnation id
+  (``-`` if the number is 0), and the memory limit in bytes, if any.
+
+The encoding is canonical: equal memberships encode to the same bytes.
 """
 
 from __future__ import annotations
@@ -50,7 +55,7 @@ MAX_ADDRESS_CHARS = 262
 
 MAX_NAME_CHARS = 64
 
-# A membership keeps the ids of the clusters that its data came from. Only the newest ids are kept.
+# The maximum length of a cluster's lineage (lineage.py). Only the newest ids are retained.
 MAX_CLUSTER_IDS = 32
 
 _FIRST_LINE = "membership 1"
@@ -64,14 +69,20 @@ def encode_membership(membership: Membership) -> bytes:
     lines = [_FIRST_LINE, " ".join(("voters", *membership.voters))]
     if membership.outgoing:
         lines.append(" ".join(("outgoing", *membership.outgoing)))
-    for each in membership.learners:
-        replaces = () if each.replaces is None else (each.replaces,)
-        word = "force" if each.is_forced else "promote" if each.promote else "stay"
-        lines.append(" ".join(("learner", each.node, word, *replaces)))
+    for learner in membership.learners:
+        replaces = () if learner.replaces is None else (learner.replaces,)
+        if learner.is_forced:
+            mode = "force"
+        elif learner.promote:
+            mode = "promote"
+        else:
+            mode = "stay"
+        lines.append(" ".join(("learner", learner.node, mode, *replaces)))
     lines += [f"address {node} {address}" for node, address in membership.addresses]
-    for node, run in membership.incarnations:
-        memory = f" {run.memory_bytes}" if run.memory_bytes else ""
-        lines.append(f"run {node} {run.directory} {run.number} {run.id or '-'}{memory}")
+    for node, incarnation in membership.incarnations:
+        memory = f" {incarnation.memory_bytes}" if incarnation.memory_bytes else ""
+        incarnation_id = incarnation.id or "-"
+        lines.append(f"run {node} {incarnation.directory} {incarnation.number} {incarnation_id}{memory}")
     if membership.cluster_ids:
         lines.append(" ".join(("cluster", *membership.cluster_ids)))
     return "\n".join(lines).encode()
@@ -79,17 +90,19 @@ def encode_membership(membership: Membership) -> bytes:
 
 @lru_cache(maxsize=64)
 def decode_membership(data: bytes) -> Membership:
-    """Decode a membership. Raises ValueError for anything that ``encode_membership`` doesn't write, including
-    invalid ids and addresses.
+    """Decode a membership.
+
+    Raises ValueError for any input that ``encode_membership`` wouldn't produce, including invalid ids and
+    addresses.
     """
-    first, *lines = data.decode().split("\n")
-    if first != _FIRST_LINE:
-        raise ValueError(f"a membership must begin with {_FIRST_LINE!r}, not {first[:40]!r}")
+    header, *lines = data.decode().split("\n")
+    if header != _FIRST_LINE:
+        raise ValueError(f"a membership must begin with {_FIRST_LINE!r}, not {header[:40]!r}")
     voters: tuple[NodeId, ...] = ()
     outgoing: tuple[NodeId, ...] = ()
     learners: list[Learner] = []
     addresses: list[tuple[NodeId, str]] = []
-    runs: list[tuple[NodeId, Incarnation]] = []
+    incarnations: list[tuple[NodeId, Incarnation]] = []
     cluster_ids: tuple[str, ...] = ()
     for line in lines:
         match line.split(" "):
@@ -97,21 +110,27 @@ def decode_membership(data: bytes) -> Membership:
                 voters = _parse_node_ids(names)
             case ["outgoing", *names]:
                 outgoing = _parse_node_ids(names)
-            case ["learner", name, ("promote" | "stay") as word]:
-                learners.append(Learner(check_name(name), word == "promote"))
-            case ["learner", name, ("promote" | "force" | "stay") as word, old]:
-                learners.append(Learner(check_name(name), word != "stay", check_name(old), word == "force"))
+            case ["learner", name, ("promote" | "stay") as mode]:
+                learners.append(Learner(check_name(name), promote=mode == "promote"))
+            case ["learner", name, ("promote" | "force" | "stay") as mode, replaces]:
+                promote = mode != "stay"
+                is_forced = mode == "force"
+                learners.append(Learner(check_name(name), promote, check_name(replaces), is_forced))
             case ["address", name, address]:
                 addresses.append((check_name(name), check_address(address)))
-            case ["run", name, directory, number, run_id, *memory] if _are_numbers(number, *memory):
-                start = "" if run_id == "-" else check_name(run_id)
-                run = Incarnation(check_name(directory), int(number), start, int(memory[0]) if memory else 0)
-                runs.append((check_name(name), run))
+            case ["run", name, directory, number, raw_id, *memory] if _are_numbers(number, *memory):
+                incarnation_id = "" if raw_id == "-" else check_name(raw_id)
+                incarnation = Incarnation(
+                    check_name(directory), int(number), incarnation_id, int(memory[0]) if memory else 0
+                )
+                incarnations.append((check_name(name), incarnation))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
                 cluster_ids = _parse_node_ids(ids)
             case _:
                 raise ValueError(f"unknown line in a membership: {line[:80]!r}")
-    membership = Membership(voters, outgoing, tuple(learners), tuple(addresses), tuple(runs), cluster_ids)
+    membership = Membership(
+        voters, outgoing, tuple(learners), tuple(addresses), tuple(incarnations), cluster_ids
+    )
     if len(membership.members) > MAX_MEMBERS:
         raise ValueError(f"{len(membership.members)} members exceed the limit of {MAX_MEMBERS}")
     if encode_membership(membership) != data:
@@ -135,9 +154,7 @@ def check_name(name: str) -> NodeId:
 
 
 def check_address(address: str) -> str:
-    """Return ``address`` if it is printable ASCII without blanks, else raise ValueError. The address isn't
-    parsed.
-    """
+    """Return ``address`` unparsed if it is printable ASCII without spaces, or raise ValueError."""
     if not 0 < len(address) <= MAX_ADDRESS_CHARS or not all("!" <= char <= "~" for char in address):
         raise ValueError(f"invalid address {address[:80]!r}: use 1-{MAX_ADDRESS_CHARS} printable characters")
     return address
@@ -147,23 +164,26 @@ def check_address(address: str) -> str:
 
 
 class MembershipHistory:
-    """The history of the membership, with the index from which each membership is in force. It begins with
-    the initial membership or that of the snapshot, followed by the memberships in the log.
+    """The sequence of memberships, each with the log index at which it takes effect.
+
+    The first is the initial membership or the snapshot's. The rest come from CONFIG entries in the log.
     """
 
     __slots__ = ("_memberships", "current")
 
-    def __init__(self, membership: Membership, since: Index, later: Iterable[Entry] = ()) -> None:
-        """``membership`` is in force at ``since``; ``later`` are the entries after that."""
-        self._memberships = [(since, membership)]
+    def __init__(
+        self, membership: Membership, start_index: Index, later_entries: Iterable[Entry] = ()
+    ) -> None:
+        """Start with ``membership`` at ``start_index``, followed by those in ``later_entries``."""
+        self._memberships = [(start_index, membership)]
 
-        # This is the last membership of ``_memberships``. It is stored, because every message needs it.
+        # The last membership in ``_memberships``, cached because every message needs it.
         self.current = membership
-        self.add_entries(later)
+        self.add_entries(later_entries)
 
     @property
     def current_index(self) -> Index:
-        """The index from which the current membership is in force."""
+        """The index at which the current membership took effect."""
         return self._memberships[-1][0]
 
     @property
@@ -172,34 +192,36 @@ class MembershipHistory:
         return self._memberships[0][0]
 
     def membership_at(self, index: Index) -> Membership:
-        """Return the membership in force at ``index``, which must be at or after ``first_index``."""
+        """Return the membership in effect at ``index``, which must be at least ``first_index``."""
         return self.memberships_from(index)[0]
 
     def entry_at(self, index: Index) -> tuple[Index, Membership]:
-        """Return the index from which the membership at ``index`` is in force, and that membership."""
+        """Return ``(start index, membership)`` for the membership in effect at ``index``."""
         return self._memberships[self._find_position(index)]
 
     def memberships_from(self, index: Index) -> list[Membership]:
-        """Return the memberships in force at ``index`` or later."""
+        """Return the membership in effect at ``index``, followed by all later memberships."""
         return [membership for _, membership in self._memberships[self._find_position(index) :]]
 
     def find_join_index(self, node: NodeId, directory: str) -> Index | None:
-        """Return the index at which ``node`` last became a member, even if it was removed since. The index is
-        at least ``first_index``. Returns None if the node never was a member, or if that member was an earlier node
-        with the same id and another data directory.
+        """Return the index at which ``node`` last became a member, even if it has since been removed.
+
+        The result is at least ``first_index``. It is None if the node was never a member, or if that member
+        was an earlier node with the same id but a different data directory.
         """
-        index = None
-        for since, membership in reversed(self._memberships):
+        join_index = None
+        for start_index, membership in reversed(self._memberships):
             if node in membership.members:
-                run = membership.get_incarnation(node)
-                if run is not None and run.directory != directory:
+                incarnation = membership.get_incarnation(node)
+                if incarnation is not None and incarnation.directory != directory:
                     return None
-                index = since
-            elif index is not None:
+                join_index = start_index
+            elif join_index is not None:
                 break
-        return index
+        return join_index
 
     def _find_position(self, index: Index) -> int:
+        """Return the list position of the membership in effect at ``index``."""
         position = len(self._memberships) - 1
         while self._memberships[position][0] > index:
             position -= 1
@@ -220,17 +242,13 @@ class MembershipHistory:
                 self._memberships.append((entry.index, self.current))
 
     def truncate(self, index: Index) -> None:
-        """Drop the memberships from ``index`` on, where the log was truncated. The previous membership is in
-        force again.
-        """
+        """Drop the memberships at or after ``index`` after a log truncation, restoring the previous one."""
         while len(self._memberships) > 1 and self._memberships[-1][0] >= index:
             self._memberships.pop()
             self.current = self._memberships[-1][1]
 
     def compact(self, index: Index) -> None:
-        """Drop the memberships that were replaced at or before ``index``, up to which the log was
-        compacted.
-        """
+        """Drop the memberships that were superseded at or before ``index``, the new log boundary."""
         while len(self._memberships) > 1 and self._memberships[1][0] <= index:
             del self._memberships[0]
 
@@ -239,14 +257,13 @@ class MembershipHistory:
 
 
 class ChangeRejected(Exception):
-    """A membership change that isn't possible; the message says why."""
+    """A membership change is not allowed. The message gives the reason."""
 
 
 def apply_change(current: Membership, change: MembershipChange, *, force: bool = False) -> Membership:
-    """Return the membership after ``change``, which equals ``current`` if nothing changes. ``current`` must
-    not be joint.
+    """Return the membership that results from ``change``, or raise ChangeRejected.
 
-    Raises ChangeRejected.
+    ``current`` must not be joint. The result equals ``current`` if the change has no effect.
     """
     match change:
         case AddLearner():
@@ -269,37 +286,33 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
 
 
 def enter_joint(current: Membership, target: Membership) -> Membership:
-    """Return the next membership on the way to ``target``: a joint membership if the voters change, else
-    ``target`` itself.
-    """
+    """Return the joint membership C_old,new that leads to ``target``, or ``target`` if no voters change."""
     if target.voters == current.voters:
         return target
     addresses = dict(current.addresses) | dict(target.addresses)
-    runs = dict(current.incarnations) | dict(target.incarnations)
-    return _copy_membership(target, outgoing=current.voters, addresses=addresses, runs=runs)
+    incarnations = dict(current.incarnations) | dict(target.incarnations)
+    return _copy_membership(target, outgoing=current.voters, addresses=addresses, runs=incarnations)
 
 
 def leave_joint(membership: Membership) -> Membership:
-    """Return the membership that ends a joint membership: only the new voters remain."""
+    """Return C_new, the membership that ends joint consensus by dropping the outgoing voters."""
     return _copy_membership(membership, outgoing=())
 
 
 def promote_learner(current: Membership, learner: Learner) -> Membership:
-    """Return the membership in which ``learner`` is a voter, in place of the voter that it
-    replaces, if any.
-    """
+    """Return a membership in which ``learner`` is a voter and any voter that it replaces is removed."""
     voters = ({*current.voters} | {learner.node}) - {learner.replaces}
-    learners = [each for each in current.learners if each != learner]
+    learners = [other for other in current.learners if other != learner]
     return _copy_membership(current, voters=voters, learners=learners)
 
 
 def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Membership:
     node = change.node
     replaces = change.replaces
-    known = current.get_address(node)
-    if node in current.members and known != change.address:
+    current_address = current.get_address(node)
+    if node in current.members and current_address != change.address:
         raise ChangeRejected(
-            f"{node} is already a member, with the address {known or 'that it was started with'}"
+            f"{node} is already a member, with the address {current_address or 'that it was started with'}"
         )
     if node in current.voters and replaces not in current.voters:
         return current
@@ -309,7 +322,7 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
         raise ChangeRejected(f"{replaces} can't be replaced: it is not a voter")
     if node not in current.members and len(current.members) >= MAX_MEMBERS:
         raise ChangeRejected(f"a cluster has at most {MAX_MEMBERS} members")
-    learners = [each for each in current.learners if each.node != node]
+    learners = [learner for learner in current.learners if learner.node != node]
     learners.append(Learner(node, change.promote, replaces, force and change.promote))
     return _copy_membership(
         current, learners=learners, addresses=dict(current.addresses) | {node: change.address}
@@ -318,14 +331,16 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
 
 def _register_incarnation(current: Membership, change: RegisterIncarnation) -> Membership:
     node = change.node
-    run = change.incarnation
+    incarnation = change.incarnation
     if node not in current.members:
         raise ChangeRejected(f"{node} is not a member")
-    known = current.get_incarnation(node)
-    if known is not None and (reason := find_incarnation_conflict(known, run)):
+    registered = current.get_incarnation(node)
+    if registered is not None and (reason := find_incarnation_conflict(registered, incarnation)):
         raise ChangeRejected(f"{node} can't be registered: {reason}")
     addresses = dict(current.addresses) | {node: change.address}
-    return _copy_membership(current, addresses=addresses, runs=dict(current.incarnations) | {node: run})
+    return _copy_membership(
+        current, addresses=addresses, runs=dict(current.incarnations) | {node: incarnation}
+    )
 
 
 def _remove_member(current: Membership, node: NodeId) -> Membership:
@@ -336,7 +351,7 @@ def _remove_member(current: Membership, node: NodeId) -> Membership:
     return _copy_membership(
         current,
         voters={*current.voters} - {node},
-        learners=[each for each in current.learners if each.node != node],
+        learners=[learner for learner in current.learners if learner.node != node],
     )
 
 
@@ -349,23 +364,28 @@ def _copy_membership(
     addresses: dict[NodeId, str] | None = None,
     runs: dict[NodeId, Incarnation] | None = None,
 ) -> Membership:
-    """Return a changed copy of ``current``, without the addresses and replacements of nodes that are no
-    longer members.
+    """Return a copy of ``current`` with the given fields replaced.
+
+    The copy omits the addresses and incarnations of non-members, and clears ``Learner.replaces`` where that
+    node is no longer a voter.
     """
     new_voters = tuple(sorted(current.voters if voters is None else voters))
     old_voters = tuple(current.outgoing if outgoing is None else outgoing)
-    chosen = sorted(current.learners if learners is None else learners, key=lambda each: each.node)
-    new_learners = tuple(
-        each if each.replaces in new_voters else Learner(each.node, each.promote) for each in chosen
+    sorted_learners = sorted(
+        current.learners if learners is None else learners, key=lambda learner: learner.node
     )
-    members = {*new_voters, *old_voters, *[each.node for each in new_learners]}
-    known = dict(current.addresses) if addresses is None else addresses
-    started = dict(current.incarnations) if runs is None else runs
+    new_learners = tuple(
+        learner if learner.replaces in new_voters else Learner(learner.node, learner.promote)
+        for learner in sorted_learners
+    )
+    members = {*new_voters, *old_voters, *[learner.node for learner in new_learners]}
+    address_by_node = dict(current.addresses) if addresses is None else addresses
+    incarnation_by_node = dict(current.incarnations) if runs is None else runs
     return Membership(
         new_voters,
         old_voters,
         new_learners,
-        tuple((node, known[node]) for node in sorted(known) if node in members),
-        tuple((node, started[node]) for node in sorted(started) if node in members),
+        tuple((node, address_by_node[node]) for node in sorted(address_by_node) if node in members),
+        tuple((node, incarnation_by_node[node]) for node in sorted(incarnation_by_node) if node in members),
         current.cluster_ids,
     )

@@ -1,13 +1,13 @@
-"""The RPCs of the protocol: one struct each, and the envelope that carries them.
+"""The protocol's RPC messages, and the ``Envelope`` that carries them.
 
-The names are the paper's. A request and its reply are two one-way messages. Nothing waits for a reply: every
-message may be lost, repeated or late. The sender's term is in the envelope, so ``ConsensusNode.step`` applies
-the term rule (section 5.1) once for all messages.
+Names follow the paper. A request and its reply are two independent one-way messages. A node never blocks on a
+reply, because any message may be lost, duplicated or delayed. The sender's term is in the envelope, so that
+``ConsensusNode.step`` can apply the term rules (section 5.1) to all messages in one place.
 
-A node sends *messages* at once, and *promises* only when the disk has what they promise (``Ready``). Promises
-are ``RequestVote``, a granted ``RequestVoteReply`` and ``AppendEntriesReply``.
+Most messages are sent immediately. ``RequestVote``, a granted ``RequestVoteReply`` and ``AppendEntriesReply``
+are *promises*, which are sent only once the state that they report is durable (see ``Ready``).
 
-The classes also define the format on the wire, and the checks of each field (``WireStruct``).
+These classes also define the wire format and the validation of each field (``WireStruct``).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftkv.consensus.types import (
     WireStruct,
 )
 
-# This limits the entries or batches in a message, and the messages in a frame.
+# The maximum number of entries or batches per message, and of messages per frame.
 MAX_ARRAY_ITEMS = 1 << 16
 
 BoundedEntries = Annotated[tuple[Entry, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
@@ -46,18 +46,22 @@ class PreVote(WireStruct, frozen=True, tag=0):
 
 
 class PreVoteReply(WireStruct, frozen=True, tag=1):
-    # This repeats the term of the request, so that replies to older requests don't count.
+    """Reports whether the sender would grant its vote. The reply isn't binding."""
+
+    # Echoed from the request, so that replies to older requests aren't counted.
     next_term: Term
 
     granted: bool
 
 
 class RequestVote(WireStruct, frozen=True, tag=2):
-    """Asks for the receiver's vote (section 5.2). It is sent as a promise, because it describes a log that
-    must be durable, and implies the candidate's own vote.
+    """Requests the receiver's vote (section 5.2).
 
-    ``transfer`` means that the leader asked for this election, so voters answer although they hear from the
-    leader (thesis 4.2.3).
+    The request is sent as a promise, because it implies the candidate's own vote and describes a log that
+    must be durable.
+
+    ``transfer`` means that the leader requested this election, so voters respond even though they have an
+    active leader (thesis 4.2.3).
     """
 
     last_log_index: Index
@@ -66,9 +70,7 @@ class RequestVote(WireStruct, frozen=True, tag=2):
 
 
 class RequestVoteReply(WireStruct, frozen=True, tag=3):
-    """Grants or denies a vote. A granted vote includes the latest cluster time that the voter knows, and the
-    term of that time.
-    """
+    """Grants or denies a vote. A granted vote carries the voter's latest ``ClusterTimestamp``."""
 
     granted: bool
     time_term: Term = Term(0)
@@ -76,17 +78,16 @@ class RequestVoteReply(WireStruct, frozen=True, tag=3):
 
 
 class PaxosPreVote(PreVote, frozen=True, tag=20):
-    """The PreVote of a Paxos candidate. Asks whether the receiver would answer ``Prepare`` with
-    ``Promise``.
-    """
+    """A Paxos candidate's PreVote: asks whether the receiver would reply to ``Prepare`` with ``Promise``."""
 
     commit_index: Index = Index(0)
     commit_term: Term = Term(0)
 
 
 class Prepare(RequestVote, frozen=True, tag=21):
-    """Asks for a vote, and for the entries that the candidate's log lacks (Paxos, phase 1a). ``commit_index``
-    and ``commit_term`` identify the last entry that the candidate knows to be committed (paxos.py).
+    """Requests a vote, along with any entries that the candidate lacks (Paxos phase 1a; see ``paxos.py``).
+
+    ``commit_index`` and ``commit_term`` identify the last entry that the candidate knows to be committed.
     """
 
     commit_index: Index = Index(0)
@@ -94,9 +95,11 @@ class Prepare(RequestVote, frozen=True, tag=21):
 
 
 class Promise(RequestVoteReply, frozen=True, tag=22):
-    """A granted vote in Paxos (phase 1b). If the voter's log is more up to date than the candidate's,
-    ``entries`` are all of its entries after a common entry. ``prev_log_index`` and ``prev_log_term`` identify
-    that entry, as in ``AppendEntries``.
+    """A granted vote in Paxos (phase 1b).
+
+    If the voter's log is more up to date than the candidate's, ``entries`` holds all of the voter's entries
+    after an entry that both logs share. ``prev_log_index`` and ``prev_log_term`` identify the shared entry,
+    as in ``AppendEntries``.
     """
 
     prev_log_index: Index = Index(0)
@@ -105,8 +108,10 @@ class Promise(RequestVoteReply, frozen=True, tag=22):
 
 
 class AppendEntries(WireStruct, frozen=True, tag=4):
-    """Carries the leader's entries to a follower (section 5.3). ``entries`` follow ``prev_log_index`` without
-    a gap. A message without entries is a probe.
+    """Replicates the leader's entries to a follower (section 5.3).
+
+    ``entries`` directly follow ``prev_log_index``. The follower accepts them only if its log has
+    ``prev_log_term`` at that index. A message without entries just probes whether the logs match.
     """
 
     prev_log_index: Index
@@ -116,17 +121,19 @@ class AppendEntries(WireStruct, frozen=True, tag=4):
 
 
 class AppendEntriesReply(WireStruct, frozen=True, tag=5):
-    """Promises that the follower's log is durable and equal to the leader's up to ``match_index``. That index
-    is the last that the request covered, not the end of the follower's log.
+    """Acknowledges that the follower's log is durable and matches the leader's up to ``match_index``.
+
+    ``match_index`` is the last index that the request covered, not the end of the follower's log.
     """
 
     match_index: Index
 
 
 class AppendEntriesRejection(WireStruct, frozen=True, tag=6):
-    """Says that the follower's log has no entry with ``prev_log_index`` and the requested term. The logs may
-    match up to ``hint_index``, the highest index whose term (``hint_term``) isn't above the requested term.
-    The leader uses the hint to skip whole terms.
+    """Reports that the follower's log doesn't have the requested term at ``prev_log_index``.
+
+    The logs may still match at ``hint_index``, the highest index whose term (``hint_term``) is at most the
+    requested term. The leader uses this hint to skip whole terms.
     """
 
     prev_log_index: Index
@@ -136,25 +143,28 @@ class AppendEntriesRejection(WireStruct, frozen=True, tag=6):
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """Announces a snapshot to a follower that needs entries which the leader's log no longer has (section 7).
-    The data is sent separately, and the follower gets this message when it has the whole snapshot on disk.
-    The reply is an ``AppendEntriesReply``.
+    """Announces a snapshot to a follower that needs entries which the leader has compacted (section 7).
+
+    The data is transferred separately, and the follower receives this message once the whole snapshot is on
+    its disk. The reply is an ``AppendEntriesReply``.
     """
 
     meta: SnapshotMeta
 
-    # The membership in force at the snapshot's last entry.
+    # The membership in effect at the snapshot's last entry.
     membership: Membership
 
 
 class Heartbeat(WireStruct, frozen=True, tag=7):
-    """Shows that the leader is alive. It is separate from AppendEntries, so that the reply never waits for a
-    disk.
+    """Signals that the leader is alive. Unlike with AppendEntries, the reply never waits for a disk write.
 
-    The follower's log is known to match the leader's up to ``match_index``. Its later entries may be another
-    leader's, so it commits up to ``min(leader_commit, match_index)``. ``leader_commit`` also shows the
-    follower how far behind it is. ``round`` numbers the confirmations that linearizable reads wait for
-    (thesis 6.4), and only grows within a term. ``time_ms`` is the cluster time when the round began.
+    Attributes:
+        leader_commit: The leader's commit index, which also shows the follower how far behind it is.
+        match_index: How far the follower's log is known to match the leader's. Later entries may be from
+            another leader, so the follower commits only up to ``min(leader_commit, match_index)``.
+        round: The heartbeat round, which never decreases within a term. Linearizable reads wait for a round
+            to be confirmed (thesis 6.4).
+        time_ms: The cluster time at the start of the round.
     """
 
     leader_commit: Index
@@ -164,11 +174,11 @@ class Heartbeat(WireStruct, frozen=True, tag=7):
 
 
 class HeartbeatReply(WireStruct, frozen=True, tag=8):
-    """Confirms that the sender still follows the leader of this term, as of ``round``. It promises nothing
-    durable, so it is sent at once.
+    """Confirms that the sender still follows this term's leader, as of ``round``.
 
-    ``unhealthy_reason`` says why the sender should not lead, or is "". ``is_slow`` says whether its disk is slow
-    (health.py).
+    The reply depends on no durable state, so it is sent immediately. It also reports the sender's health
+    (``health.py``): ``unhealthy_reason`` is why it should not lead, or "", and ``is_slow`` is whether its
+    disk is slow.
     """
 
     round: NonNegativeInt
@@ -177,9 +187,10 @@ class HeartbeatReply(WireStruct, frozen=True, tag=8):
 
 
 class LeaseGrant(WireStruct, frozen=True, tag=17):
-    """Says that the follower will neither vote nor stand for election for ``lease_ms``, unless the leader
-    asks for it. The time counts by the follower's clock, from the arrival of the heartbeat of ``round``. A
-    grant isn't durable: see ``lease.py``.
+    """Guarantees that the follower won't vote or campaign for ``lease_ms``, unless the leader requests it.
+
+    The duration is measured on the follower's clock, from the arrival of the heartbeat for ``round``. Grants
+    aren't persisted; see ``lease.py``.
     """
 
     round: NonNegativeInt
@@ -187,59 +198,58 @@ class LeaseGrant(WireStruct, frozen=True, tag=17):
 
 
 class ReadIndex(WireStruct, frozen=True, tag=9):
-    """Asks the leader which index the follower must apply before it answers the reads that have arrived so
-    far.
-    """
+    """Requests the index that a follower must apply before serving the reads it has received so far."""
 
-    # Identifies the request in the reply. It is unique over all runs of the sender.
+    # The request id, echoed in the reply. Unique across all incarnations of the sender.
     context: NonNegativeInt
 
 
 class LeaseRead(WireStruct, frozen=True, tag=18):
-    """Like ``ReadIndex``, but the leader may answer under its lease, without a round of heartbeats."""
+    """Like ``ReadIndex``, but the leader may rely on its lease instead of a heartbeat round."""
 
     context: NonNegativeInt
 
 
 class ReadIndexReply(WireStruct, frozen=True, tag=10):
+    """Allows a follower to serve the reads of request ``context`` once it has applied ``index``."""
+
     context: NonNegativeInt
     index: Index
 
 
 class Propose(WireStruct, frozen=True, tag=11):
-    """Batches of a follower's clients, forwarded to the leader as encoded bytes."""
+    """Forwards encoded command batches from a follower's clients to the leader."""
 
     batches: Annotated[tuple[bytes, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
 
 
 class TransferLeadership(WireStruct, frozen=True, tag=12):
-    """Asks the leader, for a follower's client, to transfer leadership to ``target``. None means the fittest
-    member.
-    """
+    """Forwards a client's request for a leadership transfer. If ``target`` is None, the leader chooses."""
 
     target: NodeId | None
 
-    # Identifies the request in a ``TransferRejected``.
+    # The request id, echoed in ``TransferRejected``.
     context: NonNegativeInt = 0
 
 
 class TransferRejected(WireStruct, frozen=True, tag=19):
-    """The leader has not begun the transfer that ``TransferLeadership`` asked for; ``reason`` says why."""
+    """Reports why the leader didn't start the transfer that ``TransferLeadership`` requested."""
 
     context: NonNegativeInt
     reason: BoundedText
 
 
 class TimeoutNow(WireStruct, frozen=True, tag=13):
-    """Tells the target of a leadership transfer, which has the leader's whole log, to start an election
-    (thesis 3.10).
+    """Tells the target of a leadership transfer to start an election immediately (thesis 3.10).
+
+    It is sent only once the target has the leader's whole log.
     """
 
 
 class ChangeMembers(WireStruct, frozen=True, tag=15):
-    """A follower's client asks the leader for a membership change. Repeating the request is harmless."""
+    """Forwards a client's membership change request to the leader. The request is safe to retry."""
 
-    # Identifies the request in the reply. It is unique over all runs of the sender.
+    # The request id, echoed in the reply. Unique across all incarnations of the sender.
     context: NonNegativeInt
 
     change: MembershipChange
@@ -249,9 +259,13 @@ class ChangeMembers(WireStruct, frozen=True, tag=15):
 
 
 class ChangeMembersReply(WireStruct, frozen=True, tag=16):
-    """The leader's reply to ``ChangeMembers``. With ACCEPTED, ``index`` is the appended entry, whose term is
-    that of the envelope. With DONE, it is an index at which the membership is already as requested. With BUSY
-    and REJECTED, ``reason`` says why nothing was changed.
+    """The leader's reply to ``ChangeMembers``.
+
+    The other fields depend on ``status``:
+
+    - ACCEPTED: ``index`` is the index of the appended entry, whose term is the envelope's.
+    - DONE: ``index`` is an index at which the membership is already as requested.
+    - BUSY or REJECTED: ``reason`` explains why nothing was changed.
     """
 
     context: NonNegativeInt
@@ -261,9 +275,10 @@ class ChangeMembersReply(WireStruct, frozen=True, tag=16):
 
 
 class AppliedIndexRequest(WireStruct, frozen=True, tag=23):
-    """Asks another member to send an ``AppliedIndexReply`` whenever its applied index grows, from ``first`` until
-    it has reached ``last``. Any member may ask. The request replaces the sender's previous request
-    (``replica/confirmations.py``).
+    """Subscribes to another member's applied index (``replica/confirmations.py``).
+
+    The receiver sends an ``AppliedIndexReply`` whenever its applied index advances, from ``first`` until it
+    reaches ``last``. Any member may send this request, which replaces the sender's previous request.
     """
 
     first: Index
@@ -271,9 +286,7 @@ class AppliedIndexRequest(WireStruct, frozen=True, tag=23):
 
 
 class AppliedIndexReply(WireStruct, frozen=True, tag=24):
-    """Says that the sender has applied the log up to ``index``, and has it on disk. This stays true in every
-    term.
-    """
+    """Reports that the sender has applied and persisted the log up to ``index``. Valid in every term."""
 
     index: Index
 
@@ -324,10 +337,11 @@ MessageToLeader = (
 
 @dataclass(slots=True)
 class Envelope:
-    """A message with its sender and receiver. ``term`` is the sender's current term when it was created.
+    """A message with its sender, its receiver, and the sender's term when the message was created.
 
-    ``bulk`` means that the message is large, or follows a large message that it must not overtake. It is sent
-    over a separate connection, so that heartbeats never wait behind it. The flag itself isn't sent.
+    Peers are linked by two connections, so that heartbeats never queue behind large messages. Heartbeats and
+    other small messages use the *urgent* connection. ``bulk`` selects the *bulk* connection, for a message
+    that is large or must not overtake an earlier large message. The flag itself isn't transmitted.
     """
 
     sender: NodeId

@@ -1,48 +1,57 @@
-"""Multi-Paxos: any node can become leader, because the voters bring its log up to date.
+"""Multi-Paxos leader election, in which any node can win because the voters bring its log up to date.
 
 Paxos and Raft differ only in how a leader is elected (Howard and Mortier, "Paxos vs Raft: have we reached
-consensus on distributed consensus?", 2020). In Raft, a node whose log lacks an entry doesn't get the votes of
-the nodes that have it. If it is the only node that reaches a majority, there is no leader. In Paxos it gets
-the votes, and the entries with them. Log, replication, reads and membership are the same.
+consensus on distributed consensus?", 2020). In Raft, a voter rejects a candidate whose log is behind its own.
+If that candidate is the only node that can reach a majority, the cluster has no leader. In Paxos, the
+candidate receives the votes, together with the missing entries. The log, replication, reads and membership
+work the same way in both.
 
-In the terms of Lamport's "Paxos Made Simple", a term is a *ballot*, ``Prepare`` and ``Promise`` are phase 1,
-``AppendEntries`` and its reply are phase 2 (*accept* and *accepted*), and one instance decides the whole log
-instead of one slot.
+In the terminology of Lamport's "Paxos Made Simple", a term is a *ballot*, ``Prepare`` and ``Promise`` are
+phase 1, and ``AppendEntries`` and its reply are phase 2 (*accept* and *accepted*). One Paxos instance decides
+the whole log rather than a single slot.
+
+Below, a log is *better* than another if its last entry has a later term, or if the terms are equal and it is
+longer.
 
 Rules
 -----
-1. *Ballots.* A voter promises each term to one candidate only, durably. This makes terms unique.
-2. *Votes.* Of two logs, the one whose last entry has the later term is better; with equal terms, the longer
-   log is better. A voter whose log is better than the candidate's grants the vote, and sends its entries
-   after the last entry of the candidate's last term that both have. If the voter has no entry of that term,
-   it sends its entries after the last entry that the candidate knows to be committed. If it lacks that entry,
-   too, it sends nothing, because none of its later entries can be committed. It denies the vote if its log
-   begins after that entry, if it would have to send too much (``RaftLimits.max_promise_bytes``), or if it knows
-   that the candidate was removed.
-3. *Adoption.* Each better log replaces the candidate's uncommitted entries when it arrives, not when the
-   election is won. If it has another membership, the votes are counted by that membership, and the candidate
-   also asks the voters that are new in it. If the entries that a better log continues have been replaced
-   meanwhile, the log can't be adopted and the vote doesn't count.
-4. *Large logs* may take longer to send than an election lasts. So a voter doesn't grant a PreVote that would
-   make it send a large log before the nodes that lack less had time to stand, nor soon after it has sent a
-   large log. A log that arrives after its election is adopted for the next one, unless the candidate has
-   heard a leader meanwhile.
-5. *Winning.* The candidate needs a majority of the membership that is then in force; of each half if it is
-   joint. From then on everything works as in Raft: the no-op that opens its term commits the earlier entries.
+1. *Ballots.* A voter durably promises each term to at most one candidate, which makes ballots unique.
+2. *Votes.* A voter with a better log than the candidate's still grants its vote, and sends all of its entries
+   after a common entry.
 
-Why this is safe
-----------------
-A majority has promised, so one of the voters, or the candidate itself, has all committed entries. By Raft's
-Leader Completeness argument (section 5.4.3) so does every better log. A log is only ever replaced by a better
-one, so a lost election does no harm.
+   - The common entry is the last entry from the candidate's last term that both logs have.
+   - If the voter has no entry from that term, it is the last entry that the candidate knows to be committed.
+   - If the voter lacks that entry too, it sends no entries, because none of its later entries can be
+     committed.
+   - The voter denies the vote if its log starts after the common entry, if the entries would exceed
+     ``RaftLimits.max_promise_bytes``, or if it knows that the candidate was removed.
 
-The candidate adopts whole logs, not the best entry of each slot as textbook Paxos does. A follower's log
-equals its leader's up to the last entry that it acknowledged, so the term of a log's last entry is the ballot
-of the whole log. If a leader rewrote old entries with its own term, followers would truncate chosen entries
-after the first rewritten one, and a snapshot's last entry would have different terms on different nodes.
+3. *Adoption.* A better log replaces the candidate's uncommitted entries as soon as it arrives, not when the
+   election is won. If it contains a different membership, votes are counted under that membership, and the
+   candidate also requests votes from any new voters. If the common entry has been replaced in the meantime,
+   the log can't be adopted and the vote doesn't count.
+4. *Large votes* carry so much data that they may take longer to send than an election lasts. A voter
+   therefore rejects a PreVote that would lead to a large vote until more up-to-date nodes have had time to
+   campaign, and also for a while after sending a large vote. A log that arrives after its election has ended
+   is adopted for the next election, unless the candidate has heard from a leader in the meantime.
+5. *Winning.* The candidate needs a majority of the membership that is in effect by then (of each voter set,
+   if it is joint). From there on, everything works as in Raft: the no-op that opens the term commits the
+   earlier entries.
 
-NB: a candidate truncates its own log within its own term, which no Raft node does. Writes that are still in
-progress may contain entries that the log no longer has: see ``WriteMark.truncations``.
+Why it is safe
+--------------
+A majority has promised, so either the candidate or one of its voters has all committed entries. By Raft's
+Leader Completeness argument (section 5.4.3), so does every better log. A log is only ever replaced by a
+better one, so a lost election does no harm.
+
+The candidate adopts whole logs, whereas textbook Paxos adopts the best entry for each slot. A follower's log
+matches its leader's up to the last entry that it acknowledged, so the term of a log's last entry serves as
+the ballot of the whole log. Adopted entries keep their terms. If a leader rewrote them with its own term,
+followers would truncate chosen entries after the first rewritten entry, and a snapshot's last entry would
+have different terms on different nodes.
+
+Unlike any Raft node, a Paxos candidate truncates its log during its own term. Disk writes that are still in
+progress may therefore contain entries that the log no longer has; see ``WriteMark.truncations``.
 """
 
 from __future__ import annotations
@@ -55,7 +64,7 @@ from raftkv.consensus.types import Index, NodeId, Term
 
 
 class PaxosElection(RaftElection):
-    """How a node stands for election with Paxos. Voters behave the same with both (``votes.py``)."""
+    """The candidate's side of a Paxos election. The voter's side is shared with Raft (``votes.py``)."""
 
     def _build_pre_vote(self) -> PreVote:
         log = self._core.log
@@ -74,8 +83,10 @@ class PaxosElection(RaftElection):
         return super().on_request_vote_reply(sender, reply)
 
     def on_late_vote(self, reply: RequestVoteReply) -> None:
-        """Adopt the entries of a late vote for the next election. NB: this is safe only if the current term
-        has had no leader here, because entries that were acknowledged to that leader must stay.
+        """Adopt a late vote's entries for use in the next election.
+
+        This is safe only if this node has had no leader in the current term, because it must keep any entries
+        that it acknowledged to that leader.
         """
         if (
             isinstance(reply, Promise)
@@ -85,28 +96,30 @@ class PaxosElection(RaftElection):
             self._adopt_voter_log(reply)
 
     def _adopt_voter_log(self, promise: Promise) -> bool:
-        """Adopt the voter's log if it is better than ours. Returns whether ours is now at least as good."""
+        """Adopt the voter's log if it is better than ours. Return whether ours is now at least as good."""
         core = self._core
-        last = promise.entries[-1]
-        asked = self._core.peers
-        if (core.log.last_term, core.log.last_index) >= (last.term, last.index):
+        last_entry = promise.entries[-1]
+        previous_peers = self._core.peers
+        if (core.log.last_term, core.log.last_index) >= (last_entry.term, last_entry.index):
             return True
         if not core.log.matches(promise.prev_log_index, promise.prev_log_term) or self._is_obsolete(promise):
             return False
         core.splice_entries(promise.entries)
         if isinstance(core.role, Candidate):
+            # The adopted entries may have added voters, whose votes haven't been requested yet (rule 3).
             for peer in core.peers:
-                if peer not in asked:
+                if peer not in previous_peers:
                     core.send_when_durable(peer, self._build_request_vote(transfer=False))
         return True
 
     def _is_obsolete(self, promise: Promise) -> bool:
-        """Whether the voter's log lacks an entry that this node has learned to be committed since
-        it asked.
-        """
-        index, term = _last_committed_position(self._core)
-        position = index - promise.prev_log_index - 1
-        return position >= 0 and [each.term for each in promise.entries[position : position + 1]] != [term]
+        """Return whether the voter's log lacks an entry whose commit we learned of after our request."""
+        commit_index, commit_term = _last_committed_position(self._core)
+        position = commit_index - promise.prev_log_index - 1
+        if position < 0:
+            # The committed entry is in the prefix that both logs share.
+            return False
+        return position >= len(promise.entries) or promise.entries[position].term != commit_term
 
 
 def _last_committed_position(core: RaftState) -> tuple[Index, Term]:

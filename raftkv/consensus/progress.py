@@ -1,4 +1,12 @@
-"""What the leader knows about each follower, and how much it may send to it (thesis 10.2.1)."""
+"""The leader's per-follower replication state and flow control (thesis 10.2.1).
+
+``Progress`` holds the paper's ``nextIndex`` and ``matchIndex``, and limits the entries in flight. It also
+chooses between the two connections to a follower: the *urgent* connection, which carries heartbeats and small
+messages, and the *bulk* connection for large amounts of data.
+
+``SendPacer`` reduces the message rate to followers that aren't needed for a quorum, especially *idle*
+followers, on which no client is waiting for entries.
+"""
 
 from __future__ import annotations
 
@@ -8,57 +16,62 @@ from enum import Enum
 
 from raftkv.consensus.types import Entry, Index, RaftTiming
 
-# An idle follower gets a message at least once in this many times ``RaftTiming.pace_ms``.
+# The longest delay of a message to an idle follower, as a multiple of ``RaftTiming.pace_ms``.
 _MAX_IDLE_PACE_INTERVALS = 10
 
 
 class ReplicationMode(Enum):
+    """How the leader currently sends entries to a follower."""
+
+    # The leader doesn't know where the logs match. It sends one AppendEntries at a time and waits for the
+    # reply. If none arrives, it sends an empty AppendEntries with a heartbeat.
     PROBE = "probe"
+
+    # The logs match up to ``match_index``. The leader pipelines entries without waiting for replies, within a
+    # window that is limited in messages and bytes (thesis 10.2.1).
     REPLICATE = "replicate"
+
+    # The follower needs entries that the leader has compacted. No entries are sent during the snapshot
+    # transfer, or while waiting for the next heartbeat to start another.
     SNAPSHOT = "snapshot"
 
 
 @dataclass(slots=True)
 class SendPacer:
-    """Limits how often a follower is sent one kind of message. If the last majority was reached without the
-    follower, it gets a message at most every ``RaftTiming.pace_ms``, because one message for several requests
-    costs less. An idle follower gets one even less often (decision 129).
+    """A rate limiter for one kind of message to one follower.
 
-    Pacing only delays messages, as any network may, so safety doesn't depend on it.
+    A follower that wasn't part of the last quorum is sent at most one message per ``RaftTiming.pace_ms``,
+    because combining several requests into one message is cheaper. An idle follower is sent messages even
+    less often (decision 129).
+
+    Pacing only delays messages, as any network may, so it can't affect safety.
     """
 
-    # Whether the follower was part of the last majority.
+    # Whether the follower was part of the last quorum. If so, its messages aren't delayed.
     is_needed_for_quorum: bool = True
 
-    # When the pace last allowed a message, and when it allows the next one.
+    # When the last message was allowed, and when the next message will be.
     last_ms: float = float("-inf")
     next_ms: float = float("-inf")
 
     def postpone(self, now_ms: float, timing: RaftTiming) -> None:
-        """Begin the wait again, because a request has just succeeded without the follower, which is idle.
+        """Restart the delay for an idle follower, because a request has just succeeded without it.
 
-        So the follower still gets its message within ``pace_ms`` if the requests stall, or end.
+        If requests stall or stop, the follower still receives its message within ``pace_ms``.
         """
         if now_ms < self.next_ms:
-            longest_ms = min(_MAX_IDLE_PACE_INTERVALS * timing.pace_ms, timing.heartbeat_ms)
-            self.next_ms = min(now_ms + timing.pace_ms, self.last_ms + longest_ms)
+            max_delay_ms = min(_MAX_IDLE_PACE_INTERVALS * timing.pace_ms, timing.heartbeat_ms)
+            self.next_ms = min(now_ms + timing.pace_ms, self.last_ms + max_delay_ms)
 
 
 @dataclass(slots=True)
 class Progress:
-    """What the leader knows about a follower.
+    """The leader's view of one follower.
 
-    There are three modes. *Probe*: it isn't known where the logs match. The leader sends one
-    AppendEntries at a time and waits for the reply, or sends an empty one with a heartbeat. *Replicate*:
-    the logs match up to ``match_index``. The leader pipelines entries without waiting for replies, within
-    a window that is limited in messages and bytes (thesis 10.2.1). *Snapshot*: the leader's log no longer
-    has the entries that the follower needs. Entries wait while a snapshot is sent, or until the next
-    heartbeat starts one.
-
-    Invariants: ``match_index`` never decreases within a term; ``next_index > match_index``.
+    Invariants: ``match_index`` never decreases within a term, and ``next_index > match_index``.
     """
 
-    # The first entry that hasn't been sent yet.
+    # The index of the next entry to send.
     next_index: Index
 
     # When the follower's last message in this term arrived. CheckQuorum uses this.
@@ -70,24 +83,20 @@ class Progress:
     # Whether the connection broke, and no message has arrived since.
     link_lost: bool = False
 
-    # The follower's own report of why it should not lead, or "" if it may (health.py).
+    # The follower's reported reason why it should not lead, or "" if it may (health.py).
     unhealthy_reason: str = ""
 
     # Whether the follower reports a slow disk.
     is_slow: bool = False
 
-    # After a failed leadership transfer to this follower, no other begins before this time.
+    # The end of the backoff after a failed leadership transfer to this follower.
     no_transfer_before_ms: float = float("-inf")
 
-    # The follower's log is durable and equal to the leader's up to this index.
+    # The index up to which the follower's log is known to be durable and to match the leader's.
     match_index: Index = Index(0)
 
     mode: ReplicationMode = ReplicationMode.PROBE
-
-    # Whether a probe is in flight.
     is_probe_inflight: bool = False
-
-    # Whether a snapshot is being sent.
     is_sending_snapshot: bool = False
 
     # The last index and the size in bytes of each unacknowledged AppendEntries, oldest first.
@@ -95,42 +104,43 @@ class Progress:
 
     inflight_bytes: int = 0
 
-    # The last entry that was, or has to be, sent on the bulk connection (``Envelope.bulk``).
+    # The index of the last entry that was sent, or must be sent, on the bulk connection.
     last_bulk_index: Index = Index(0)
 
-    # The last entry that was sent on the heartbeats' connection since the last probe.
+    # The index of the last entry sent on the urgent connection since the last probe.
     last_urgent_index: Index = Index(0)
 
     entry_pacer: SendPacer = field(default_factory=SendPacer)
 
-    # The pace of the heartbeats that confirm reads.
+    # The pacer for heartbeats that confirm reads.
     heartbeat_pacer: SendPacer = field(default_factory=SendPacer)
 
     # The value of ``Leader.appended_bytes`` when ``entry_pacer`` last allowed a message.
     paced_bytes: int = 0
 
-    # Whether the follower reports that no client waits for its entries, and the leader knows of none either.
+    # Whether the follower reports no clients waiting for entries, and the leader knows of none either.
     is_idle: bool = False
 
-    # When the leader last learned that something waits for the follower.
+    # When the leader last learned that an operation is waiting for this follower (see ``wake``).
     awaited_ms: float = float("-inf")
 
     # The round of the last heartbeat that was sent to the follower.
     sent_round: int = 0
 
-    # The highest round of heartbeats that the follower has answered.
+    # The highest heartbeat round that the follower has acknowledged.
     acked_round: int = 0
 
-    # The leader's round when the connection last broke. Replies up to it may be from an earlier process.
+    # The leader's round when the connection last broke. Replies up to this round may predate a restart of the
+    # follower.
     round_at_disconnect: int = 0
 
     # When the lease that the follower granted expires, by the leader's clock (lease.py).
     vote_lease_expires_ms: float = float("-inf")
 
-    # The last commit index that was sent to the follower on the heartbeats' connection.
+    # The last commit index sent to the follower on the urgent connection.
     sent_commit_index: Index = Index(0)
 
-    # The follower waits for the commit of this index, so it is notified without delay.
+    # The index whose commit the follower is waiting for. The leader reports that commit without delay.
     awaited_commit_index: Index = Index(0)
 
     # The indexes of the entries that the follower proposed, and may not know to be committed yet.
@@ -145,14 +155,15 @@ class Progress:
         self.link_lost = False
 
     def record_disconnect(self) -> None:
-        """Record that the connection broke. Until its next message, membership changes don't count on the
-        follower.
-        """
+        """Record a broken connection. The follower counts as unreachable until its next message."""
         self.has_responded = False
         self.link_lost = True
 
     def wake(self, now_ms: float, commit_index: Index) -> None:
-        """Record that something waits for the follower. If it was idle, it gets at once what it lacks."""
+        """Record that an operation is waiting for this follower.
+
+        If the follower was idle, the deferred entries and commit index are sent without further delay.
+        """
         self.awaited_ms = now_ms
         if self.is_idle:
             self.is_idle = False
@@ -161,9 +172,7 @@ class Progress:
             self.awaited_commit_index = max(self.awaited_commit_index, commit_index)
 
     def is_reachable(self, now_ms: float, timing: RaftTiming) -> bool:
-        """Whether the follower was heard from within an election timeout, and its connection hasn't broken
-        since.
-        """
+        """Return whether the follower sent a message within an election timeout and is still connected."""
         return not self.link_lost and now_ms - self.last_contact_ms <= timing.election_timeout_min_ms
 
     def become_probe(self, next_index: Index) -> None:
@@ -180,16 +189,20 @@ class Progress:
 
     def _reset_inflight(self) -> None:
         self.inflight.clear()
-        self.inflight_bytes, self.last_urgent_index = 0, Index(0)
+        self.inflight_bytes = 0
+        self.last_urgent_index = Index(0)
 
     def has_window_capacity(self, max_messages: int, max_bytes: int) -> bool:
+        """Return whether flow control allows another AppendEntries in the current mode."""
         if self.mode is not ReplicationMode.REPLICATE:
             return self.mode is ReplicationMode.PROBE and not self.is_probe_inflight
         return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
 
     def must_wait_for_ordering(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
-        """Whether ``entries`` must wait, because on the bulk connection they could overtake earlier entries
-        that are still in flight on the heartbeats' connection.
+        """Return whether ``entries`` must be held back so that they don't arrive out of order.
+
+        Entries on the bulk connection could overtake earlier entries that are still in flight on the urgent
+        connection. Entries that are held back are assigned to the bulk connection (``last_bulk_index``).
         """
         if self.match_index >= self.last_urgent_index:
             return False
@@ -200,9 +213,10 @@ class Progress:
         return True
 
     def record_sent(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
-        """Record an AppendEntries that is about to be sent. Returns whether it must use the bulk connection,
-        either because more than ``max_urgent_bytes`` would be in flight, or to stay behind an earlier bulk
-        message.
+        """Record an outgoing AppendEntries, and return whether it must use the bulk connection.
+
+        The bulk connection is needed if more than ``max_urgent_bytes`` would be in flight, or to stay behind
+        an earlier bulk message.
         """
         size = sum([len(entry.data) for entry in entries])
         is_bulk = self.match_index >= self.last_urgent_index and (
@@ -222,14 +236,13 @@ class Progress:
         return is_bulk
 
     def record_ack(self, match_index: Index) -> bool:
-        """Record that the follower's log is durable up to ``match_index``. Returns whether the index
-        advanced.
-        """
+        """Record an acknowledgement up to ``match_index``, and return whether the match index advanced."""
         while self.inflight and self.inflight[0][0] <= match_index:
             self.inflight_bytes -= self.inflight.popleft()[1]
         advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         if self.mode is not ReplicationMode.REPLICATE and (advanced or match_index == self.next_index - 1):
+            # The probe or snapshot succeeded, so pipelining can start.
             self.mode = ReplicationMode.REPLICATE
             self.is_probe_inflight = False
             self.next_index = Index(self.match_index + 1)
@@ -237,18 +250,20 @@ class Progress:
         return advanced
 
     def prune_proposed_indexes(self, boundary: Index) -> None:
-        """Remove from ``proposed_indexes`` the entries that the follower has and knows to be committed, and the entries
-        up to ``boundary``.
+        """Stop tracking proposals that the follower has and knows to be committed, or that are compacted.
+
+        ``boundary`` is the index of the last compacted entry.
         """
-        known = max(min(self.match_index, self.sent_commit_index), boundary)
-        while self.proposed_indexes and self.proposed_indexes[0] <= known:
+        prune_through = max(min(self.match_index, self.sent_commit_index), boundary)
+        while self.proposed_indexes and self.proposed_indexes[0] <= prune_through:
             self.proposed_indexes.popleft()
 
     def check_stalled(self) -> bool:
-        """Whether messages are unanswered, and ``match_index`` hasn't advanced since the previous heartbeat.
-        Call this once at each heartbeat.
+        """Return whether entries or a probe are in flight with no progress since the last heartbeat.
+
+        Call this exactly once per heartbeat, because it also records the baseline for the next check.
         """
-        moved = self.match_index > self.match_at_heartbeat
+        has_advanced = self.match_index > self.match_at_heartbeat
         self.match_at_heartbeat = self.match_index
-        waiting = self.is_probe_inflight or bool(self.inflight)
-        return waiting and not moved
+        is_awaiting_reply = self.is_probe_inflight or bool(self.inflight)
+        return is_awaiting_reply and not has_advanced

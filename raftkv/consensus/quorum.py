@@ -1,7 +1,7 @@
-"""Majorities, as pure functions. Each voter counts once, and non-voters never count (checklist E3).
+"""Quorum calculations, as pure functions. Each voter counts once, and non-voters never count (E3).
 
-A membership has one half, or two while it is joint. Every decision needs a majority of *each* half; a
-majority of both together isn't enough.
+A membership normally has one *voter set*. During joint consensus it has two, the old and the new voters. A
+*quorum* is a majority of *each* set; a majority of their union isn't enough.
 """
 
 from __future__ import annotations
@@ -29,38 +29,40 @@ def majority(voters: int) -> int:
 def majority_value(values: Iterable[ComparableT]) -> ComparableT:
     """Return the largest value that a majority has reached, given one value per voter (at least one).
 
-    For match indexes this is the index stored on a majority (section 5.3), for rounds the confirmed round,
-    and for times of last contact the time since which a majority has been in contact.
+    For example, if five voters have the match indexes 9, 8, 7, 4 and 2, a majority has stored the log up to
+    index 7 (section 5.3). The same calculation gives the confirmed heartbeat round, and the time since which
+    a majority has been in contact.
     """
     ordered = sorted(values, reverse=True)
     return ordered[majority(len(ordered)) - 1]
 
 
 def count_votes(voters: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Return whether ``votes`` win or lose an election, or don't decide it yet. Non-voters are
-    not counted.
-    """
-    answers = [votes.get(voter) for voter in voters]
-    needed = majority(len(answers))
-    if sum(answer is True for answer in answers) >= needed:
+    """Return whether an election is won, lost or still undecided. Votes from non-voters are ignored."""
+    replies = [votes.get(voter) for voter in voters]
+    quorum_size = majority(len(replies))
+    if replies.count(True) >= quorum_size:
         return VoteResult.WON
-    if sum(answer is not False for answer in answers) < needed:
+
+    # The election is lost if even all outstanding votes wouldn't be enough.
+    if len(replies) - replies.count(False) < quorum_size:
         return VoteResult.LOST
     return VoteResult.PENDING
 
 
 def joint_majority_value(
-    halves: Iterable[Iterable[NodeId]], values: Mapping[NodeId, ComparableT]
+    voter_sets: Iterable[Iterable[NodeId]], values: Mapping[NodeId, ComparableT]
 ) -> ComparableT:
-    """Return the largest value that a majority of each half has reached. ``values`` needs a value for each
-    voter; others are ignored.
+    """Return the largest value that a majority of every voter set has reached.
+
+    ``values`` must contain every voter. Values of non-voters are ignored.
     """
-    return min([majority_value(map(values.__getitem__, half)) for half in halves])
+    return min([majority_value(map(values.__getitem__, voters)) for voters in voter_sets])
 
 
 def joint_vote_result(results: Iterable[VoteResult]) -> VoteResult:
-    """Return the result of an election, given the result in each half. It is lost if any half is lost."""
-    known = set(results)
-    if VoteResult.LOST in known:
+    """Combine the results of the voter sets: an election is won if all are won, and lost if any is lost."""
+    distinct_results = set(results)
+    if VoteResult.LOST in distinct_results:
         return VoteResult.LOST
-    return VoteResult.WON if known == {VoteResult.WON} else VoteResult.PENDING
+    return VoteResult.WON if distinct_results == {VoteResult.WON} else VoteResult.PENDING

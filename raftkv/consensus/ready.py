@@ -1,4 +1,4 @@
-"""The output of the core after each turn. The caller does all the I/O."""
+"""``Ready``: the output of one turn of a ``ConsensusNode``, listing the I/O that the caller must perform."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ from raftkv.consensus.types import (
 
 
 class ReadGrant(Struct, frozen=True):
-    """Permission to answer the reads registered as ``read_id`` once ``index`` is applied here
-    (thesis 6.4).
-    """
+    """Permission to serve the reads of request ``read_id`` once ``index`` is applied locally (thesis 6.4)."""
 
     read_id: int
     index: Index
@@ -41,30 +39,32 @@ _NO_MARK = WriteMark(Term(0), Index(0), 0)
 
 # A ``Struct`` is several times as fast to create as a dataclass.
 class Ready(Struct):
-    """The output of a turn. It begins empty, and the node sets only what the turn has produced.
+    """The output of a turn. Fields for which the turn produced nothing are empty.
 
     The caller must do the following:
 
-    1. Send ``messages`` at once.
-    2. Make ``write`` durable. Writes complete in order.
-    3. Send ``promises`` only when this Ready's write *and every write before it* is durable. If there is
-       none, send them at once.
-    4. Then call ``ConsensusNode.on_persisted(mark)``, if there was a write. It returns whether to end a turn.
-    5. If ``installed_snapshot`` is set, replace the state machine by that snapshot, which includes all earlier
-       entries.
-    6. Apply ``committed`` in log order. This needn't wait for this node's disk, because a majority has them.
-    7. Answer each of ``reads`` once its index is applied.
-    8. Send each of ``snapshot_targets`` a snapshot that reaches at least the beginning of our log, and call
-       ``ConsensusNode.on_snapshot_send_done`` when that is over.
-    9. If ``membership`` isn't None, it has changed: connect to its members. NB: it may change back, if its
-       entry is truncated.
+    1. Send ``messages`` immediately.
+    2. Make ``write`` durable. Writes must complete in order.
+    3. Send ``promises`` only once this Ready's write *and every earlier write* are durable. If no write is
+       outstanding, send them immediately.
+    4. If there was a write, then call ``ConsensusNode.on_persisted(mark)``, which returns whether another
+       turn is needed.
+    5. If ``installed_snapshot`` is set, replace the state machine with that snapshot, which covers all
+       earlier entries.
+    6. Apply ``committed`` in log order. There is no need to wait for the local disk, because these entries
+       are durable on a majority.
+    7. Serve each of ``reads`` once its index is applied.
+    8. Send each of ``snapshot_targets`` a snapshot that reaches at least the log boundary, and call
+       ``ConsensusNode.on_snapshot_send_done`` when the transfer ends.
+    9. If ``membership`` is set, the membership has changed, so connect to its members. The change may be
+       reverted later if its entry is truncated.
     """
 
     messages: tuple[Envelope, ...] = ()
     write: StorageWrite | None = None
     promises: tuple[Envelope, ...] = ()
 
-    # Identifies ``write``, and says how far the log is durable after it.
+    # Identifies ``write``, including how far the log is durable once it completes.
     mark: WriteMark = _NO_MARK
 
     committed: tuple[Entry, ...] = ()
@@ -74,5 +74,5 @@ class Ready(Struct):
     membership: Membership | None = None
     change_replies: tuple[MembershipChangeReply, ...] = ()
 
-    # The leader's rejections of requests that were made with ``ConsensusNode.transfer_leadership``.
+    # The leader's rejections of ``ConsensusNode.transfer_leadership`` requests.
     transfer_rejections: tuple[TransferRejected, ...] = ()

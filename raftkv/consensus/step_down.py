@@ -1,12 +1,13 @@
-"""How a leader that isn't fit to lead (``health.py``) gives up leadership.
+"""The policy by which an unhealthy leader (``health.py``) hands over leadership.
 
-It transfers leadership to the fittest member. If its disk hangs and the transfer fails, it steps down, and
-the others elect a new leader. It does neither if that wouldn't help:
+The leader transfers leadership to the healthiest member. If its disk is stalled and the transfer fails, it
+steps down so that the others elect a new leader. It does neither unless that would help:
 
-- Without a fit member it continues to lead: if all disks are full, one of the nodes must still lead.
-- If its own disk is slow, the others must form a majority without it. Its vote would wait for its disk, so
-  otherwise no leader could be elected, and reads, which need no disk, would stop, too.
-- It waits for an election timeout first. If all disks hang at once, the others report it within that time.
+- There must be a healthier member. If all disks are full, some node still has to lead.
+- If the leader's own disk is slow, the others must form a quorum without it, because its vote would wait for
+  that disk. Otherwise no leader could be elected, and even reads, which need no disk, would stop.
+- The leader first waits for an election timeout. If all disks stall simultaneously, the other members report
+  their stalls within that time.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import LeaderTransferHandler
 
-# This many maximum election timeouts pass between attempts, because writes wait during each attempt.
+# The backoff between transfer attempts, as a multiple of the maximum election timeout. Attempts are spaced
+# out because each one blocks writes.
 _RETRY_BACKOFF_TIMEOUTS = 10
 
 
 class StepDownPolicy:
-    """Decides when an unfit leader transfers leadership or steps down."""
+    """Decides when an unhealthy leader transfers leadership or steps down."""
 
     def __init__(self, core: RaftState, replication: LogReplicator, transfers: LeaderTransferHandler) -> None:
         self._core = core
@@ -30,7 +32,7 @@ class StepDownPolicy:
         self._transfers = transfers
 
     def tick(self, leader: Leader) -> bool:
-        """Begin a transfer if it is due. Returns whether the leader must step down instead."""
+        """Start a leadership transfer if one is due. Return whether the leader must step down instead."""
         core = self._core
         now_ms = core.now_ms
         timing = core.timing
@@ -46,23 +48,24 @@ class StepDownPolicy:
             return False
         is_stalled = core.health.is_disk_stalled(now_ms)
 
-        # A transfer was tried before, and has failed.
+        # No transfer is in progress, so any earlier attempt has failed.
         if is_stalled and leader.has_tried_transfer:
             return True
         leader.has_tried_transfer = True
         if not is_stalled:
             leader.transfer_retry_due_ms = now_ms + _RETRY_BACKOFF_TIMEOUTS * timing.election_timeout_max_ms
-        return not self._transfers.transfer_to_healthier(leader) and is_stalled
+        has_started_transfer = self._transfers.transfer_to_healthier(leader)
+        return is_stalled and not has_started_transfer
 
     def _has_healthy_quorum(self, leader: Leader) -> bool:
-        """Whether the members with working disks form a majority of the voters.
+        """Return whether the reachable members with working disks form a majority of the voters.
 
-        During a joint consensus, that must hold for both the old and the new voters.
+        During joint consensus, this must hold for both the old and the new voters.
         """
         core = self._core
 
-        def works(progress: Progress) -> int:
-            return int(progress.is_reachable(core.now_ms, core.timing) and not progress.is_slow)
+        def is_working(progress: Progress) -> bool:
+            return progress.is_reachable(core.now_ms, core.timing) and not progress.is_slow
 
-        own = int(not core.health.is_disk_slow(core.now_ms))
-        return self._replication.quorum_value(leader, own, works) == 1
+        is_leader_working = not core.health.is_disk_slow(core.now_ms)
+        return self._replication.quorum_value(leader, is_leader_working, is_working)

@@ -1,21 +1,22 @@
-"""Single-decree Paxos: acceptors agree on one value, for good (Lamport, "Paxos Made Simple", section 2).
+"""Single-decree Paxos: acceptors permanently agree on one value (Lamport, "Paxos Made Simple", section 2).
 
 It is also called the Synod algorithm, after the parliament in Lamport's first paper on Paxos.
 
-Phase 1. A *proposer* picks a ballot, a number that no other proposer uses, and asks the acceptors to
-*prepare* for it. An *acceptor* that hasn't promised a higher ballot promises to ignore lower ones from now
-on, and returns the value that it accepted last.
+Phase 1. A *proposer* picks a *ballot*, a number that no other proposer uses, and asks the acceptors to
+*prepare* for it. An *acceptor* that hasn't promised a higher ballot promises to ignore lower ballots from now
+on, and returns the value that it last accepted.
 
-Phase 2. With the promises of a majority, the proposer asks the acceptors to *accept* a value in its ballot:
-of the values returned in phase 1 the one with the highest ballot, or any value if there was none. A value
-that a majority accepts in one ballot is *chosen*. A *learner* finds out about that.
+Phase 2. Once a majority has promised, the proposer asks the acceptors to *accept* a value in its ballot. It
+must propose the value with the highest ballot among those returned in phase 1, and is free to choose only if
+none was returned. A value that a majority accepts in one ballot is *chosen*. A *learner* collects acceptances
+to discover the chosen value.
 
-Why it is safe: two majorities share an acceptor. So a proposer always learns of a value that has been chosen,
-and no other can be chosen in a later ballot.
+This is safe because any two majorities share an acceptor. A proposer therefore always learns of a value that
+has been chosen, and no other value can be chosen in a later ballot.
 
-Nodes of raftkv agree on a whole log instead, with one ballot (a term) for all of it. The simulator treats
-each slot of that log as an instance of this algorithm, and checks that only chosen values are committed
-(``sim/checks/paxos_checks.py``).
+raftkv nodes don't run this module. They agree on a whole log, with one ballot (a term) for all of it. The
+simulator treats each slot of that log as an instance of this algorithm, and checks that only chosen values
+are committed (``sim/checks/paxos_checks.py``).
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ class Acceptor(Generic[Value]):
     accepted: AcceptedProposal[Value] | None = None
 
     def prepare(self, ballot: int) -> bool:
-        """Promise ``ballot`` unless a higher ballot was promised (phase 1). Returns whether the acceptor has
-        promised. The reply to the proposer then includes ``accepted``.
+        """Promise ``ballot`` unless a higher ballot was promised (phase 1).
+
+        Returns whether the promise was made. If so, the reply to the proposer must include ``accepted``.
         """
         if ballot < self.promised:
             return False
@@ -55,22 +57,26 @@ class Acceptor(Generic[Value]):
         return True
 
     def accept(self, ballot: int, value: Value) -> bool:
-        """Accept ``value`` unless a higher ballot was promised (phase 2). Returns whether it was accepted."""
+        """Accept ``value`` unless a higher ballot was promised (phase 2). Return whether it was accepted."""
         if ballot < self.promised:
             return False
-        self.promised, self.accepted = ballot, AcceptedProposal(ballot, value)
+        self.promised = ballot
+        self.accepted = AcceptedProposal(ballot, value)
         return True
 
 
 def choose_value(promises: Iterable[AcceptedProposal[Value] | None], value: Value) -> Value:
-    """Return the value to propose in phase 2, given what a majority had accepted when it promised."""
-    known = [accepted for accepted in promises if accepted is not None]
-    return max(known, key=lambda accepted: accepted.ballot).value if known else value
+    """Return the value to propose in phase 2: the accepted value with the highest ballot, else ``value``.
+
+    ``promises`` holds the proposal that each acceptor of a majority had accepted when it promised, if any.
+    """
+    proposals = [accepted for accepted in promises if accepted is not None]
+    return max(proposals, key=lambda accepted: accepted.ballot).value if proposals else value
 
 
 @dataclass(slots=True)
 class PaxosLearner(Generic[Value]):
-    """Collects which acceptor accepted what."""
+    """Tracks which acceptors have accepted each proposal, to determine the chosen value."""
 
     _acceptors: dict[AcceptedProposal[Value], set[str]] = field(default_factory=dict)
 
@@ -78,9 +84,9 @@ class PaxosLearner(Generic[Value]):
         self._acceptors.setdefault(accepted, set()).add(acceptor)
 
     def chosen_value(self, groups: Collection[Collection[str]]) -> Value | None:
-        """Return the value that a majority of each of ``groups`` has accepted in one ballot, if there is one.
+        """Return the value that a majority of each of ``groups`` has accepted in one ballot, if any.
 
-        There are two groups during a membership change, else one.
+        ``groups`` holds the voter sets: two during a membership change, otherwise one.
         """
         for accepted, acceptors in self._acceptors.items():
             if all(len(acceptors.intersection(group)) >= majority(len(group)) for group in groups):

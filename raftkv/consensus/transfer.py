@@ -1,14 +1,17 @@
-"""Leadership transfer (thesis 3.10), as the leader does it.
+"""The leader's side of leadership transfer (thesis 3.10).
 
-During a transfer the leader appends nothing, so that the target can catch up. Clients' requests wait, and go
-to the next leader. When the target has the whole log on disk, the leader tells it to start an election at
-once (``TimeoutNow``). Its vote requests say that they belong to a transfer, so that voters answer although
-they still hear from the leader. Apart from that the election is like any other, so safety doesn't depend on
-transfers. If this node still leads after an election timeout, or the connection to the target breaks, it
-continues as before. If the target wins later after all, this node steps down as after any election.
+1. The leader stops appending entries, so that the target can catch up. Client requests wait, and go to the
+   next leader.
+2. Once the target has the whole log on disk, the leader sends it ``TimeoutNow``.
+3. The target campaigns immediately. It flags its vote requests as part of a transfer, so that voters respond
+   even though they have an active leader.
 
-Because writes wait during a transfer, one that can't succeed is rejected at once, and so is another attempt
-with a member that has just failed to take over.
+In all other respects this is a normal election, so transfers can't affect safety. If this node is still the
+leader after an election timeout, or if its connection to the target breaks, it aborts the transfer and
+resumes normal operation. Should the target win later anyway, this node steps down as after any election.
+
+Because a transfer blocks writes, a request that can't succeed is rejected immediately. So is a request to
+transfer to a member that has just failed to take over.
 """
 
 from __future__ import annotations
@@ -19,29 +22,31 @@ from raftkv.consensus.progress import Progress, ReplicationMode
 from raftkv.consensus.roles import Leader, LeaderTransfer
 from raftkv.consensus.types import Index, NodeId
 
-# After a failed transfer, this many election timeouts pass before the next transfer to the same member.
+# The backoff before retrying a failed transfer to the same member, in minimum election timeouts.
 _RETRY_BACKOFF_TIMEOUTS = 10
 
 
 class LeaderTransferHandler:
-    """Begins, drives and ends leadership transfers on the leader."""
+    """Starts, drives and aborts leadership transfers on the leader."""
 
     def __init__(self, core: RaftState) -> None:
         self._core = core
 
     def start_transfer(self, leader: Leader, target: NodeId | None) -> str:
-        """Transfer leadership to ``target``. None means the fittest member, or the current transfer if there
-        is one.
+        """Start a transfer to ``target``. Return "" on success, or the reason why it can't start.
 
-        Another target replaces that of the current transfer; the same target doesn't extend its deadline;
-        this node as target cancels it. Returns "", or why the transfer wasn't started.
+        If ``target`` is None, the best-suited member is chosen. If a transfer is already in progress:
+
+        - None or the same target lets it continue, without extending its deadline.
+        - A different target replaces it.
+        - This node's own id cancels it.
         """
         core = self._core
         if target == core.node_id:
             leader.transfer = None
             return ""
-        under_way = leader.transfer
-        if under_way is not None and target in (None, under_way.target):
+        current_transfer = leader.transfer
+        if current_transfer is not None and target in (None, current_transfer.target):
             return ""
         if target is None:
             target = self._choose_target(leader)
@@ -53,7 +58,7 @@ class LeaderTransferHandler:
         return ""
 
     def transfer_to_healthier(self, leader: Leader) -> bool:
-        """Transfer leadership to a member that is fitter than this one. Returns False if there is none."""
+        """Start a transfer to a member that is healthier than this node. Return False if there is none."""
         target = self._choose_target(leader, must_be_healthier=True)
         if target is not None:
             self._set_target(leader, target)
@@ -82,30 +87,32 @@ class LeaderTransferHandler:
         return ""
 
     def _can_catch_up(self, progress: Progress) -> bool:
-        """Whether the entries that the follower lacks fit in one window of in-flight messages."""
+        """Return whether the entries that the follower lacks fit in one window of in-flight messages."""
         log = self._core.log
-        match = progress.match_index
+        match_index = progress.match_index
         if progress.mode is ReplicationMode.SNAPSHOT or (
-            progress.mode is ReplicationMode.REPLICATE and match < log.boundary.index
+            progress.mode is ReplicationMode.REPLICATE and match_index < log.boundary.index
         ):
             return False
 
-        # It isn't known yet what the follower lacks: it has just connected, or we have just been elected.
+        # The follower's position is still unknown, because it has just connected or we were just elected.
         if progress.mode is ReplicationMode.PROBE:
             return True
-        missing = log.slice(Index(match + 1), self._core.limits.max_inflight_bytes)
+        missing = log.slice(Index(match_index + 1), self._core.limits.max_inflight_bytes)
         return not missing or missing[-1].index == log.last_index
 
     def _choose_target(self, leader: Leader, *, must_be_healthier: bool = False) -> NodeId | None:
-        """Return the best target for a transfer: a reachable, fit voter with the most complete log. If no
-        voter is fit, any reachable voter will do, unless the target must be ``fitter`` than this node.
+        """Return the best transfer target: a reachable, healthy voter with the most complete log.
+
+        If no voter is healthy, any reachable voter will do, unless ``must_be_healthier`` is set. Returns None
+        if no voter is eligible.
         """
         core = self._core
 
         # A leader with a full disk is better than a leader with a slow disk.
-        may_be_full = not must_be_healthier or core.health.is_disk_slow(core.now_ms)
+        allow_unhealthy = not must_be_healthier or core.health.is_disk_slow(core.now_ms)
 
-        def fitness(peer: NodeId) -> tuple[bool, bool, bool, int, float]:
+        def preference(peer: NodeId) -> tuple[bool, bool, bool, int, float]:
             progress = leader.progress[peer]
             return (
                 not self._rejection_reason(leader, peer),
@@ -121,29 +128,30 @@ class LeaderTransferHandler:
                 peer in core.membership.voters
                 and progress.is_reachable(core.now_ms, core.timing)
                 and core.now_ms >= progress.no_transfer_before_ms
-                and (may_be_full or not progress.unhealthy_reason)
+                and (allow_unhealthy or not progress.unhealthy_reason)
                 and (not must_be_healthier or not progress.is_slow)
             )
 
-        return max(filter(is_eligible, leader.progress), key=fitness, default=None)
+        return max(filter(is_eligible, leader.progress), key=preference, default=None)
 
     def tick(self, leader: Leader) -> None:
-        """End a transfer that has timed out."""
+        """Abort a transfer that has timed out, and back off from its target."""
         core = self._core
         transfer = leader.transfer
         if transfer is not None and core.now_ms >= transfer.deadline_ms:
             leader.transfer = None
             if transfer.target in leader.progress:
-                pause_ms = _RETRY_BACKOFF_TIMEOUTS * core.timing.election_timeout_min_ms
-                leader.progress[transfer.target].no_transfer_before_ms = core.now_ms + pause_ms
+                backoff_ms = _RETRY_BACKOFF_TIMEOUTS * core.timing.election_timeout_min_ms
+                leader.progress[transfer.target].no_transfer_before_ms = core.now_ms + backoff_ms
 
     def on_peer_lost(self, leader: Leader, peer: NodeId) -> None:
         if leader.transfer is not None and leader.transfer.target == peer:
             leader.transfer = None
 
     def end_turn(self, leader: Leader) -> None:
-        """At the end of each turn: tell a target that has the whole log to start an election. Repeated with
-        each heartbeat, because the message may be lost.
+        """Send ``TimeoutNow`` once the target has the whole log.
+
+        The message is resent every heartbeat interval, in case it was lost.
         """
         core = self._core
         transfer = leader.transfer

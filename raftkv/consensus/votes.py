@@ -1,7 +1,8 @@
-"""Whether a voter may vote for a candidate, given their logs, and which entries the candidate then gets.
+"""The log check that decides whether a voter may vote for a candidate, in Raft and in Paxos elections.
 
-The log of a Raft candidate must be at least as up to date as the voter's (section 5.4.1). A Paxos candidate
-may have any log: the voter sends what is missing. ``paxos.py`` has the rules and why they are safe.
+A Raft candidate's log must be at least as up to date as the voter's (section 5.4.1). A Paxos candidate may
+have any log, because the voter sends the missing entries with its vote. See ``paxos.py`` for the rules and
+the safety argument.
 """
 
 from __future__ import annotations
@@ -14,30 +15,32 @@ from raftkv.consensus.types import Entry, Index, RaftLimits
 def entries_for_vote(
     log: Log, request: PreVote | RequestVote, limits: RaftLimits
 ) -> tuple[Entry, ...] | None:
-    """Return the entries of ``log`` that a vote for the candidate must include, or None if the vote must be
-    denied. These are all entries after the last entry that both logs are known to have, or () if the
-    candidate needs none.
+    """Return the entries of ``log`` to send with a vote, or None if the vote must be denied.
+
+    The result is empty if the candidate needs no entries. Otherwise, it holds everything after the last entry
+    that both logs are known to share. The vote is denied if those entries are compacted or exceed ``limits``.
     """
     if log.is_up_to_date(request.last_log_index, request.last_log_term):
         return ()
     if not isinstance(request, PaxosPreVote | Prepare):
         return None
 
-    # Look for the last common entry. A log that has an entry of a term also has all earlier entries of that
-    # term.
-    shared = log.find_conflict_by_term(request.last_log_index, request.last_log_term)
-    is_shared = log.matches(shared, request.last_log_term)
-    if not (is_shared and request.commit_index <= shared <= request.last_log_index):
-        shared = request.commit_index
-        if shared < log.boundary.index:
+    # Find the last common entry. A log that contains an entry from some term also contains all earlier
+    # entries from that term.
+    common_index = log.find_conflict_by_term(request.last_log_index, request.last_log_term)
+    is_common = log.matches(common_index, request.last_log_term)
+    if not (is_common and request.commit_index <= common_index <= request.last_log_index):
+        # Fall back to the candidate's last committed entry.
+        common_index = request.commit_index
+        if common_index < log.boundary.index:
             return None
-        if not log.matches(shared, request.commit_term):
+        if not log.matches(common_index, request.commit_term):
             # This log lacks a committed entry, so none of its later entries is committed.
             return ()
-    entries = log.slice(Index(shared + 1), limits.max_promise_bytes)
+    entries = log.slice(Index(common_index + 1), limits.max_promise_bytes)
 
-    # This happens only with a faulty candidate, whose commit index is beyond its log.
+    # Only possible with a faulty candidate whose commit index is beyond the end of its log.
     if not entries:
         return None
-    is_whole = entries[-1].index == log.last_index and len(entries) <= limits.max_promise_entries
-    return entries if is_whole else None
+    is_complete = entries[-1].index == log.last_index and len(entries) <= limits.max_promise_entries
+    return entries if is_complete else None
