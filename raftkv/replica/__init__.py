@@ -1,5 +1,5 @@
-"""A consensus node, its state machine and the pending requests, combined in one pure object: ``Replica``.
+"""``Replica`` combines a consensus node, its state machine and the pending client requests.
 
-Time, messages and finished writes go in; a ``Ready`` and answers to requests come out. It knows no asyncio,
-sockets or files.
+The package is sans-I/O: it uses no asyncio, sockets or files. Its inputs are the time, messages and completed
+disk writes. Its outputs are a ``Ready`` and the results of requests.
 """

@@ -1,8 +1,11 @@
-"""The queue of commands that wait for a batch, and the choice of each batch's commands (decision 17).
+"""The command queue, and the policy that selects the commands for each batch (decision 17).
 
-Once a log entry has cost ``max_entry_steps``, the state machine postpones its remaining commands, which must then
-be replicated again. So a batch gets only the commands that are expected to be applied. The estimates are
-local to this node. A wrong estimate only costs time.
+The cost of applying a command is measured in *steps* (``state_machine/commands/cost.py``). Once a log entry
+has cost more than ``max_entry_steps``, the state machine postpones the entry's remaining commands, which must
+then be replicated again. To avoid that, the queue estimates each command's cost from earlier batches, and
+fills a batch only with commands that it expects to be applied.
+
+The estimates are local to this node. A wrong estimate affects performance, but not correctness.
 """
 
 from __future__ import annotations
@@ -18,15 +21,16 @@ from raftkv.state_machine.commands.cost import MAX_WORK, max_entry_steps
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import PostponedResult
 
-# The largest command is alone in its batch, so it needs to leave room only for the batch's id.
+# A maximum-size command gets its own batch, so the only overhead to reserve is the batch id.
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)
 
+# The cost at which a batch counts as full.
 _BATCH_STEPS = max_entry_steps(MAX_WORK)
 
-# MessagePack's largest header for a command in a batch.
+# Maximum size of the MessagePack header that precedes each command in a batch.
 _HEADER_BYTES = 5
 
-# Larger batches, such as those of a bulk load, take longer to apply than their steps suggest.
+# Batches above this size, as in a bulk load, take longer to apply than their step count suggests.
 _SMALL_BATCH_BYTES = 16 << 10
 
 CostClass = tuple[int, int]
@@ -35,7 +39,7 @@ CostClass = tuple[int, int]
 
 @dataclass(slots=True)
 class PendingCommand(Waiter):
-    """An encoded command, with the request that waits for its result."""
+    """An encoded command, with the ticket and deadline of its request."""
 
     data: bytes
     cost_class: CostClass
@@ -43,7 +47,7 @@ class PendingCommand(Waiter):
 
 
 class CommandQueue:
-    """Commands that aren't in a batch yet."""
+    """The commands waiting to be batched. Lease renewals have priority, and are queued separately."""
 
     def __init__(self, limits: ReplicaLimits) -> None:
         self.size_bytes = 0
@@ -51,7 +55,7 @@ class CommandQueue:
         self._renewals: deque[PendingCommand] = deque()
         self._commands: deque[PendingCommand] = deque()
 
-        # The expected steps per command. Classes that are free or not yet measured are absent.
+        # Expected steps per command. A cost class has no entry if it costs nothing or hasn't been measured.
         self._estimates: dict[CostClass, int] = {}
 
     def __len__(self) -> int:
@@ -68,7 +72,10 @@ class CommandQueue:
         self.size_bytes += size
 
     def requeue(self, commands: Sequence[PendingCommand]) -> None:
-        """Requeue postponed commands at the front. The limits don't apply, as they were already accepted."""
+        """Return postponed commands to the front of the queue.
+
+        The queue limits don't apply, because these commands were already admitted.
+        """
         for command in reversed(commands):
             command.was_postponed = True
             self._queue_for(command).appendleft(command)
@@ -78,7 +85,7 @@ class CommandQueue:
         return self._renewals if command.cost_class[0] == KEEP_ALIVE_TAG else self._commands
 
     def update_estimates(self, batch: Sequence[PendingCommand], applied: ApplyResult) -> None:
-        """Set the estimate of each class in an applied batch to its mean cost there."""
+        """Set the estimate for each cost class in ``batch`` to the mean cost measured in that batch."""
         if applied.results is None or not (applied.work or self._estimates):
             return
         samples: defaultdict[CostClass, list[int]] = defaultdict(list)
@@ -96,11 +103,12 @@ class CommandQueue:
         return sum([estimates.get(command.cost_class, 0) for command in commands]) if estimates else 0
 
     def is_expensive(self, batch: Sequence[PendingCommand], size_bytes: int) -> bool:
-        """Whether a batch is expected to take so long to apply that only a few should be in flight."""
+        """Return whether a batch is expected to be slow enough to count toward ``max_inflight_expensive``."""
         steps = self._estimate_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
             return steps > 2 * _BATCH_STEPS
-        # A large value has many steps merely because of its size, which ``max_inflight_bytes`` limits.
+        # Scale the threshold for oversized batches: a large value costs many steps merely because of its
+        # size, which ``max_inflight_bytes`` already limits.
         return steps >= _BATCH_STEPS * max(1, size_bytes / self._limits.max_batch_bytes)
 
     @property
@@ -112,59 +120,65 @@ class CommandQueue:
         )
 
     def pop_batch(self) -> list[PendingCommand]:
-        """Remove and return the commands of the next batch, in the order in which to apply them.
+        """Remove and return the commands for the next batch, in execution order.
 
-        Lease renewals go first: behind expensive commands, the state machine would postpone those that have a
-        user or an idempotency key. Half of the batch is reserved for them, and half for other commands.
+        Lease renewals go first, because the state machine would postpone a renewal with a user or an
+        idempotency key if it came after expensive commands. Renewals and other commands are each guaranteed
+        half of ``max_batch_commands``.
         """
         max_count = self._limits.max_batch_commands
-        reserved = min(len(self._renewals), (max_count + 1) // 2)
-        commands = self._pop_commands(max_count - reserved)
-        size = sum([len(command.data) for command in commands])
+        renewal_slots = min(len(self._renewals), (max_count + 1) // 2)
+        commands = self._pop_commands(max_count - renewal_slots)
+        total_bytes = sum([len(command.data) for command in commands])
         renewals: list[PendingCommand] = []
-        while self._renewals and (count := len(commands) + len(renewals)) < max_count:
-            length = len(self._renewals[0].data)
-            if size + length + count * _HEADER_BYTES > MAX_COMMAND_BYTES:
+        while self._renewals:
+            count = len(commands) + len(renewals)
+            if count >= max_count:
                 break
-            size += length
+            renewal_bytes = len(self._renewals[0].data)
+            if total_bytes + renewal_bytes + count * _HEADER_BYTES > MAX_COMMAND_BYTES:
+                break
+            total_bytes += renewal_bytes
             renewals.append(self._renewals.popleft())
-        self.size_bytes -= size
+        self.size_bytes -= total_bytes
         return renewals + commands
 
     def _pop_commands(self, max_count: int) -> list[PendingCommand]:
-        """Take the commands that fit in an entry's steps, and the oldest one that doesn't.
+        """Pop the commands that fit in ``_BATCH_STEPS``, plus the oldest command that doesn't fit.
 
-        That one goes last, where any cost is allowed. So cheap commands overtake expensive ones.
+        That overflow command goes last, where its cost can't cause another command to be postponed. Other
+        commands that don't fit stay at the front of the queue, so cheap commands overtake expensive ones.
         """
         queue = self._commands
-        fitting: list[PendingCommand] = []
+        selected: list[PendingCommand] = []
         skipped: list[PendingCommand] = []
-        last: PendingCommand | None = None
-        size = 0
-        steps = 0
+        overflow: PendingCommand | None = None
+        total_bytes = 0
+        total_steps = 0
         for _ in range(min(len(queue), max_count)):
             command = queue.popleft()
             estimate = self._estimates.get(command.cost_class, 0)
-            fits = steps + estimate < _BATCH_STEPS
-            if last is not None and not fits:
+            fits = total_steps + estimate < _BATCH_STEPS
+            if overflow is not None and not fits:
                 skipped.append(command)
                 continue
-            if size and size + len(command.data) > self._limits.max_batch_bytes:
+            if total_bytes and total_bytes + len(command.data) > self._limits.max_batch_bytes:
                 skipped.append(command)
                 break
-            size += len(command.data)
+            total_bytes += len(command.data)
             if fits:
-                steps += estimate
-                fitting.append(command)
+                total_steps += estimate
+                selected.append(command)
             else:
-                last = command
+                overflow = command
         queue.extendleft(reversed(skipped))
-        if last is not None:
-            fitting.append(last)
-            # Otherwise, underestimated new commands could overtake and postpone this one indefinitely.
-            if last.was_postponed:
-                fitting.sort(key=lambda command: not command.was_postponed)
-        return fitting
+        if overflow is not None:
+            selected.append(overflow)
+            # Move previously postponed commands to the front. Otherwise, new commands with underestimated
+            # costs could keep overtaking the overflow command and postpone it indefinitely.
+            if overflow.was_postponed:
+                selected.sort(key=lambda command: not command.was_postponed)
+        return selected
 
     def waiters(self) -> list[PendingCommand]:
         return [*self._renewals, *self._commands]

@@ -1,6 +1,6 @@
-"""The interfaces that the replica's driver uses: ``Storage`` and ``Transport``.
+"""The I/O interfaces of the replica's driver: ``Storage`` and ``Transport``.
 
-The server implements them with a disk and network connections; the tests and the simulator have their own.
+The server implements them with a real disk and network. The tests and the simulator use fakes.
 """
 
 from __future__ import annotations
@@ -14,43 +14,46 @@ from raftkv.consensus.types import NodeId, StorageWrite
 
 
 class Storage(Protocol):
-    """The node's durable state behind a queue. Writes complete in order."""
+    """A write queue for the node's durable state. Writes complete in order."""
 
     def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
-        """Queue ``write``. Calls ``on_durable`` on the caller's thread when it and all earlier writes are durable.
+        """Queue ``write`` without blocking.
 
-        Never blocks. A failure is reported once and is fatal: no ``on_durable`` is called after it.
+        ``on_durable`` runs on the caller's thread once this write and all earlier writes are durable. A
+        storage failure is fatal: it is reported once, and no further callbacks run.
         """
         ...
 
 
 class Transport(Protocol):
-    """The connections to peers. Messages may be lost, as Raft resends what matters."""
+    """Best-effort message delivery to peers. Raft's retries make message loss safe."""
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
-        """Queue each envelope for its receiver. Never blocks: envelopes are dropped if the queue is full or
-        the connection is broken. The order is kept, separately for ``bulk`` and other envelopes.
+        """Queue each envelope for its receiver without blocking.
+
+        Envelopes are dropped if the queue is full or the connection is down. Order is preserved among
+        ``bulk`` envelopes and among the others, but not between the two classes.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """What this node knows about a peer. ``status`` is the peer's last status report."""
+    """This node's view of a peer. ``status`` is the peer's latest status report."""
 
     node: NodeId
 
-    # The host:port of the peer's port for other nodes.
+    # The host:port for node-to-node traffic.
     address: str
 
-    # Whether the connections in both directions are up.
+    # Whether both the inbound and outbound connections are up.
     connected: bool
 
-    # The URL that the peer advertises. It is None until the peer has connected.
+    # The peer's advertised URL; None until the peer has connected.
     client_url: str | None
 
     status: Mapping[str, Any] | None
     status_age_ms: float | None
 
-    # Why this node and the peer can't connect, if either rejects the other.
+    # The reason if either side rejected the connection; otherwise empty.
     rejection_reason: str = ""

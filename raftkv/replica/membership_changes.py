@@ -1,9 +1,10 @@
 """Pending membership changes that clients requested on this node.
 
-The node that receives a request forwards it to the leader. It sends it again if no reply comes, if the change
-isn't possible at the moment, or if the leader changes. That is harmless, because a change that is already
-made has no effect. The request is done when this node has applied the entry that the leader appended for it
-and, if that made the membership joint, the entry that ended the joint membership.
+This node forwards each request to the leader, and resends it if the reply times out, the leader is busy, or
+the leader changes. Resending is safe because membership changes are idempotent.
+
+A request completes when this node applies the entry that the leader appended for it. If that entry enters
+joint consensus, the request also waits for the entry that leaves joint consensus.
 """
 
 from __future__ import annotations
@@ -31,41 +32,41 @@ class _ChangeRequest:
     force: bool
     deadline_ms: float
 
-    # The leader at the last attempt to send the request, and its term. It is None until the first attempt.
+    # The leader and term of the last send attempt; None before the first attempt.
     sent_to: tuple[NodeId | None, Term] | None = None
 
-    # When to send the request again.
     resend_due_ms: float = -inf
 
-    # The contexts of the messages that have no reply yet. Their replies may be lost.
+    # Contexts (correlation ids) of the attempts still awaiting a reply, which may never arrive.
     inflight_contexts: set[int] = field(default_factory=set)
 
-    # Why the leader didn't begin the change, according to its last reply.
+    # The reason in the leader's latest BUSY reply.
     busy_reason: str | None = None
 
     # The entry that a leader appended for this request.
     accepted_entry: tuple[Index, Term] | None = None
 
-    # Whether any leader ever accepted the change, or found it done. From then on, a failure has an unknown
-    # outcome.
+    # Whether any leader ever replied ACCEPTED or DONE. If so, a later failure has an unknown outcome.
     was_accepted: bool = False
 
-    # Whether the accepted entry is applied, but the joint membership hasn't ended yet.
+    # Whether ``accepted_entry`` is applied, but joint consensus hasn't ended yet.
     is_joint: bool = False
 
-    # The request is done once the log is applied up to this index.
+    # The index in a DONE reply. The request completes once this index is applied locally.
     done_index: Index | None = None
 
     @property
     def outcome(self) -> Outcome:
         """The outcome to report if the request fails now."""
-        is_open = self.inflight_contexts or self.was_accepted
-        return Outcome.UNKNOWN if is_open else Outcome.NOT_APPLIED
+        if self.inflight_contexts or self.was_accepted:
+            return Outcome.UNKNOWN
+        return Outcome.NOT_APPLIED
 
 
 class PendingMembershipChanges:
-    """Sends requested changes to the leader, and answers them when they are applied. ``first_context`` must
-    be larger than any context that this node has used before. Implements ``agenda.RequestTracker``.
+    """The ``RequestTracker`` for membership changes.
+
+    ``first_context`` must be greater than any context that this node has used before.
     """
 
     def __init__(
@@ -86,11 +87,14 @@ class PendingMembershipChanges:
 
     @property
     def due_ms(self) -> float:
-        return min((min(each.deadline_ms, each.resend_due_ms) for each in self._requests), default=inf)
+        return min(
+            (min(request.deadline_ms, request.resend_due_ms) for request in self._requests), default=inf
+        )
 
     def add(self, change: MembershipChange, force: bool, ticket: Any, deadline_ms: float) -> None:
-        """Add a request. ``ticket`` is later answered with the index of the change, or with a
-        ``RaftkvError``. Raises TooManyRequests.
+        """Add a request, which completes with the change's log index or a ``RaftkvError``.
+
+        Raises ``TooManyRequests`` if too many changes are pending.
         """
         if len(self._requests) >= MAX_PENDING_CHANGES:
             raise TooManyRequests("Too many pending membership changes", retry_after_ms=1000)
@@ -98,44 +102,45 @@ class PendingMembershipChanges:
         self._shared.active_trackers[self] = None
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
-        routed = (self._node.leader, self._node.current_term)
+        leader_and_term = (self._node.leader, self._node.current_term)
         for request in list(self._requests):
             if now_ms >= request.deadline_ms:
                 self._complete(request, self._timeout_error(request))
                 continue
-            if request.sent_to not in (None, routed):
-                # Ask again: the new leader knows whether a change that the old leader began is lost or
-                # continues.
+            if request.sent_to not in (None, leader_and_term):
+                # Start over: the new leader knows whether the change survived the election.
                 request.accepted_entry = None
                 request.is_joint = False
                 request.done_index = None
                 request.sent_to = None
                 request.resend_due_ms = -inf
             if now_ms >= request.resend_due_ms:
-                self._send(request, routed, now_ms)
+                self._send(request, leader_and_term, now_ms)
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
         for request in list(self._requests):
             self._complete(request, error(detail, outcome=request.outcome))
 
-    def handle_replies(self, answers: Iterable[MembershipChangeReply]) -> None:
-        """Process replies of a leader."""
-        for answer in answers:
+    def handle_replies(self, replies: Iterable[MembershipChangeReply]) -> None:
+        """Match the leader's replies to pending requests by context."""
+        for change_reply in replies:
+            context = change_reply.reply.context
             for request in list(self._requests):
-                if answer.reply.context in request.inflight_contexts:
-                    request.inflight_contexts.discard(answer.reply.context)
+                if context in request.inflight_contexts:
+                    request.inflight_contexts.discard(context)
                     if request.accepted_entry is None and request.done_index is None:
-                        self._handle_reply(request, answer.reply, answer.term)
+                        self._handle_reply(request, change_reply.reply, change_reply.term)
 
     def on_config_applied(self, entry: Entry) -> None:
-        """Complete the changes that are decided by ``entry``, a CONFIG entry that was just applied."""
+        """Advance or complete the requests that were waiting for this CONFIG entry."""
         if not self._requests:
             return
         is_joint = decode_membership(entry.data).is_joint
         for request in list(self._requests):
-            if is_joint and (entry.index, entry.term) == request.accepted_entry:
+            is_accepted_entry = (entry.index, entry.term) == request.accepted_entry
+            if is_joint and is_accepted_entry:
                 request.is_joint = True
-            elif not is_joint and (request.is_joint or (entry.index, entry.term) == request.accepted_entry):
+            elif not is_joint and (request.is_joint or is_accepted_entry):
                 self._complete(request, entry.index)
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
@@ -147,13 +152,15 @@ class PendingMembershipChanges:
                 and not request.is_joint
                 and request.accepted_entry[0] <= applied
             ):
-                # The entry was lost, came in a snapshot, or was applied before the reply arrived. Ask the
-                # leader again, which knows the result.
+                # The entry was lost, arrived in a snapshot, or was applied before the reply came. Resend the
+                # request to learn the result from the leader.
                 request.accepted_entry = None
                 request.resend_due_ms = -inf
         return self.due_ms <= now_ms
 
-    def _send(self, request: _ChangeRequest, routed: tuple[NodeId | None, Term], now_ms: float) -> None:
+    def _send(
+        self, request: _ChangeRequest, leader_and_term: tuple[NodeId | None, Term], now_ms: float
+    ) -> None:
         request.resend_due_ms = inf
         if request.accepted_entry is not None or request.done_index is not None:
             return
@@ -162,8 +169,9 @@ class PendingMembershipChanges:
             self._next_context += 1
             request.inflight_contexts.add(context)
 
-        # Without a leader, nothing was sent. Then this makes the request go out as soon as there is one.
-        request.sent_to = routed
+        # Record the attempt even if there was no leader to send to: ``end_turn`` then detects the leader
+        # change, and resends immediately.
+        request.sent_to = leader_and_term
         request.resend_due_ms = now_ms + self._resend_ms
 
     def _handle_reply(self, request: _ChangeRequest, reply: ChangeMembersReply, term: Term) -> None:
@@ -190,6 +198,6 @@ class PendingMembershipChanges:
         detail = "The membership change was not committed in time. See /v1/cluster for the members, and retry"
         return TimedOut(detail, outcome=outcome, leader=leader)
 
-    def _complete(self, request: _ChangeRequest, answer: Index | RaftkvError) -> None:
+    def _complete(self, request: _ChangeRequest, result: Index | RaftkvError) -> None:
         self._requests.remove(request)
-        self._shared.completions.append((request.ticket, answer))
+        self._shared.completions.append((request.ticket, result))

@@ -1,8 +1,11 @@
-"""Linearizable reads (barriers) that wait until this replica has applied everything acknowledged before them.
+"""Read barriers for linearizable reads.
 
-One request to the leader covers a group of reads. Reads that arrive meanwhile form the next group. A replica
-has two instances: one for reads that need a round of heartbeats (ReadIndex), and one for reads that accept
-the leader's lease.
+A barrier completes once this replica has applied every write that was acknowledged before the barrier began.
+Barriers are batched: one request to the leader covers a whole group, and barriers that arrive in the meantime
+form the next group. The leader replies with a *grant*, which carries the index to wait for.
+
+A replica has two ``PendingReads``: one for ReadIndex reads, which need a heartbeat round, and one for lease
+reads, which may rely on the leader lease instead.
 """
 
 from __future__ import annotations
@@ -28,33 +31,34 @@ from raftkv.replica.pending import (
 )
 from raftkv.replica.tracker import TrackerContext
 
-# A replica has this many instances. Each numbers its requests in steps of this size, so that ids don't
-# collide.
+# One of the two ``PendingReads`` uses even read ids and the other odd ids, so that they never collide.
 READ_ID_STRIDE = 2
 
 
 @dataclass(slots=True)
 class ReadGroup:
-    """Barriers that wait for the same ReadIndex.
+    """Barriers that share one ReadIndex request.
 
-    The request may be repeated under a new id. NB: a grant for any id from ``first_id`` on is valid, because
-    all of them were requested after these barriers arrived. Otherwise replies slower than ``resend_ms`` would
-    never be accepted.
+    Each retry uses a new read id. A grant for any id from ``first_id`` onward is valid, because every attempt
+    was sent after these barriers arrived. Accepting only the latest id would starve reads whenever the round
+    trip exceeds ``resend_ms``.
     """
 
     first_id: int
     waiters: list[Waiter]
 
-    # Whether the request was sent to the current leader, and not too long ago.
+    # Whether the request was sent to the current leader. Reset when a resend is due.
     is_sent: bool = False
 
-    # A grant covers everything that was acknowledged before this time.
+    # Time of the first attempt. A grant covers every write acknowledged before this time.
     first_sent_ms: float = inf
 
 
 class PendingReads:
-    """Groups the waiting reads of one kind, asks the leader about them, and releases them when they may be
-    answered. Implements ``agenda.RequestTracker``.
+    """The ``RequestTracker`` for either ReadIndex reads or lease reads.
+
+    ``first_id`` must be greater than any read id used before a restart, and must differ between the two
+    instances modulo ``READ_ID_STRIDE``.
     """
 
     def __init__(
@@ -66,9 +70,6 @@ class PendingReads:
         by_lease: bool,
         limits: ReplicaLimits,
     ) -> None:
-        """``first_id`` must be larger than any id of earlier runs, and differ between instances modulo
-        ``READ_ID_STRIDE``.
-        """
         self._node = node
         self._shared = shared
         self._by_lease = by_lease
@@ -76,25 +77,25 @@ class PendingReads:
         self._next_id = first_id
         self._leader_and_term: LeaderAndTerm = (None, 0)
 
-        # No read has a deadline before this time.
+        # Lower bound on the earliest deadline of any read.
         self._expiry_due_ms = inf
 
-        # When to repeat the request of ``group``.
+        # When to resend the request for ``group``.
         self._resend_due_ms = inf
 
-        # The reads that aren't in a group yet.
+        # Reads queued for the next group.
         self.waiting: list[Waiter] = []
 
-        # The group that is requested, but not granted yet. There is only one at a time.
+        # The group awaiting a grant. At most one is in flight.
         self.group: ReadGroup | None = None
 
-        # The granted reads, each with an index that isn't applied yet.
+        # Granted reads, waiting for their read index to be applied.
         self.granted: list[tuple[Index, list[Waiter]]] = []
 
-        # The index of each recent grant, and the time of its request.
+        # The read index and the time of the first attempt, for each recent grant.
         self._granted_times: deque[tuple[Index, float]] = deque(maxlen=16)
 
-        # Everything that was acknowledged before this time is applied here.
+        # Every write acknowledged before this time is applied locally.
         self.read_confirmed_ms = -inf
 
     def __len__(self) -> int:
@@ -102,7 +103,7 @@ class PendingReads:
 
     @property
     def _waiter_lists(self) -> list[list[Waiter]]:
-        """All waiting reads."""
+        """The lists of queued, granted and in-flight reads. Callers may modify them in place."""
         lists = [self.waiting, *[waiters for _, waiters in self.granted]]
         return [*lists, self.group.waiters] if self.group is not None else lists
 
@@ -116,11 +117,11 @@ class PendingReads:
 
     @property
     def can_send(self) -> bool:
-        """Whether reads wait for which a turn would ask the leader now."""
+        """Whether the next turn would send a request for the queued reads."""
         return self.group is None and bool(self.waiting) and self._node.leader is not None
 
     def add(self, ticket: Any, deadline_ms: float) -> None:
-        """Add a read. Raises ``TooManyRequests``."""
+        """Queue a read. Raises ``TooManyRequests`` if the queue is full."""
         if len(self.waiting) >= self._limits.max_waiting_requests:
             raise queue_full_error()
         self.waiting.append(Waiter(ticket, deadline_ms))
@@ -133,9 +134,9 @@ class PendingReads:
         if now_ms >= self._resend_due_ms:
             self._prepare_resend(now_ms)
         leader = self._node.leader
-        route = (leader, self._node.current_term)
-        if route != self._leader_and_term:
-            self._leader_and_term = route
+        leader_and_term = (leader, self._node.current_term)
+        if leader_and_term != self._leader_and_term:
+            self._leader_and_term = leader_and_term
             if leader is not None:
                 self._requeue()
         if leader is None:
@@ -147,7 +148,7 @@ class PendingReads:
             self._request_read_index(self.group, now_ms)
 
     def _requeue(self) -> None:
-        """Queue the pending group again for the new leader, because the leader or the term has changed."""
+        """Move the in-flight group back to the front of the queue after a leader or term change."""
         if self.group is not None:
             self.waiting[:0] = self.group.waiters
             self.group = None
@@ -155,26 +156,25 @@ class PendingReads:
     def _request_read_index(self, group: ReadGroup, now_ms: float) -> None:
         self._resend_due_ms = now_ms + self._limits.resend_ms
 
-        # A leader that doesn't answer may be of an older release without leases, so retries don't use the
-        # lease.
-        is_first = group.first_sent_ms == inf
-        if not self._node.request_read_index(self._next_id, by_lease=self._by_lease and is_first):
+        # Retries fall back to ReadIndex: a silent leader may run an older release without lease reads.
+        is_first_attempt = group.first_sent_ms == inf
+        if not self._node.request_read_index(self._next_id, by_lease=self._by_lease and is_first_attempt):
             return
         group.is_sent = True
-        if is_first:
+        if is_first_attempt:
             group.first_sent_ms = now_ms
         self._next_id += READ_ID_STRIDE
 
     def _prepare_resend(self, now_ms: float) -> None:
-        """Prepare to repeat a request that got no reply for long, as a message may have been lost.
+        """Mark the in-flight request for resending, in case the request or its reply was lost.
 
-        NB: a leader's request to itself isn't lost while it leads.
+        A leader doesn't resend, because a request to itself can't be lost while it remains leader.
         """
         group = self.group
         if group is not None and not isinstance(self._node.role, Leader):
             group.is_sent = False
             if not group.waiters:
-                # All of the group's reads have timed out, so later reads needn't wait for the reply.
+                # Every read in the group has timed out, so don't block later reads on its reply.
                 self.group = None
         self._resend_due_ms = inf if self.group is None else now_ms + self._limits.resend_ms
 
@@ -182,20 +182,20 @@ class PendingReads:
         for grant in ready.reads:
             self._accept_grant(grant)
         while self._granted_times and self._granted_times[0][0] <= applied:
-            self.read_confirmed_ms = max(self.read_confirmed_ms, self._granted_times.popleft()[1])
+            _, sent_ms = self._granted_times.popleft()
+            self.read_confirmed_ms = max(self.read_confirmed_ms, sent_ms)
         if self.granted:
             for waiter in pop_ready_waiters(self.granted, applied):
                 self._shared.completions.append((waiter.ticket, None))
         return self.can_send
 
     def _accept_grant(self, grant: ReadGrant) -> None:
-        """Accept ``grant`` if it answers a request for the pending group."""
+        """Accept ``grant`` if it belongs to the in-flight group."""
         group = self.group
-        if (
-            group is None
-            or grant.read_id < group.first_id
-            or (grant.read_id - group.first_id) % READ_ID_STRIDE
-        ):
+        if group is None or grant.read_id < group.first_id:
+            return
+        if (grant.read_id - group.first_id) % READ_ID_STRIDE != 0:
+            # The grant is for the other ``PendingReads``.
             return
         self.granted.append((grant.index, group.waiters))
         self._granted_times.append((grant.index, group.first_sent_ms))
@@ -208,17 +208,16 @@ class PendingReads:
 
     def _expire(self, now_ms: float) -> None:
         leader = self._node.leader
-        lack_of_space = self._shared.disk_full_reason
+        disk_full_reason = self._shared.disk_full_reason
 
-        def is_late(waiter: Waiter) -> bool:
+        def is_expired(waiter: Waiter) -> bool:
             return waiter.deadline_ms <= now_ms
 
         for _, waiters in self.granted:
-            self._fail_matching(waiters, is_late, replica_lag_error(leader, lack_of_space))
+            self._fail_matching(waiters, is_expired, replica_lag_error(leader, disk_full_reason))
         for waiters in self._waiter_lists:
-            self._fail_matching(
-                waiters, is_late, deadline_error(leader, Outcome.NOT_APPLIED, lack_of_space, is_read=True)
-            )
+            error = deadline_error(leader, Outcome.NOT_APPLIED, disk_full_reason, is_read=True)
+            self._fail_matching(waiters, is_expired, error)
         deadlines = [waiter.deadline_ms for waiters in self._waiter_lists for waiter in waiters]
         self._expiry_due_ms = min(deadlines, default=inf)
 
@@ -230,9 +229,9 @@ class PendingReads:
 
 
 def pop_ready_waiters(granted: list[tuple[Index, list[Waiter]]], applied: Index) -> list[Waiter]:
-    """Remove and return the waiters of ``granted`` whose index is applied."""
-    released = [waiter for index, waiters in granted if index <= applied for waiter in waiters]
+    """Remove and return the waiters whose read index is applied."""
+    ready_waiters = [waiter for index, waiters in granted if index <= applied for waiter in waiters]
 
-    # A faulty peer may grant an index that never comes, so a grant is dropped when it has no waiter left.
+    # Also drop grants with no waiters left: a faulty peer could grant an index that is never reached.
     granted[:] = [(index, waiters) for index, waiters in granted if index > applied and waiters]
-    return released
+    return ready_waiters

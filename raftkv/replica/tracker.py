@@ -1,7 +1,8 @@
-"""Which parts of a replica have pending requests. A turn visits only those (decision 128).
+"""The interface between a replica and its request trackers, one for each kind of request.
 
-A part adds itself to the agenda when it gets a request. The replica removes it after the turn that leaves it
-without any. So a kind of request costs nothing while nobody makes one.
+A turn (see ``replica.py``) calls only the active trackers, so an unused kind of request costs nothing
+(decision 128). A tracker registers as active when it receives a request. The replica unregisters it after the
+turn in which it becomes idle.
 """
 
 from __future__ import annotations
@@ -16,42 +17,43 @@ from raftkv.replica.pending import Completion
 
 
 class RequestTracker(Protocol):
-    """Tracks the pending requests of one kind. ``applied`` is the last entry that the replica has applied."""
+    """Tracks the pending requests of one kind. ``applied`` is the replica's last applied index."""
 
     @property
     def is_active(self) -> bool:
-        """Whether turns must still visit this part."""
+        """Whether the replica must keep calling this tracker on every turn."""
         ...
 
     @property
     def due_ms(self) -> float:
-        """The latest time at which a turn must visit this part."""
+        """The time by which this tracker needs its next turn."""
         ...
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
-        """Fail the requests that are late, and pass the others to the consensus node."""
+        """Fail expired requests, and submit the rest to the consensus node."""
         ...
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
-        """Answer the requests that the turn has completed. Returns whether others can go on now, so that
-        another turn must follow at once.
+        """Complete the requests that finished in this turn.
+
+        Return True if other requests can now make progress, so another turn must run immediately.
         """
         ...
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
-        """Answer all requests because the replica stops, each with its correct outcome."""
+        """Fail all requests at shutdown. Each error says whether its request may have been applied."""
         ...
 
 
 @dataclass(slots=True)
 class TrackerContext:
-    """What a replica shares with its parts."""
+    """State shared between a replica and its request trackers."""
 
-    # The active parts. This is a dict, because the order of a set would differ between simulated runs.
+    # A dict used as an ordered set: a real set's iteration order would make simulations nondeterministic.
     active_trackers: dict[RequestTracker, None] = field(default_factory=dict)
 
-    # The answers that are due at the end of this turn.
+    # Results to deliver at the end of this turn.
     completions: list[Completion] = field(default_factory=list)
 
-    # While a full disk keeps requests from finishing, this sentence says so.
+    # A sentence for error messages while a full disk blocks requests; otherwise empty.
     disk_full_reason: str = ""

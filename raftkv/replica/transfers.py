@@ -1,8 +1,8 @@
-"""Pending requests for leadership transfers.
+"""Pending leadership transfer requests.
 
-The node that receives a request forwards it to the leader once. The request is answered when this node sees
-the target as leader, or when the leader rejects it. It isn't retried: writes wait during a transfer, so the
-user must decide that.
+This node forwards each request to the leader once. The request succeeds when this node sees the target become
+leader, and fails if the leader rejects it or the transfer times out. A transfer blocks writes, so retrying is
+left to the user.
 """
 
 from __future__ import annotations
@@ -17,8 +17,12 @@ from raftkv.consensus.types import Index, NodeId, Term
 from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, RaftkvError, TimedOut
 from raftkv.replica.tracker import TrackerContext
 
-# A request waits for this many maximum election timeouts. By then the leader has given up, or is unreachable.
+# Timeout for a sent request, as a multiple of the maximum election timeout. By then the leader has either
+# aborted the transfer or is unreachable.
 TRANSFER_TIMEOUT_FACTOR = 2
+
+_TransferResult = tuple[NodeId, Term] | RaftkvError
+"""The new leader and its term, or the reason for the failure."""
 
 
 @dataclass(slots=True)
@@ -30,26 +34,29 @@ class _TransferRequest:
 
     deadline_ms: float
 
-    # The leader when the request arrived, or None if this node knew no leader.
+    # The leader when the request arrived or, if none was known, when the request was sent.
     original_leader: NodeId | None
 
+    # Correlation id that matches a rejection to this request.
     context: int
 
-    # The leader to which the request was sent, and its term. It is None until the request is sent.
+    # The leader that the request was sent to, and its term; None until sent.
     sent_to: tuple[NodeId, Term] | None = None
 
 
 class PendingTransfers:
-    """Implements ``agenda.RequestTracker``."""
+    """The ``RequestTracker`` for leadership transfers.
+
+    Requests are numbered from ``context + 1``. These numbers must be unique across restarts of this node.
+    """
 
     def __init__(self, node: ConsensusNode, shared: TrackerContext, context: int) -> None:
-        """Requests are numbered from ``context`` on, which must be unique over all runs of this node."""
         self._node = node
         self._shared = shared
         self._last_context = context
         self._requests: list[_TransferRequest] = []
 
-        # The earliest deadline of a request.
+        # The earliest deadline of any request.
         self.due_ms = inf
 
     def __len__(self) -> int:
@@ -60,8 +67,9 @@ class PendingTransfers:
         return bool(self._requests)
 
     def add(self, target: NodeId | None, ticket: Any, deadline_ms: float) -> None:
-        """Add a request. ``ticket`` is later answered with (leader, its term), or with an error. Raises
-        BadRequest for an unknown target.
+        """Add a request, which completes with ``(leader, term)`` or a ``RaftkvError``.
+
+        Raises ``BadRequest`` if ``target`` is not a member.
         """
         members = self._node.membership.members
         if target is not None and target not in members:
@@ -74,33 +82,37 @@ class PendingTransfers:
         self._shared.active_trackers[self] = None
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
-        """Send new requests to the leader, and answer those that have succeeded or failed."""
-        self._complete_finished([(each, self._advance(each, now_ms)) for each in self._requests])
+        """Send new requests to the leader, and complete the requests that have succeeded or failed."""
+        self._complete_finished([(request, self._advance(request, now_ms)) for request in self._requests])
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
-        """Answer the requests that the leader has rejected."""
-        reasons = {each.context: each.reason for each in ready.transfer_rejections}
-        self._complete_finished(
-            [
-                (each, _rejection_error(each, reasons[each.context]) if each.context in reasons else None)
-                for each in self._requests
-            ]
-        )
+        """Fail the requests that the leader rejected."""
+        reasons = {rejection.context: rejection.reason for rejection in ready.transfer_rejections}
+        results: list[tuple[_TransferRequest, _TransferResult | None]] = []
+        for request in self._requests:
+            reason = reasons.get(request.context)
+            error = None if reason is None else _rejection_error(request, reason)
+            results.append((request, error))
+        self._complete_finished(results)
         return False
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
-        self._complete_finished([(each, error(detail, outcome=Outcome.UNKNOWN)) for each in self._requests])
+        self._complete_finished(
+            [(request, error(detail, outcome=Outcome.UNKNOWN)) for request in self._requests]
+        )
 
-    def _complete_finished(
-        self, judged: list[tuple[_TransferRequest, tuple[NodeId, Term] | RaftkvError | None]]
-    ) -> None:
-        self._requests = [request for request, answer in judged if answer is None]
-        self.due_ms = min((each.deadline_ms for each in self._requests), default=inf)
-        self._shared.completions += [
-            (request.ticket, answer) for request, answer in judged if answer is not None
-        ]
+    def _complete_finished(self, results: list[tuple[_TransferRequest, _TransferResult | None]]) -> None:
+        """Complete the requests that have a result, and keep the rest. ``results`` lists every request."""
+        self._requests = []
+        for request, result in results:
+            if result is None:
+                self._requests.append(request)
+            else:
+                self._shared.completions.append((request.ticket, result))
+        self.due_ms = min((request.deadline_ms for request in self._requests), default=inf)
 
-    def _advance(self, request: _TransferRequest, now_ms: float) -> tuple[NodeId, Term] | RaftkvError | None:
+    def _advance(self, request: _TransferRequest, now_ms: float) -> _TransferResult | None:
+        """Send ``request`` if necessary. Return its result, or None if it is still pending."""
         node = self._node
         leader = node.leader
         term = node.current_term
@@ -114,18 +126,19 @@ class PendingTransfers:
             return self._timeout_error(request) if self._has_failed(request, request.sent_to) else None
         if reason := node.transfer_leadership(request.target, request.context):
             return _rejection_error(request, reason)
-        request.sent_to, request.original_leader = (leader, term), request.original_leader or leader
-        patience_ms = TRANSFER_TIMEOUT_FACTOR * node.timing.election_timeout_max_ms
-        request.deadline_ms = min(request.deadline_ms, now_ms + patience_ms)
+        request.sent_to = (leader, term)
+        request.original_leader = request.original_leader or leader
+        timeout_ms = TRANSFER_TIMEOUT_FACTOR * node.timing.election_timeout_max_ms
+        request.deadline_ms = min(request.deadline_ms, now_ms + timeout_ms)
         return None
 
-    def _has_failed(self, request: _TransferRequest, asked: tuple[NodeId, Term]) -> bool:
-        """Whether another member was elected, or this leader has stopped trying."""
+    def _has_failed(self, request: _TransferRequest, sent_to: tuple[NodeId, Term]) -> bool:
+        """Return whether the leader or term changed, or this node is leader and abandoned the transfer."""
         node = self._node
-        if (node.leader, node.current_term) != asked:
+        if (node.leader, node.current_term) != sent_to:
             return True
-        tries_another = request.target is not None and node.transfer_target != request.target
-        return node.leader == node.node_id and (node.transfer_target is None or tries_another)
+        is_superseded = request.target is not None and node.transfer_target != request.target
+        return node.leader == node.node_id and (node.transfer_target is None or is_superseded)
 
     def _timeout_error(self, request: _TransferRequest) -> RaftkvError:
         leader = self._node.leader
