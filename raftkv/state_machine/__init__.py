@@ -1,1 +1,4 @@
-"""The replicated state machine: it applies commands in log order. Pure: it knows no nodes and no clocks."""
+"""The replicated state machine, which applies commands in log order.
+
+The package is deterministic and sans-I/O: it has no access to other nodes or to the system clock.
+"""

@@ -1,1 +1,1 @@
-"""The commands in the log and their results. Only this package knows how they are encoded."""
+"""The commands stored in the log, and their results. Their encoding is private to this package."""

@@ -1,4 +1,4 @@
-"""What all commands and their parts have in common: their encoding, their description, and spans of keys."""
+"""The base classes of all commands, and ``KeySpan``, which describes the keys that a command accesses."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
 
 
 class KeySpan(NamedTuple):
-    """The keys from ``start`` to before ``end`` (None: no end), or a key's ``lease``, that a command uses.
+    """A key range ``[start, end)`` that a command accesses. An ``end`` of None means no upper bound.
 
-    The permissions that a command needs, and its shard, follow from its spans.
+    If ``lease`` is nonzero, the span instead refers to that lease, which the command attaches to the keys. A
+    command's spans determine its required permissions and its shard.
     """
 
     start: bytes
@@ -31,15 +32,20 @@ class KeySpan(NamedTuple):
 
 
 class KeylessCommandError(Exception):
-    """Raised for a command that has no spans. Only administrators may send such a command themselves."""
+    """Raised when ``spans`` is called on a ``Keyless`` command.
+
+    Only administrators may send such commands directly, except for lease commands, which have their own
+    permission checks.
+    """
 
 
 class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A command, or a part of one. It is encoded as a MessagePack array: its tag if it has one, then its
-    fields in order. Logs contain both, so never change a tag or the order of fields.
+    """Base class for commands and the structs nested in them.
 
-    NB: the types of fields and their ``Meta`` limits are checked when a struct is decoded, not when it is
-    created.
+    A struct is encoded as a MessagePack array: its tag, if any, followed by its fields in order. Logs store
+    this format, so never change a tag or reorder fields.
+
+    Field types and ``Meta`` constraints are validated on decoding, not on construction.
     """
 
     def __init_subclass__(cls) -> None:
@@ -47,58 +53,60 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
         if level is None or level > FEATURE_LEVEL:
             raise TypeError(
                 f"{cls.__name__} needs a feature level, because earlier releases don't know it. In "
-                "raftkv/state_machine/commands/features.py, set FEATURE_LEVEL to one more than the last release has, "
-                f'and add "{cls.__name__}" with that number to COMMAND_LEVELS'
+                "raftkv/state_machine/commands/features.py, set FEATURE_LEVEL to one more than the last "
+                f'release has, and add "{cls.__name__}" with that number to COMMAND_LEVELS'
             )
 
     @property
     def feature_level(self) -> int:
-        """The feature level that introduced this class. What it contains may need a higher one."""
+        """The feature level that introduced this class. Nested structs may need a higher level."""
         return COMMAND_LEVELS[type(self).__name__]
 
     def walk(self) -> Iterator[CommandStruct]:
-        """Yields this struct, and all structs that it contains at any depth."""
-        values: list[object] = [self]
-        while values:
-            value = values.pop()
+        """Yield this struct and, recursively, all structs nested in it."""
+        stack: list[object] = [self]
+        while stack:
+            value = stack.pop()
             if isinstance(value, CommandStruct):
                 yield value
-                values += astuple(value)
+                stack += astuple(value)
             elif isinstance(value, (list, tuple)):
-                values += value
+                stack += value
 
     @property
     def op(self) -> str:
         """The name of the class in snake case, such as ``delete_range``."""
-        return "".join(f"_{each.lower()}" if each.isupper() else each for each in type(self).__name__)[1:]
+        return "".join(f"_{char.lower()}" if char.isupper() else char for char in type(self).__name__)[1:]
 
     def describe(self) -> dict[str, Any]:
-        """Returns the record's name as ``op``, and its fields, for ``raftkv wal dump``.
+        """Return the struct's fields, plus its name under the key ``op``, for ``raftkv wal dump``.
 
-        Fields that are None or have their default are left out. A list of anything but records is replaced by
-        its length.
+        Fields that are None or have their default value are omitted. A list of anything but structs is
+        replaced by its length.
         """
         defaults = _field_defaults(type(self))
-        given = {name: value for name, value in asdict(self).items() if value not in (None, defaults[name])}
-        return {"op": self.op, **{name: _describe_value(value) for name, value in given.items()}}
+        non_default = {
+            name: value for name, value in asdict(self).items() if value not in (None, defaults[name])
+        }
+        return {"op": self.op, **{name: _describe_value(value) for name, value in non_default.items()}}
 
 
 class Keyless(CommandStruct, frozen=True):
-    """A command that isn't about keys."""
+    """Base class for commands that have no key spans."""
 
     def spans(self) -> Iterator[KeySpan]:
         raise KeylessCommandError
 
 
 @cache
-def _field_defaults(kind: type[CommandStruct]) -> dict[str, object]:
-    return {field.name: field.default for field in fields(kind)}
+def _field_defaults(struct_type: type[CommandStruct]) -> dict[str, object]:
+    return {field.name: field.default for field in fields(struct_type)}
 
 
 def _describe_value(value: object) -> object:
     if isinstance(value, CommandStruct):
         return value.describe()
     if isinstance(value, list | tuple):
-        are_records = all(isinstance(each, CommandStruct) for each in value)
-        return [each.describe() for each in value] if are_records else len(value)
+        are_structs = all(isinstance(element, CommandStruct) for element in value)
+        return [element.describe() for element in value] if are_structs else len(value)
     return value.name.lower() if isinstance(value, Enum) else value

@@ -1,18 +1,19 @@
-"""What the log contains: commands, and batches of them that are applied exactly once (decision 10).
+"""Top-level commands, their encoding in the log, and exactly-once application of batches (decision 10).
 
-A command is a ``CommandStruct`` with a tag. It stays an object until it is proposed. Then it is encoded, and
-is opaque bytes until the state machine decodes it. ``operations``, ``etcd`` and ``steps`` define further
-commands. A new one needs a new feature level (``features``).
+A command is a ``CommandStruct`` with a tag. It is encoded when it is proposed, and remains opaque bytes until
+the state machine decodes it. ``operations.py``, ``etcd.py`` and ``steps.py`` define further commands. Adding
+a command requires a new feature level (``features.py``).
 
-A node combines the commands that its clients send in one turn into a *batch*. It may have to submit the same
-batch to several leaders, because it can't know which of them committed it, so the log may contain it more
-than once. Therefore each batch has an id:
+A node combines the commands that its clients send in one turn into a *batch*, which becomes one log entry
+(``LoggedBatch``, not to be confused with the ``Batch`` command). The node may have to submit a batch to
+several leaders, because it can't know whether an earlier leader committed it. The log can therefore contain
+duplicates, which ``AppliedBatches`` detects by their ``BatchId``:
 
-- ``node`` and ``incarnation``: the node and the run that created it. Batches of earlier runs are dropped once
-  one of a later run was applied.
-- ``seq``: 1, 2, 3 ... within that run.
-- ``low``: the low watermark. The node has seen all batches with a smaller seq applied, or has given them up,
-  so they are dropped if they appear later. ``AppliedBatches`` only has to remember the batches at or above it.
+- ``node`` and ``incarnation`` identify the batch's creator. Once a batch is applied, batches from earlier
+  incarnations of the same node are dropped.
+- ``seq`` numbers the batches of an incarnation, starting at 1.
+- ``low_watermark`` declares that the creator has applied or abandoned every batch with a lower ``seq``. Such
+  batches are dropped if they appear later, so only sequence numbers at or above the watermark are tracked.
 """
 
 from __future__ import annotations
@@ -34,19 +35,19 @@ from raftkv.state_machine.commands.steps import ShardingStep
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_TTL_MS, MIN_TTL_MS
 
 BATCH_VERSION: Final = 3
-# The range of sequence numbers from a client's first unsettled write to its last is limited to this.
+# Maximum range of sequence numbers from a client's oldest pending write to its newest.
 MAX_SEQ_WINDOW = 10_000
 _MAX_REASON_CHARS = 200
-# This time is in the year 6429.
+# A Unix time in the year 6429.
 _MAX_WALL_MS = 1 << 47
 
 T = TypeVar("T")
 
 
 class Grant(Keyless, frozen=True, tag=12):
-    """Create a lease with the id ``lease``, or with the next free id if that is 0.
+    """Create a lease with the id ``lease``, or with the next free id if ``lease`` is 0.
 
-    In a sharded store, ``key`` is one of the keys that the lease is for.
+    In a sharded store, ``key`` is one of the keys that will use the lease, and selects the lease's shard.
     """
 
     lease: Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
@@ -55,13 +56,13 @@ class Grant(Keyless, frozen=True, tag=12):
 
 
 class KeepAlive(Keyless, frozen=True, tag=13):
-    """Restart a lease's time to live."""
+    """Renew a lease, which restarts its TTL."""
 
     lease: int
 
 
 class Revoke(Keyless, frozen=True, tag=14):
-    """End a lease, and delete its keys."""
+    """Revoke a lease, and delete its keys."""
 
     lease: int
 
@@ -73,7 +74,7 @@ class Compact(Keyless, frozen=True, tag=15):
 
 
 class Trim(Keyless, frozen=True, tag=21):
-    """Like ``Compact``, but only for the history in memory.
+    """Discard old history like ``Compact``, but only from memory.
 
     The nodes' archives still serve the discarded revisions.
     """
@@ -82,10 +83,11 @@ class Trim(Keyless, frozen=True, tag=21):
 
 
 class Purge(Keyless, frozen=True, tag=22):
-    """Erase the old versions of a key from the nodes' archives, and trim all history in memory.
+    """Erase the old versions of a key from the nodes' archives, and trim all in-memory history.
 
-    A purge takes a revision, which has no changes. Unless ``prefix`` is empty, all keys with that prefix are
-    purged, too. Only nodes up to 0.2.0 propose a prefix, and their logs must still replay.
+    A purge consumes a revision that contains no changes. A non-empty ``prefix`` also purges all keys with
+    that prefix. Only releases up to 0.2.0 set ``prefix``; the field remains so that their logs can be
+    replayed.
     """
 
     key: bytes
@@ -97,17 +99,17 @@ class Tick(Keyless, frozen=True, tag=4):
 
 
 class Custom(Keyless, frozen=True, tag=64):
-    """A command of a custom state machine."""
+    """An opaque command for the custom state machine."""
 
     data: bytes
 
 
 BatchableCommand = Operation | Grant | KeepAlive | Revoke | Compact | Tick | Custom
-"""What a ``Batch`` may contain."""
+"""The commands allowed in a ``Batch``."""
 
 
 class Batch(CommandStruct, frozen=True, tag=10):
-    """Independent commands of one request, which are executed in order, and share a work budget."""
+    """Independent commands from one client request, executed in order with a shared work budget."""
 
     commands: Sequence[BatchableCommand]
 
@@ -117,7 +119,7 @@ class Batch(CommandStruct, frozen=True, tag=10):
 
 
 class Etcd(CommandStruct, frozen=True, tag=18):
-    """A command of etcd's API."""
+    """Wrapper for an etcd API command."""
 
     command: EtcdCommand
 
@@ -129,11 +131,15 @@ class Etcd(CommandStruct, frozen=True, tag=18):
 
 
 UserCommand = BatchableCommand | Batch | Etcd | Purge
-"""What a request can ask for."""
+"""The commands that a client request can produce."""
 
 
 class Once(Keyless, frozen=True, tag=11):
-    """Apply ``command`` only once for an idempotency key that a user has set (``state_machine/idempotency/keys.py``)."""
+    """Apply ``command`` at most once per user-supplied idempotency key.
+
+    ``fingerprint`` identifies the request, to detect reuse of the key for a different request. See
+    ``state_machine/idempotency/keys.py``.
+    """
 
     idempotency_key: str
     fingerprint: bytes
@@ -141,7 +147,11 @@ class Once(Keyless, frozen=True, tag=11):
 
 
 class OnceForClient(Keyless, frozen=True, tag=16):
-    """Apply ``command`` only once as the write ``seq`` of a client (``state_machine/idempotency/numbered_keys.py``)."""
+    """Apply ``command`` at most once, as write number ``seq`` of ``client``.
+
+    ``low`` is the sequence number of the client's oldest pending write. See
+    ``state_machine/idempotency/numbered_keys.py``.
+    """
 
     client: str
     seq: int
@@ -155,14 +165,14 @@ class OnceForClient(Keyless, frozen=True, tag=16):
 
 
 def is_seq_in_window(seq: int, low: int) -> bool:
-    """Whether a client can send the write ``seq`` while ``low`` is its first unsettled one."""
+    """Return whether a client may send write number ``seq`` while ``low`` is its oldest pending write."""
     return 0 < low <= seq < low + MAX_SEQ_WINDOW
 
 
 class AsUser(Keyless, frozen=True, tag=19):
-    """Execute ``command`` on behalf of ``user``. The state machine checks no permissions.
+    """Execute ``command`` on behalf of ``user``. The state machine doesn't check permissions.
 
-    The command's changes, its idempotency key and its new leases belong to that user
+    The command's changes, idempotency key and new leases are attributed to that user
     (``state_machine/store/fair_share.py``).
     """
 
@@ -171,13 +181,13 @@ class AsUser(Keyless, frozen=True, tag=19):
 
 
 class Level(Keyless, frozen=True, tag=3):
-    """All members now support this feature level."""
+    """Raise the cluster's feature level to ``level``, which all members now support."""
 
     level: Annotated[int, Meta(gt=0)]
 
 
 class FromHome(Keyless, frozen=True, tag=17):
-    """A step of a sharded store. ``home``: the incarnation of the home cluster that sends it."""
+    """Wrapper for a sharding step. ``home`` is the incarnation of the home cluster that sent the step."""
 
     home: str
     step: ShardingStep
@@ -191,7 +201,7 @@ Command = UserCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
 
 
 def is_plain_write(command: Command) -> bool:
-    """Whether ``command`` is a put without a lease, or a delete. Such commands need no work budget."""
+    """Return whether ``command`` is a delete, or a put without a lease or TTL. These need no work budget."""
     return type(command) is Delete or (type(command) is Put and not (command.lease or command.ttl_ms))
 
 
@@ -208,17 +218,17 @@ _WRAPPER_TAGS = {wrapper.__struct_config__.tag for wrapper in (AsUser, Once, Onc
 
 
 def encode(command: Command | ShardingStep | EtcdImport) -> bytes:
-    """Encodes a command for the log, or a part of a command for the node that proposes it."""
+    """Encode a command for the log, or a sharding step or import part for the node that will propose it."""
     return _encode(command)
 
 
 def decode(data: bytes | memoryview) -> Command:
-    """The inverse of ``encode``. Raises ValueError."""
+    """Decode a command. Raises ``ValueError`` if ``data`` is malformed."""
     return _decode(_command_decoder, data)
 
 
 def peek_tag(data: bytes | memoryview) -> int:
-    """Return the tag of a command from ``encode``, from inside the wrappers for a user and for idempotency.
+    """Return the tag of an encoded command, looking through any user and idempotency wrappers.
 
     This is much cheaper than ``decode``. It never raises: the result for a malformed command is arbitrary.
     """
@@ -232,12 +242,12 @@ def peek_tag(data: bytes | memoryview) -> int:
 
 
 def decode_step(data: bytes) -> ShardingStep:
-    """The inverse of ``encode``. Raises ValueError."""
+    """Decode a sharding step. Raises ``ValueError`` if ``data`` is malformed."""
     return _decode(_step_decoder, data)
 
 
 def decode_import(data: bytes) -> EtcdImport:
-    """The inverse of ``encode``. Raises ValueError."""
+    """Decode one part of an etcd import. Raises ``ValueError`` if ``data`` is malformed."""
     return _decode(_import_decoder, data)
 
 
@@ -247,8 +257,8 @@ def _decode(decoder: Decoder[T], data: bytes | memoryview) -> T:
     except (DecodeError, UnicodeDecodeError) as error:
         raise ValueError(str(error)[:_MAX_REASON_CHARS]) from None
     except RecursionError:
-        # NB: how deep a node gets depends on its stack. All nodes reject the command nevertheless, because
-        # only transactions can be nested, and they limit their depth.
+        # The depth at which this happens depends on the node's stack. Every node still rejects the command,
+        # because only transactions can nest, and they enforce their own depth limit.
         raise ValueError("transactions are nested too deeply") from None
 
 
@@ -256,7 +266,7 @@ def _decode(decoder: Decoder[T], data: bytes | memoryview) -> T:
 
 
 class BatchId(NamedTuple):
-    """Identifies a batch (decision 2). ``low`` is the ``seq`` of its node's oldest unanswered batch."""
+    """A batch's unique id (decision 2). ``low_watermark`` is the creator's oldest in-flight ``seq``."""
 
     node: str
     incarnation: int
@@ -265,7 +275,10 @@ class BatchId(NamedTuple):
 
 
 class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
-    """A batch as it is in the log. ``wall_ms`` is the time of its creation, or 0 (``archive/clock.py``)."""
+    """The log format of a batch.
+
+    ``wall_ms`` is the wall-clock time of the batch's creation, or 0 if unknown (``archive/clock.py``).
+    """
 
     version: Literal[3]
     node: str
@@ -273,7 +286,7 @@ class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
     seq: int
     low_watermark: int
     work_limit: int
-    # Each command is encoded separately, so that a malformed command can't spoil the others.
+    # Each command is encoded separately, so that a malformed command doesn't invalidate the others.
     commands: list[memoryview]
     wall_ms: Annotated[int, Meta(ge=0, lt=_MAX_WALL_MS)] = 0
 
@@ -286,15 +299,15 @@ _batch_decoder = Decoder(LoggedBatch)
 
 
 def encode_batch(
-    batch: BatchId, commands: Sequence[bytes], work_limit: int = MAX_WORK, wall_ms: int = 0
+    batch_id: BatchId, commands: Sequence[bytes], work_limit: int = MAX_WORK, wall_ms: int = 0
 ) -> bytes:
-    """Encodes a ``LoggedBatch`` as MessagePack."""
-    stamp = (wall_ms,) if 0 < wall_ms < _MAX_WALL_MS else ()
-    return _encode((BATCH_VERSION, *batch, work_limit, commands, *stamp))
+    """Encode a batch in the ``LoggedBatch`` format. ``wall_ms`` is omitted if it is 0 or out of range."""
+    optional_fields = (wall_ms,) if 0 < wall_ms < _MAX_WALL_MS else ()
+    return _encode((BATCH_VERSION, *batch_id, work_limit, commands, *optional_fields))
 
 
 def decode_batch(data: bytes) -> LoggedBatch:
-    """The inverse of ``encode_batch``. Raises ValueError."""
+    """Decode a batch. Raises ``ValueError`` if ``data`` is malformed."""
     try:
         return _decode(_batch_decoder, data)
     except ValueError as error:
@@ -303,6 +316,8 @@ def decode_batch(data: bytes) -> LoggedBatch:
 
 @dataclass(slots=True)
 class _NodeSession:
+    """Deduplication state for the batches from one node's latest incarnation."""
+
     incarnation: int
     low_watermark: int = 1
     # This set is only used for membership tests, so its order doesn't matter.
@@ -310,7 +325,7 @@ class _NodeSession:
 
 
 class AppliedBatches:
-    """Records which batches have been applied."""
+    """The session table: tracks the applied batches of each node, so that duplicates are skipped."""
 
     def __init__(self) -> None:
         self._sessions: dict[str, _NodeSession] = {}
@@ -318,49 +333,51 @@ class AppliedBatches:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def record_if_new(self, batch: BatchId) -> bool:
-        """Whether ``batch`` must be applied now. If so, it is recorded as applied."""
-        row = self._sessions.get(batch.node)
-        if row is None or batch.incarnation > row.incarnation:
-            row = self._sessions[batch.node] = _NodeSession(batch.incarnation)
+    def record_if_new(self, batch_id: BatchId) -> bool:
+        """Record a batch as applied and return True, or return False if it is a duplicate or obsolete."""
+        session = self._sessions.get(batch_id.node)
+        if session is None or batch_id.incarnation > session.incarnation:
+            session = self._sessions[batch_id.node] = _NodeSession(batch_id.incarnation)
         if (
-            batch.incarnation < row.incarnation
-            or batch.seq < row.low_watermark
-            or batch.seq in row.applied_seqs
+            batch_id.incarnation < session.incarnation
+            or batch_id.seq < session.low_watermark
+            or batch_id.seq in session.applied_seqs
         ):
             return False
-        row.applied_seqs.add(batch.seq)
-        if batch.low_watermark > row.low_watermark:
-            row.low_watermark = batch.low_watermark
-            row.applied_seqs = {seq for seq in row.applied_seqs if seq >= batch.low_watermark}
+        session.applied_seqs.add(batch_id.seq)
+        if batch_id.low_watermark > session.low_watermark:
+            session.low_watermark = batch_id.low_watermark
+            session.applied_seqs = {seq for seq in session.applied_seqs if seq >= batch_id.low_watermark}
         return True
 
     def export_rows(self) -> list[list[Any]]:
-        """Returns ``[node, incarnation, low, applied]`` for each node, in order, for a snapshot.
+        """Return one snapshot row per session, sorted by node.
 
-        ``applied_seqs`` has 8 bytes per sequence number.
+        A row is ``[node, incarnation, low_watermark, applied_seqs]``, with 8 bytes per sequence number.
         """
         return [
             [
                 node,
-                row.incarnation,
-                row.low_watermark,
-                pack(f"<{len(row.applied_seqs)}Q", *sorted(row.applied_seqs)),
+                session.incarnation,
+                session.low_watermark,
+                pack(f"<{len(session.applied_seqs)}Q", *sorted(session.applied_seqs)),
             ]
-            for node, row in sorted(self._sessions.items())
+            for node, session in sorted(self._sessions.items())
         ]
 
     def restore_row(self, values: list[Any]) -> None:
-        """Add a row that ``export_rows`` has returned, in the same order. Raises ValueError if it is invalid."""
+        """Restore a row from ``export_rows``. Raises ``ValueError`` if it is invalid or out of order."""
         match values:
-            case [str(node), int(incarnation), int(low), bytes(packed)] if len(packed) % 8 == 0:
+            case [str(node), int(incarnation), int(low_watermark), bytes(packed)] if len(packed) % 8 == 0:
                 applied = unpack(f"<{len(packed) // 8}Q", packed)
             case _:
                 raise ValueError("not a session")
-        if type(incarnation) is not int or type(low) is not int or low < 1:
+        if type(incarnation) is not int or type(low_watermark) is not int or low_watermark < 1:
             raise ValueError("a session has invalid numbers")
-        if applied and (applied[0] < low or any(one >= other for one, other in pairwise(applied))):
+        if applied and (
+            applied[0] < low_watermark or any(earlier >= later for earlier, later in pairwise(applied))
+        ):
             raise ValueError("a session's applied numbers are out of order or below its lowest")
         if self._sessions and node <= next(reversed(self._sessions)):
             raise ValueError("sessions are out of order")
-        self._sessions[node] = _NodeSession(incarnation, low, set(applied))
+        self._sessions[node] = _NodeSession(incarnation, low_watermark, set(applied))

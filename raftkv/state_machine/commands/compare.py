@@ -1,4 +1,4 @@
-"""The comparisons of transactions: of a number or the value, for one key or every key in a range."""
+"""Evaluation of a transaction's comparisons (``Compare``) against a single key or a key range."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 
 
 def compare_row(row: bytes | None, compare: Compare) -> bool:
-    """Whether the comparison holds for one key. A missing key has the ``row`` None, and its numbers are 0."""
+    """Return whether the comparison holds for one key. ``row`` is None if the key doesn't exist.
+
+    For a missing key, all numeric targets are 0, and any comparison of the value is false.
+    """
     target = compare.target
     relation = compare.relation
     operand = compare.operand
@@ -40,33 +43,33 @@ def compare_row(row: bytes | None, compare: Compare) -> bool:
 def compare_range(
     pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, work: WorkBudget
 ) -> Sliced[bool]:
-    """Whether the comparison holds for all rows of a range. An empty range counts as one missing key.
+    """Return whether the comparison holds for every row in a range.
 
-    Raises ``BudgetExceeded``.
+    An empty range is treated as one missing key. Raises ``BudgetExceeded`` if the scan exhausts ``work``.
     """
     target = compare.target
     operand = compare.operand
-    column = _TARGET_GETTERS[target]
-    stands = _RELATIONS[compare.relation]
+    get_target = _TARGET_GETTERS[target]
+    relation = _RELATIONS[compare.relation]
     reads_values = target == CompareTarget.VALUE
-    is_same_for_all = target == CompareTarget.EXISTS
-    affordable = work.remaining_steps // ROW_VISIT_COST
+    first_row_decides = target == CompareTarget.EXISTS
+    max_visits = work.remaining_steps // ROW_VISIT_COST
     visited = 0
     read_bytes = 0
     read_steps = 0
     for page in pages:
-        read_before = read_steps
+        read_steps_before = read_steps
         for _, row in page:
             visited += 1
             if reads_values:
                 read_bytes += len(row)
                 read_steps = read_cost(read_bytes)
-            if visited + read_steps > affordable:
+            if visited + read_steps > max_visits:
                 raise work.exhaust()
-            holds = stands(column(row), operand)
-            if not holds or is_same_for_all:
+            holds = relation(get_target(row), operand)
+            if not holds or first_row_decides:
                 work.spend(visited * ROW_VISIT_COST + read_steps)
                 return holds
-        yield from work.maybe_yield(SCAN_ROWS + read_steps - read_before)
+        yield from work.maybe_yield(SCAN_ROWS + read_steps - read_steps_before)
     work.spend(visited * ROW_VISIT_COST + read_steps)
     return bool(visited) or compare_row(None, compare)

@@ -1,4 +1,7 @@
-"""The commands of etcd's API. ``commands.Etcd`` wraps them, so their tags are independent of all others."""
+"""The commands behind the etcd-compatible API, and behind imports from etcd.
+
+They are always wrapped in ``commands.Etcd``, so their tags don't collide with the tags of other commands.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,9 @@ from raftkv.state_machine.commands.cost import CHANGE_COST, OPERATION_COST, RANG
 from raftkv.state_machine.commands.operations import Compare
 from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MIN_TTL_MS
 
-# Transactions can be nested this deeply.
+# Maximum nesting depth of transactions.
 MAX_DEPTH = 32
-# This stands in for an import's id, to finish an import whose process is gone.
+# Wildcard import id, used to finish an import whose process is no longer running.
 ANY_IMPORT = -1
 _MAX_PART_ITEMS = 20_000
 
@@ -24,7 +27,7 @@ _TtlMs = Annotated[int, Meta(ge=MIN_TTL_MS, le=MAX_ETCD_TTL_MS)]
 _Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 
-# -- operations on keys: see ``state_machine/engine/etcd/txn.py`` ----------------------------------------------------
+# -- key operations: see ``state_machine/engine/etcd/txn.py`` ----------------------------------------------
 
 
 class EtcdPut(CommandStruct, frozen=True, tag=1):
@@ -50,7 +53,7 @@ class EtcdPut(CommandStruct, frozen=True, tag=1):
 
 
 class EtcdDelete(CommandStruct, frozen=True, tag=2):
-    """Delete the keys from ``start`` to before ``end`` (None: to the last)."""
+    """Delete the keys in ``[start, end)``. An ``end`` of None means no upper bound."""
 
     start: bytes
     end: bytes | None
@@ -79,7 +82,10 @@ class SortTarget(IntEnum):
 
 
 class EtcdRange(CommandStruct, frozen=True, tag=3):
-    """Read the keys from ``start`` to before ``end`` (None: no end). A limit or filter of 0 is ignored."""
+    """Read the keys in ``[start, end)``. An ``end`` of None means no upper bound.
+
+    ``limit`` and the ``min_*`` and ``max_*`` revision filters are ignored if they are 0.
+    """
 
     start: bytes
     end: bytes | None
@@ -107,7 +113,7 @@ class EtcdRange(CommandStruct, frozen=True, tag=3):
 
 
 class EtcdTxn(CommandStruct, frozen=True, tag=4):
-    """Execute ``then`` if all ``compares`` hold, and else ``otherwise``."""
+    """Execute the ``then`` branch if all ``compares`` hold, or else the ``otherwise`` branch."""
 
     compares: Sequence[Compare]
     then: Sequence[EtcdOperation]
@@ -118,76 +124,75 @@ class EtcdTxn(CommandStruct, frozen=True, tag=4):
             raise ValueError(f"transactions are nested deeper than {MAX_DEPTH}")
 
     def _nesting_depth(self) -> int:
-        inner = 0
-        for each in (*self.then, *self.otherwise):
-            if type(each) is EtcdTxn:
-                inner = max(inner, each._nesting_depth())
-        return 1 + inner
+        inner_depth = 0
+        for operation in (*self.then, *self.otherwise):
+            if type(operation) is EtcdTxn:
+                inner_depth = max(inner_depth, operation._nesting_depth())
+        return 1 + inner_depth
 
     def spans(self) -> Iterator[KeySpan]:
-        """Yields the spans of the comparisons and of both branches."""
+        """Yield the spans of the comparisons and of both branches."""
         yield from (compare.span for compare in self.compares)
         for operation in (*self.then, *self.otherwise):
             yield from operation.spans()
 
     @property
     def min_cost(self) -> int:
-        """The steps that the transaction takes with its cheaper branch, whatever the store holds."""
+        """A lower bound on the cost for any store contents, assuming that the cheaper branch runs."""
         branches = (self.then, self.otherwise) if self.compares else (self.then,)
-        least = min(sum([OPERATION_COST + each.min_cost for each in branch]) for branch in branches)
-        return OPERATION_COST * len(self.compares) + least
+        branch_cost = min(
+            sum([OPERATION_COST + operation.min_cost for operation in branch]) for branch in branches
+        )
+        return OPERATION_COST * len(self.compares) + branch_cost
 
 
 EtcdOperation = EtcdPut | EtcdDelete | EtcdRange | EtcdTxn
 
 
-# -- the parts of an import: see ``state_machine/engine/etcd/importing.py`` ------------------------------------------
+# -- import parts: see ``state_machine/engine/etcd/importing.py`` ------------------------------------------
 
 
 class BeginImport(CommandStruct, frozen=True, tag=1):
-    """Begin an import, after removing what an interrupted import has left.
+    """Remove any data left by an interrupted import, and start a new import.
 
-    Repeat this part while its result has ``more``.
+    The cleanup is incremental, so resend this part until ``more`` is false in its result.
     """
 
 
 class ImportLeases(CommandStruct, frozen=True, tag=2):
-    """Add ``leases``, each an id and a TTL in ms.
-
-    The shortest possible TTL means that the lease has ended.
-    """
+    """Add leases, given as ``(id, ttl_ms)`` pairs. A TTL of ``MIN_TTL_MS`` marks a lease that has ended."""
 
     leases: Annotated[Sequence[tuple[_LeaseId, _TtlMs]], Meta(max_length=_MAX_PART_ITEMS)]
 
 
 class ImportChanges(CommandStruct, frozen=True, tag=3):
-    """Add ``changes`` in order, each a revision, a key and its row. Without a row, the key was deleted."""
+    """Apply changes in order, given as ``(revision, key, row)``. A row of None is a deletion."""
 
     changes: Annotated[Sequence[tuple[_Revision, bytes, bytes | None]], Meta(max_length=_MAX_PART_ITEMS)]
 
 
 class CompactImport(CommandStruct, frozen=True, tag=4):
-    """Keep no changes up to ``revision`` in the history, even if they arrive in later parts."""
+    """Compact the history up to ``revision``, including changes that only arrive in later parts."""
 
     revision: _Revision
 
 
 class FollowImport(CommandStruct, frozen=True, tag=5):
-    """Record that the import's copy is complete."""
+    """Record that the initial copy is complete, which starts ``ImportPhase.FOLLOWING``."""
 
 
 class FinishImport(CommandStruct, frozen=True, tag=6):
-    """The store accepts writes from now on, and each lease has its whole TTL."""
+    """Finish the import: start accepting writes, and start every lease with its full TTL."""
 
 
 ImportPart = BeginImport | ImportLeases | ImportChanges | CompactImport | FollowImport | FinishImport
 
 
-# -- other commands: see ``state_machine/engine/etcd/execution.py`` --------------------------------------------------
+# -- other commands: see ``state_machine/engine/etcd/execution.py`` ----------------------------------------
 
 
 class EtcdStart(Keyless, frozen=True, tag=5):
-    """Begin to serve etcd's API: an empty store of etcd is at revision 1, not 0."""
+    """Prepare the store for the etcd API, in which an empty store is at revision 1 instead of 0."""
 
 
 class EtcdGrant(Keyless, frozen=True, tag=6):
@@ -198,7 +203,7 @@ class EtcdGrant(Keyless, frozen=True, tag=6):
 
 
 class EtcdAlarm(Keyless, frozen=True, tag=7):
-    """Raise or clear an alarm. ``alarm`` is etcd's number for the type of alarm, and isn't 0."""
+    """Raise or clear an alarm. ``alarm`` is etcd's numeric alarm type, and must not be 0."""
 
     member: int
     alarm: int
@@ -206,7 +211,7 @@ class EtcdAlarm(Keyless, frozen=True, tag=7):
 
 
 class EtcdLogin(Keyless, frozen=True, tag=8):
-    """Tell all nodes of an access token, with digests of the token and of the user's stored password."""
+    """Register an access token on all nodes, using digests of the token and of the user's stored password."""
 
     token_digest: bytes
     user: str
@@ -217,7 +222,7 @@ class EtcdLogin(Keyless, frozen=True, tag=8):
 
 
 class EtcdImport(Keyless, frozen=True, tag=9):
-    """The part ``number`` of the import ``id``."""
+    """Wrapper for one part of an import. ``id`` identifies the import, and ``number`` orders its parts."""
 
     id: int
     number: int

@@ -12,46 +12,47 @@ from raftkv.state_machine.store.slices import Sliced
 
 @dataclass(slots=True)
 class ApplyResult:
-    """An applied batch, with a result for each command; ``results`` is None if it had been applied before."""
+    """The result of applying a batch."""
 
     batch_id: BatchId
+    # One result per command, or None if the batch was skipped as a duplicate or as obsolete.
     results: Sequence[Any] | None
-    # The batch's cost in steps (``cost.py``), without plain puts and deletes.
+    # The batch's cost in steps (``cost.py``), excluding plain puts and deletes.
     work: int = 0
-    # The steps of each command, by its position in the batch. Free commands may be absent.
+    # The cost of each command, keyed by its position in the batch. Zero-cost commands may be omitted.
     command_steps: dict[int, int] = field(default_factory=dict)
 
 
 class SnapshotChunkStream(Iterator[bytes], Protocol):
-    """The chunks of a snapshot. Empty chunks mean that there is more to do; they can be left out."""
+    """An iterator over a snapshot's chunks. An empty chunk means "no data ready yet", and can be skipped."""
 
     def close(self) -> None:
-        """Stop early and free the memory. Can be called repeatedly, and after the last chunk."""
+        """Stop the export and free its memory. Safe to call repeatedly, or after the last chunk."""
         ...
 
 
 class SnapshotRestorer(Protocol):
-    """A state machine that is being read from a snapshot. Both methods raise ValueError if it is invalid."""
+    """Rebuilds a state machine from snapshot chunks. Both methods raise ``ValueError`` on invalid data."""
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next chunk, exactly as it was exported."""
+        """Consume the next chunk, which must be exactly as it was exported."""
         ...
 
     def finish(self) -> StateMachine:
-        """Replace the state of the machine that created this object, and return that machine."""
+        """Install the restored state in the machine that created this restorer, and return that machine."""
         ...
 
 
 class StateMachine(Protocol):
-    """A replicated state machine. It must be deterministic: equal logs give equal states.
+    """A replicated state machine. It must be deterministic: the same log always produces the same state.
 
-    It runs in the turns of a node, so no call may take long. A small machine can implement ``export`` as
-    ``return (chunk for chunk in [self._encode()])``, which copies the state at once, and decode that one
-    chunk in ``finish``.
+    Its methods run within the driver's turns, so they must return quickly. A small machine can implement
+    ``export`` as ``return (chunk for chunk in [self._encode()])``, which copies the state immediately, and
+    decode that single chunk in ``SnapshotRestorer.finish``.
     """
 
     def check_supported(self, command: bytes) -> None:
-        """Raises ``UpgradeUnfinished`` unless all members are known to understand ``command``."""
+        """Raise ``UpgradeUnfinished`` unless all members are known to support ``command``."""
         ...
 
     def encode_batch(self, batch: BatchId, commands: Sequence[bytes]) -> bytes:
@@ -59,17 +60,21 @@ class StateMachine(Protocol):
         ...
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
-        """Apply an encoded batch at the cluster time ``time_ms``. Returns None if it isn't a batch. Between
-        two slices, no export may begin. If a snapshot is restored then, the other slices must be dropped.
+        """Apply an encoded batch at cluster time ``time_ms``, yielding between slices.
+
+        Return None if ``data`` isn't a batch. The caller must not start an export between slices, and must
+        discard the generator if a snapshot is restored between slices.
         """
         ...
 
     def export(self) -> SnapshotChunkStream:
-        """The current state, in chunks of about 64 KiB. Batches may be applied between any two of them.
-        Equal states give equal chunks. Raises RuntimeError if too many other exports are in progress.
+        """Return a snapshot of the current state, in chunks of about 64 KiB.
+
+        Batches may be applied while the chunks are being read. Identical states produce identical chunks.
+        Raises ``RuntimeError`` if too many exports are open.
         """
         ...
 
     def create_restorer(self) -> SnapshotRestorer:
-        """An object that takes the chunks of an ``export``. This machine is usable until ``finish``."""
+        """Return a consumer for the chunks of an ``export``. The current state is usable until ``finish``."""
         ...

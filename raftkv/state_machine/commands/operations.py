@@ -1,8 +1,11 @@
-"""The operations on keys. Each is a command by itself, and can be a part of a transaction or batch.
+"""Key operations: put, delete, get, range reads and deletions, increment, claim and transactions.
 
-Each operation has ``spans``, the keys that it reads and writes, and a ``cost``: the steps that it takes
-whatever the store holds (``cost.py``). To add one, define it here, list it in ``Operation``, and give it a
-level in ``features.py``. Then mypy names each place that must handle it.
+An operation can be a standalone command, or part of a transaction or ``Batch``. Its ``spans`` are the keys
+that it reads and writes. Its ``cost`` is the fixed number of steps that it takes regardless of the store's
+contents (``cost.py``).
+
+To add an operation, define it here, add it to ``Operation``, and assign it a level in ``features.py``. mypy
+then reports every place that must handle it.
 """
 
 from __future__ import annotations
@@ -18,12 +21,13 @@ from raftkv.state_machine.commands.cost import CHANGE_COST, GRANT_COST, OPERATIO
 from raftkv.state_machine.store.lease import MAX_TTL_MS
 from raftkv.state_machine.store.store import prefix_end
 
-# Transactions can be nested this deeply.
+# Maximum nesting depth of transactions.
 MAX_DEPTH = 8
-# An increment can't go beyond this number.
+# Maximum result of an ``Increment``.
 MAX_NUMBER = (1 << 63) - 1
-# One operation returns at most this many keys.
+# Maximum number of keys that one operation returns.
 MAX_RANGE_KEYS = 10_000
+# See ``Claim`` for the following constants.
 CLAIM_SUFFIX = b"/claim"
 WAITER_PREFIX = b"waiting/"
 RECEIPT_PREFIX = b"handed/"
@@ -61,7 +65,7 @@ class Condition(CommandStruct, frozen=True):
 
 
 class CompareTarget(IntEnum):
-    """What is compared. For a key that doesn't exist all numbers are 0, and comparing the value fails."""
+    """The key attribute to compare. For a missing key, numeric targets are 0 and value comparisons fail."""
 
     VALUE = 1
     VERSION = 2
@@ -80,9 +84,11 @@ class CompareOperator(IntEnum):
 
 
 class Compare(CommandStruct, frozen=True):
-    """Compares ``target`` of ``key`` with ``operand``: bytes for VALUE, else a number. With ``end``, all keys
-    from ``key`` up to, but not including, ``end`` must satisfy it (b"": to the last key). An empty range
-    counts as one key that doesn't exist, as in etcd.
+    """A transaction condition that compares the ``target`` attribute of ``key`` with ``operand``.
+
+    ``operand`` is bytes for the VALUE target, and a number otherwise. If ``end`` is given, every key in
+    ``[key, end)`` must satisfy the comparison; an empty ``end`` means no upper bound. As in etcd, an empty
+    range is treated as one missing key.
     """
 
     key: bytes
@@ -108,7 +114,7 @@ class Compare(CommandStruct, frozen=True):
 class Put(CommandStruct, frozen=True, tag=1):
     """Set a key, and attach it to ``lease`` if given.
 
-    ``ttl_ms`` instead creates a lease for this key only.
+    Alternatively, ``ttl_ms`` creates an implicit lease for this key alone.
     """
 
     key: bytes
@@ -156,7 +162,7 @@ class Get(CommandStruct, frozen=True, tag=5):
 
 
 class GetRange(CommandStruct, frozen=True, tag=6):
-    """Read the first ``limit`` keys from ``start`` to before ``end`` (None: to the last)."""
+    """Read up to ``limit`` keys in ``[start, end)``. An ``end`` of None means no upper bound."""
 
     start: bytes
     end: bytes | None
@@ -173,10 +179,9 @@ class GetRange(CommandStruct, frozen=True, tag=6):
 
 
 class DeleteRange(CommandStruct, frozen=True, tag=7):
-    """Delete the keys from ``start`` to before ``end`` (None: to the last).
+    """Delete the first ``limit`` keys in ``[start, end)``. An ``end`` of None means no upper bound.
 
-    Only the first ``limit`` keys are deleted. With a limit of 0, all keys are deleted, or none if that is too
-    costly.
+    A ``limit`` of 0 deletes the whole range, or nothing if that would exceed the work budget.
     """
 
     start: bytes
@@ -192,7 +197,7 @@ class DeleteRange(CommandStruct, frozen=True, tag=7):
 
 
 class Increment(CommandStruct, frozen=True, tag=8):
-    """Add to a value that is a decimal number in ASCII. A key that doesn't exist counts as 0."""
+    """Add ``by`` to a value that is stored as an ASCII decimal number. A missing key counts as 0."""
 
     key: bytes
     by: int
@@ -207,19 +212,23 @@ class Increment(CommandStruct, frozen=True, tag=8):
 
 
 class Claim(CommandStruct, frozen=True, tag=20):
-    """Claim the first key from ``start`` to before ``end`` (None: to the last) that has no claim.
+    """Claim the first unclaimed key in ``[start, end)``, such as the next job in a queue.
 
-    A claim is an empty key that is attached to ``lease``. Its name is that of the claimed key with ``CLAIM_SUFFIX``
-    added. The claimed key is returned, and written again as it is, so its version counts its claims.
+    An ``end`` of None means no upper bound. A *claim* is the marker key ``key + CLAIM_SUFFIX``, which has an
+    empty value and is attached to ``lease``. The claimed key is returned, and is also rewritten unchanged, so
+    that its version counts how often it was claimed.
 
-    With a name as ``waiter``, a lease that gets nothing waits: the empty key ``start + WAITING + waiter`` is
-    attached to it, until it gets something. A command without a lease hands a key over to the first waiter,
-    and returns it without its value. That waiter may have died, so it only gets a key that was never claimed:
-    a crash of many waiters must not make a key look as though it had killed one after the other.
+    Waiting: if no key is available and ``waiter`` is set, the lease is registered as a waiter. The marker key
+    ``start + WAITER_PREFIX + waiter`` stays attached to the lease until the lease gets a key.
 
-    A waiter learns of its key from a receipt: the key ``start + RECEIPT_PREFIX`` and the id of its lease, to which it
-    is attached. It holds the key's length in digits, a colon, the key and its value. If the last two have
-    more than ``MAX_RECEIPT_BYTES``, it is empty.
+    Handover: without a ``lease``, the command claims a key on behalf of the first waiter, and returns the key
+    without its value. Only keys that were never claimed are handed over, because the waiter may be dead.
+    Otherwise, after many waiters crash, one key could pass through all of them, and its claim count would
+    suggest that it caused the crashes.
+
+    The waiter learns of a handover from a *receipt*: the key ``start + RECEIPT_PREFIX + <lease id>``,
+    attached to the waiter's lease. The receipt contains ``<key length>:<key><value>``, with the length in
+    decimal. It is empty if the key and value together exceed ``MAX_RECEIPT_BYTES``.
     """
 
     start: bytes
@@ -230,23 +239,24 @@ class Claim(CommandStruct, frozen=True, tag=20):
     def __post_init__(self) -> None:
         if self.waiter and not self.lease:
             raise ValueError("a waiter needs a lease")
-        # This ensures that a key is only attached to another client's lease if that client has asked for such
-        # keys.
+        # Waiters register under the prefix ``start``. Confining the range to that prefix ensures that a
+        # handover only attaches a key to another client's lease if that client asked for such keys.
         if self.uses_waiters and not (self.end and self.end <= (prefix_end(self.start) or b"")):
             raise ValueError("for waiters, all keys of the range must begin with its start")
 
     @property
     def uses_waiters(self) -> bool:
+        """Whether this command may register a waiter, or hand a key over to a waiter."""
         return bool(self.waiter or not self.lease)
 
     @property
     def waiter_prefix(self) -> bytes:
-        """The prefix of the waiters' keys, which are never claimed."""
+        """The prefix of the waiter keys, which are never claimed themselves."""
         return self.start + WAITER_PREFIX
 
     @property
     def receipt_prefix(self) -> bytes:
-        """The prefix of the receipts' keys, which are never claimed."""
+        """The prefix of the receipt keys, which are never claimed themselves."""
         return self.start + RECEIPT_PREFIX
 
     def spans(self) -> Iterator[KeySpan]:
@@ -260,11 +270,14 @@ class Claim(CommandStruct, frozen=True, tag=20):
 
     @property
     def cost(self) -> int:
-        return OPERATION_COST + RANGE_COST + 2 * CHANGE_COST + (RANGE_COST + CHANGE_COST) * self.uses_waiters
+        steps = OPERATION_COST + RANGE_COST + 2 * CHANGE_COST
+        if self.uses_waiters:
+            steps += RANGE_COST + CHANGE_COST
+        return steps
 
 
 class Txn(CommandStruct, frozen=True, tag=9):
-    """Execute ``then`` if all ``compares`` hold, and else ``otherwise``: all of the branch, or nothing."""
+    """Atomically execute the ``then`` branch if all ``compares`` hold, or else the ``otherwise`` branch."""
 
     compares: Sequence[Compare]
     then: Sequence[Operation]
@@ -275,18 +288,22 @@ class Txn(CommandStruct, frozen=True, tag=9):
             raise ValueError(f"transactions are nested deeper than {MAX_DEPTH}")
 
     def _nesting_depth(self) -> int:
-        inner = [each._nesting_depth() for each in (*self.then, *self.otherwise) if type(each) is Txn]
-        return 1 + max(inner, default=0)
+        inner_depths = [
+            operation._nesting_depth()
+            for operation in (*self.then, *self.otherwise)
+            if type(operation) is Txn
+        ]
+        return 1 + max(inner_depths, default=0)
 
     def spans(self) -> Iterator[KeySpan]:
-        """Yields the spans of the comparisons and of both branches."""
+        """Yield the spans of the comparisons and of both branches."""
         yield from (compare.span for compare in self.compares)
         for operation in (*self.then, *self.otherwise):
             yield from operation.spans()
 
     @property
     def cost(self) -> int:
-        """The cost without the operations of the branches. ``min_cost`` includes them."""
+        """The cost excluding the operations in the branches. ``min_cost`` includes them."""
         return OPERATION_COST * (1 + len(self.compares))
 
 
@@ -294,7 +311,7 @@ Operation = Put | Delete | Get | GetRange | DeleteRange | Increment | Claim | Tx
 
 
 def min_cost(operation: Operation) -> int:
-    """The steps that ``operation`` takes at least, with the cheaper branch of each transaction."""
+    """Return a lower bound on the operation's cost, using the cheaper branch of each transaction."""
     if not isinstance(operation, Txn):
         return operation.cost
     branches = (operation.then, operation.otherwise) if operation.compares else (operation.then,)

@@ -1,9 +1,10 @@
-"""The results of commands, and their encoding for those that are stored for retries (``get_stored_result``).
+"""Command results, and the encoding in which they are stored for idempotent retries.
 
-The tags and the order of fields are in snapshots: never change them.
+Snapshots contain stored results (``state_machine/idempotency/stored_result.py``), so never change a tag or
+reorder fields.
 
-NB: stored results are part of the replicated state, and their size counts towards its limits. So the texts in
-them, too, must be equal on all nodes: a change needs a new feature level (``features``).
+Stored results are part of the replicated state, and count toward its size limits. Even their error messages
+must therefore be identical on all nodes: changing a message requires a new feature level (``features.py``).
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from msgspec.structs import astuple, replace
 from raftkv.state_machine.commands.commands import Command
 from raftkv.state_machine.store.row import Item
 
-# A result that is stored for an idempotency key has at most this size.
+# Maximum encoded size of a result that is stored for an idempotency key.
 MAX_STORED_RESULT_BYTES = 1 << 10
 
 
 class _ResultStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """The base of all results. A result is encoded as a MessagePack array: its tag, then its fields."""
+    """Base class for results. A result is encoded as a MessagePack array: its tag, then its fields."""
 
 
 class PutResult(_ResultStruct, frozen=True, tag=1):
     # The store's revision after this put, which is the key's new mod_revision.
     revision: int
-    # How many times the key was put since its creation. It is 1 for a new key.
+    # Number of writes to the key since its creation; 1 for a new key.
     version: int
     lease: int = 0
 
@@ -55,9 +56,9 @@ class ConditionNotMet(_ResultStruct, frozen=True, tag=3):
 
 
 class MalformedResult(_ResultStruct, frozen=True, tag=4):
-    """This state machine can't read the command. Nothing was changed.
+    """The state machine can't interpret the command. Nothing was changed.
 
-    That never happens between nodes of the same version.
+    Nodes that run the same version can always decode each other's commands.
     """
 
     reason: str
@@ -74,28 +75,28 @@ class RejectionCode(StrEnum):
     COMPACTED = "compacted"
     ANSWER_TOO_LARGE = "answer_too_large"
     TOO_COSTLY = "too_costly"
-    # There are too many idempotency keys.
+    # Too many idempotency keys.
     TOO_MANY_KEYS = "too_many_keys"
     TOO_MANY_CLIENTS = "too_many_clients"
     KEY_RELEASED = "key_released"
     # This group doesn't serve the shard.
     MOVED = "moved"
     CROSS_SHARD = "cross_shard"
-    # A step of a shard's move isn't possible in the current state.
+    # A sharding step isn't valid in the current state.
     WRONG_STEP = "wrong_step"
     NO_SUCH_KEY = "no_such_key"
     IMPORTING = "importing"
 
 
 class RejectionReason(NamedTuple):
-    """Why a command must be ``RejectedResult`` without being executed."""
+    """The reason for rejecting a command without executing it. Used to build a ``RejectedResult``."""
 
     reason: RejectionCode
     detail: str
 
 
 class RejectedResult(_ResultStruct, frozen=True, tag=5):
-    """The command isn't possible in the current state. Nothing was changed."""
+    """The command isn't allowed in the current state. Nothing was changed."""
 
     reason: RejectionCode
     detail: str
@@ -121,7 +122,7 @@ class IncrementResult(_ResultStruct, frozen=True, tag=8):
 
 
 class TxnResult(_ResultStruct, frozen=True, tag=9):
-    # Whether the comparisons held, which decides the branch.
+    # Whether all comparisons held, and thus the ``then`` branch ran.
     succeeded: bool
     # One result per operation of the branch, or None if the results were too large to store for a retry.
     results: tuple[Result, ...] | None
@@ -155,44 +156,46 @@ class CompactResult(_ResultStruct, frozen=True, tag=13):
 
 
 class EmptyResult(_ResultStruct, frozen=True, tag=14):
-    """The result of ``Level`` and ``Tick``. Also stored for retries instead of a result that is too large."""
+    """The result of commands without output, such as ``Level`` and ``Tick``.
+
+    Also stored for retries in place of an oversized result.
+    """
 
     revision: int
 
 
 class PostponedResult(_ResultStruct, frozen=True, tag=15):
-    """Earlier commands of the batch cost too much.
+    """The command wasn't executed, because earlier commands in its log entry cost too many steps.
 
-    The node that created the batch proposes this one again.
+    The node that created the batch proposes the command again.
     """
 
     command: Command
 
 
 KeyItemPairs = Collection[tuple[bytes, Item]]
-"""Keys with their items."""
 
 
 class EtcdResult(_ResultStruct, frozen=True, tag=16):
-    """The result of one of etcd's operations on keys."""
+    """The result of an etcd key operation."""
 
     revision: int
-    # The items that were read, replaced or deleted. They are a tuple, unless they are large.
+    # The items that were read, replaced or deleted. A tuple, unless the result is large.
     items: KeyItemPairs = ()
     # The number of keys in the range.
     count: int = 0
-    # Whether the limit has cut keys off.
+    # Whether the limit truncated the result.
     more: bool = False
 
 
 class CustomResult(_ResultStruct, frozen=True, tag=17):
-    """What a custom state machine has returned: bytes, str, int, bool or None."""
+    """The return value of a custom state machine: bytes, str, int, bool or None."""
 
     value: Any
 
 
 class ClaimResult(_ResultStruct, frozen=True, tag=18):
-    # The claimed key with its item, or None if no key was free.
+    # The claimed key and its item, or None if no key was available.
     claimed: tuple[bytes, Item] | None
     revision: int
 
@@ -200,10 +203,10 @@ class ClaimResult(_ResultStruct, frozen=True, tag=18):
 OperationResult = (
     ClaimResult | PutResult | DeleteResult | GetResult | RangeResult | IncrementResult | TxnResult
 )
-"""The result of an ``Operation`` that has succeeded."""
+"""The result of a successful ``Operation``."""
 
 FailureResult = ConditionNotMet | MalformedResult | RejectedResult
-"""The result of a command that has changed nothing."""
+"""The result of a command that failed, and changed nothing."""
 
 Result = (
     OperationResult
@@ -217,12 +220,12 @@ Result = (
     | EtcdResult
     | CustomResult
 )
-# The union is created once, because creating it takes longer than testing against it.
+# Predefined because building a union is slower than the ``isinstance`` check that uses it.
 _ResultWithReads = OperationResult | BatchResult
 
 
 def count_read_bytes(result: object) -> int:
-    """The size of the keys and values that an operation or a batch has read; 0 for anything else."""
+    """Return the size of the keys and values read by an operation or ``Batch``; 0 for any other result."""
     if not isinstance(result, _ResultWithReads):
         return 0
     match result:
@@ -236,7 +239,7 @@ def count_read_bytes(result: object) -> int:
             return sum(len(key) + len(item.value) for key, item in result.items)
         case TxnResult() | BatchResult():
             return sum(
-                [count_read_bytes(each) for each in result.results or () if type(each) is not PutResult]
+                [count_read_bytes(nested) for nested in result.results or () if type(nested) is not PutResult]
             )
         case _:
             assert_never(result)
@@ -252,9 +255,10 @@ def pack_result(result: Result | tuple[Result, ...]) -> bytes:
 
 
 def pack_for_retry(result: Result, revision: int) -> bytes:
-    """Encodes ``result`` to be stored for retries.
+    """Encode ``result`` for storage under an idempotency key.
 
-    A large result is reduced to the fact that it was applied.
+    A result larger than ``MAX_STORED_RESULT_BYTES`` loses its details, so that a retry learns little more
+    than that the command was executed.
     """
     if type(result) is PutResult or not _is_clearly_oversized(result):
         packed = pack_result(result)
@@ -270,28 +274,28 @@ def pack_for_retry(result: Result, revision: int) -> bytes:
 
 
 def _is_clearly_oversized(result: Result) -> bool:
-    """Whether ``result`` is certainly too large to store, judged without encoding it.
+    """Return whether ``result`` is certainly too large to store, without encoding it.
 
-    Encoding thousands of rows, only to find that they are too many, takes longer than reading them.
+    This avoids encoding thousands of rows only to discard them, which would take longer than reading them.
     """
-    parts: list[object] = [result]
-    left_bytes = MAX_STORED_RESULT_BYTES
-    while parts and left_bytes >= 0:
-        part = parts.pop()
-        if isinstance(part, EtcdResult) and not isinstance(part.items, tuple):
+    stack: list[object] = [result]
+    remaining_bytes = MAX_STORED_RESULT_BYTES
+    while stack and remaining_bytes >= 0:
+        value = stack.pop()
+        if isinstance(value, EtcdResult) and not isinstance(value.items, tuple):
             return True
-        if isinstance(part, (bytes, tuple)):
+        if isinstance(value, (bytes, tuple)):
             # Each element takes at least one byte.
-            left_bytes -= len(part)
-        if isinstance(part, tuple):
-            parts += part
-        elif isinstance(part, Struct):
-            parts += astuple(part)
-    return left_bytes < 0
+            remaining_bytes -= len(value)
+        if isinstance(value, tuple):
+            stack += value
+        elif isinstance(value, Struct):
+            stack += astuple(value)
+    return remaining_bytes < 0
 
 
 def unpack_result(data: bytes) -> Result:
-    """The inverse of ``pack_result``. Raises ValueError."""
+    """Decode a result from ``pack_result``. Raises ``ValueError`` if ``data`` is malformed."""
     try:
         return _result_decoder.decode(data)
     except DecodeError as error:
@@ -299,7 +303,7 @@ def unpack_result(data: bytes) -> Result:
 
 
 def unpack_results(data: bytes) -> tuple[Result, ...]:
-    """The inverse of ``pack_result`` for a tuple. Raises ValueError."""
+    """Decode a tuple of results from ``pack_result``. Raises ``ValueError`` if ``data`` is malformed."""
     try:
         return _result_tuple_decoder.decode(data)
     except DecodeError as error:

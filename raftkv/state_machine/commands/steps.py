@@ -1,6 +1,8 @@
-"""The steps by which groups form a sharded store, and move shards (``state_machine/engine/shards.py``).
+"""Sharding steps: the commands that add groups to a sharded store, and move shards between groups.
 
-``commands.FromHome`` wraps them, and names the incarnation of the home cluster that sends them.
+A move copies a shard from a *source* group to a *target* group; see ``state_machine/engine/shards.py`` for
+the protocol. Each step is wrapped in ``commands.FromHome``, which identifies the incarnation of the home
+cluster that sent it.
 """
 
 from __future__ import annotations
@@ -14,39 +16,39 @@ from raftkv.state_machine.commands.base import CommandStruct
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_NATIVE_ID, MAX_TTL_MS
 from raftkv.state_machine.store.ring import SHARDS
 
-# One ``Sweep`` removes at most this many keys or leases.
+# Maximum number of keys or leases that one ``Sweep`` removes.
 MAX_SWEEP_ITEMS = 1_000
 
 _LeaseId = Annotated[int, Meta(ge=0, le=MAX_NATIVE_ID)]
 _TtlMs = Annotated[int, Meta(gt=0, le=MAX_TTL_MS)]
 _TimeMs = Annotated[int, Meta(ge=0, le=1 << 48)]  # 9,000 years
-# Larger revisions couldn't be stored, and then no node could start again.
+# A larger revision couldn't be stored, which would keep every node from restarting.
 _Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
-# An unused revision also becomes the next lease id, so it has the limit of lease ids.
+# A revision that a group skips ahead to. It also becomes the next lease id, so the lease id limit applies.
 _UnusedRevision = Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
 
 MovedRow = tuple[bytes, bytes | None]
 """A key and its row. The row is None if the key was deleted."""
 MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, bool | tuple[bool, str]]
-"""A lease's id, its TTL, when it expires by the source's time, and ``Lease.origin``."""
+"""A lease's id, its TTL, its expiry in the source's cluster time, and ``Lease.origin``."""
 MovedResult = tuple[str, _TimeMs, bytes, bytes]
 """An idempotency key, its age, and the fingerprint and result of its ``StoredResult``."""
 MovedClient = tuple[str, int, int, bytes]
-"""A client's stored results, as returned by ``pack_client`` in ``state_machine/idempotency/numbered_keys.py``."""
+"""A client's stored results, from ``pack_client`` in ``state_machine/idempotency/numbered_keys.py``."""
 
 
-# -- what a group is in its store: see ``state_machine/engine/sharding/group_membership.py`` --------------------------------
+# -- group membership: see ``state_machine/engine/sharding/group_membership.py`` ---------------------------
 
 
 class Begin(CommandStruct, frozen=True, tag=1):
-    """This cluster is the home cluster. It owns all shards, and keeps the table."""
+    """Make this cluster the home cluster, which stores the shard table and initially owns all shards."""
 
     group: str
     urls: Sequence[str]
 
 
 class Join(CommandStruct, frozen=True, tag=2):
-    """Become a group that owns no shard. Only a cluster without keys can."""
+    """Join a sharded store as a group that owns no shards yet. The cluster must not contain any keys."""
 
     group: str
     store_id: str
@@ -58,7 +60,8 @@ class Join(CommandStruct, frozen=True, tag=2):
 class Confirm(CommandStruct, frozen=True, tag=11):
     """Make this group a member of its store.
 
-    For each shard, ``epochs`` has its epoch, and ``stages`` its ``ShardStage`` as a byte.
+    ``epochs`` and ``stages`` are indexed by shard, with one ``ShardStage`` per byte. The step is rejected as
+    outdated unless ``changed_at`` equals the group's ``GroupMembership.changed_revision``.
     """
 
     changed_at: int
@@ -67,7 +70,7 @@ class Confirm(CommandStruct, frozen=True, tag=11):
 
 
 class Follow(CommandStruct, frozen=True, tag=12):
-    """Obey the sender instead of the home cluster ``former``, which is "" after a restore."""
+    """Switch this group's home cluster from ``former`` to the sender. ``former`` is "" after a restore."""
 
     store_id: str
     former: str
@@ -81,11 +84,11 @@ class Leave(CommandStruct, frozen=True, tag=13):
 
 
 class Fence(CommandStruct, frozen=True, tag=14):
-    """Another incarnation has replaced this one. Any cluster may say so."""
+    """Mark this incarnation of the group as replaced by another. Accepted from any cluster."""
 
 
 class TakeOver(CommandStruct, frozen=True, tag=15):
-    """This cluster is the home cluster, restored from a backup that is older than the shards."""
+    """Make this cluster the home cluster, after it was restored from a backup that predates sharding."""
 
     table: bytes
 
@@ -93,24 +96,25 @@ class TakeOver(CommandStruct, frozen=True, tag=15):
 GroupStep = Begin | Join | Confirm | Follow | Leave | Fence | TakeOver
 
 
-# -- moves: see ``state_machine/engine/sharding/moves.py`` -------------------------------------------------------------
+# -- shard moves: see ``state_machine/engine/sharding/moves.py`` -------------------------------------------
 
 
 class OfMove(CommandStruct, frozen=True):
-    """A step of the move ``epoch`` of ``shard``."""
+    """Base class for the steps of a shard move. ``shard`` and ``epoch`` together identify the move."""
 
     shard: Annotated[int, Meta(ge=0, lt=SHARDS)]
     epoch: Annotated[int, Meta(gt=0)]
 
 
 class Prepare(OfMove, frozen=True, tag=3):
-    """In the target: expect a copy of the shard."""
+    """On the target: prepare to receive a copy of the shard."""
 
 
 class Import(OfMove, frozen=True, tag=4):
-    """In the target: store the piece ``number`` (``moves.chunk_number``), read at the source's ``revision``.
+    """On the target: store one chunk of the shard, which was read at the source's ``revision``.
 
-    In the first piece after all rows, ``rows`` is None. Leases without keys come only from then on.
+    ``number`` comes from ``moves.chunk_number``. ``rows`` is None in the first chunk after all rows were
+    sent. Leases without keys are only sent from that chunk onward.
     """
 
     number: _Revision
@@ -122,18 +126,18 @@ class Import(OfMove, frozen=True, tag=4):
 
     @property
     def added_bytes(self) -> int:
-        """The size of the keys and rows that it stores."""
+        """The total size of the keys and rows that this chunk stores."""
         return sum(len(key) + len(row) for key, row in self.rows or () if row is not None)
 
 
 class Freeze(OfMove, frozen=True, tag=5):
-    """In the source: stop serving the shard."""
+    """On the source: stop serving the shard."""
 
 
 class Activate(OfMove, frozen=True, tag=6):
-    """In the target: serve the shard, if ``pieces`` is the number of the last piece that was imported.
+    """On the target: start serving the shard, if ``pieces`` equals the last imported chunk's ``number``.
 
-    The other fields have the source's values.
+    The other fields come from the source: its revision and cluster time at the freeze, and its next lease id.
     """
 
     pieces: int
@@ -143,19 +147,19 @@ class Activate(OfMove, frozen=True, tag=6):
 
 
 class Refuse(OfMove, frozen=True, tag=7):
-    """In the target: never serve the shard in this move."""
+    """On the target: abort this move, so that it can never be activated."""
 
 
 class Thaw(OfMove, frozen=True, tag=8):
-    """In the source: serve the shard again, because the target has refused."""
+    """On the source: resume serving the shard, because the target has applied ``Refuse``."""
 
 
 class Drop(OfMove, frozen=True, tag=9):
-    """In the source: give up the shard, because the target serves it."""
+    """On the source: release the shard, because the target now serves it."""
 
 
 class Sweep(OfMove, frozen=True, tag=10):
-    """Delete leftover rows of the shard. Empty ``keys`` mean that no rows are left: delete its leases."""
+    """Delete leftover rows of the shard. Once none remain, a sweep with empty ``keys`` deletes its leases."""
 
     keys: Annotated[Sequence[bytes], Meta(max_length=MAX_SWEEP_ITEMS)] = ()
 

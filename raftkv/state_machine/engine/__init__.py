@@ -1,1 +1,1 @@
-"""The state machine: it executes commands on the store, and exports it as a snapshot."""
+"""The state machine's engine: command execution, and snapshot export and restore. Start at ``machine.py``."""

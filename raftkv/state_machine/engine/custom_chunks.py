@@ -1,7 +1,8 @@
-"""The snapshot chunks of a custom state machine, which precede those of the store.
+"""The snapshot chunk format for a custom state machine. These chunks precede the key-value store's chunks.
 
-Each is ``["guest", time_ms, number of bytes after this piece, piece]``. There is at least one, even for an
-empty state. The pieces are opaque, so backup tools don't need the state machine's code.
+Each chunk is ``["guest", time_ms, remaining_bytes, payload]``, where ``remaining_bytes`` is the total size of
+the payloads that follow. Even an empty state has one chunk. Payloads are opaque, so backup tools don't need
+the custom state machine's code.
 """
 
 from __future__ import annotations
@@ -16,22 +17,23 @@ _CHUNK_BYTES = 64 << 10
 
 
 class StateMachineMismatch(ValueError):
-    """Only one of a snapshot and the node that loads it has a custom state machine."""
+    """A snapshot has a custom state machine but the node that loads it doesn't, or vice versa."""
 
 
 def is_custom_chunk(chunk: bytes) -> bool:
-    """Return whether ``chunk`` has custom state. Only valid up to the store's first chunk."""
+    """Return whether ``chunk`` holds custom state. Only reliable up to the key-value store's first chunk."""
+    # The tag follows the one-byte array header.
     return chunk.startswith(_PACKED_CHUNK_TAG, 1)
 
 
 def encode_custom_chunks(data: bytes, time_ms: int) -> Iterator[bytes]:
     for start in range(0, max(1, len(data)), _CHUNK_BYTES):
-        piece = data[start : start + _CHUNK_BYTES]
-        yield bytes(msgpack.packb((_CHUNK_TAG, time_ms, len(data) - start - len(piece), piece)))
+        payload = data[start : start + _CHUNK_BYTES]
+        yield bytes(msgpack.packb((_CHUNK_TAG, time_ms, len(data) - start - len(payload), payload)))
 
 
 class CustomChunkDecoder:
-    """Decodes the chunks in order, and checks that none is missing."""
+    """Decodes custom state chunks in order, and checks that none is missing."""
 
     def __init__(self) -> None:
         self.time_ms = 0
@@ -44,7 +46,7 @@ class CustomChunkDecoder:
         return self._remaining_bytes == 0
 
     def decode(self, chunk: bytes) -> bytes:
-        """Return the next piece of the state. Raises ValueError."""
+        """Return the payload of the next chunk. Raises ``ValueError`` if it is invalid or out of sequence."""
         if self._remaining_bytes is None and not is_custom_chunk(chunk):
             raise StateMachineMismatch(
                 "the snapshot has no custom state machine, but this node has one. If the other members have "
@@ -55,15 +57,18 @@ class CustomChunkDecoder:
         except (ValueError, msgpack.UnpackException) as error:
             raise ValueError(f"not a chunk: {error}") from None
         match values:
-            # Up to 0.3.0, a ``snapshot`` that returned str was written as text.
-            case [mark, int(time_ms), int(left), bytes(piece) | str(piece)] if (
-                mark == _CHUNK_TAG and left >= 0 <= time_ms
+            # Releases up to 0.3.0 wrote a str payload if the custom machine's ``snapshot`` returned a str.
+            case [tag, int(time_ms), int(remaining), bytes(payload) | str(payload)] if (
+                tag == _CHUNK_TAG and remaining >= 0 and time_ms >= 0
             ):
-                expected = left if self._remaining_bytes is None else self._remaining_bytes - len(piece)
-                if left == expected and (piece or not left):
-                    self._remaining_bytes = left
+                if self._remaining_bytes is None:
+                    expected = remaining
+                else:
+                    expected = self._remaining_bytes - len(payload)
+                if remaining == expected and (payload or not remaining):
+                    self._remaining_bytes = remaining
                     self.time_ms = time_ms
-                    data = piece.encode() if isinstance(piece, str) else piece
+                    data = payload.encode() if isinstance(payload, str) else payload
                     self.size_bytes += len(data)
                     return data
         raise ValueError("a piece of the custom state machine's snapshot is missing")

@@ -1,6 +1,8 @@
-"""A custom state machine, the *guest*, that is replicated in the same log as the keys. It is simpler than a
-``StateMachine``: it applies commands, and can write and read a snapshot. All nodes of a cluster must have the
-same guest.
+"""Support for a user-defined state machine that is replicated in the same log as the key-value store.
+
+Users implement ``CustomStateMachine``, which is simpler than ``StateMachine``: it only applies commands, and
+saves and restores its state. ``CompositeMachine`` runs it alongside the store. All nodes of a cluster must
+use the same custom state machine.
 """
 
 from __future__ import annotations
@@ -22,18 +24,19 @@ from raftkv.state_machine.store.slices import Sliced
 
 _MAX_INT_RESULT = (1 << 63) - 1
 
-# An uncaught ``sys.exit()`` would end every member's program without a message, and again at each restart.
+# Includes ``SystemExit``: an uncaught ``sys.exit()`` would silently terminate every member, and would do so
+# again at each restart.
 _CUSTOM_MACHINE_ERRORS = (Exception, SystemExit)
 
 CustomMachineResult = bytes | str | int | bool | None
 
 
 class CustomStateMachine(Protocol):
-    """The methods that a custom state machine needs, for ``Node``. It needn't inherit from this class.
+    """The interface of a custom state machine for ``Node``. Inheriting from this class is optional.
 
-    It must be deterministic: equal commands in equal order must give equal results and equal snapshots in
-    every process. So it must not use clocks, random numbers, I/O, or the order of a set. It runs on the
-    node's event loop, so no call may take long.
+    It must be deterministic: the same commands in the same order must give the same results and snapshots in
+    every process. Don't use clocks, random numbers, I/O, or set iteration order. Methods run on the node's
+    event loop, so they must return quickly.
     """
 
     def apply(self, time_ms: int, command: bytes) -> CustomMachineResult:
@@ -42,7 +45,7 @@ class CustomStateMachine(Protocol):
         Args:
             time_ms: The cluster's time in milliseconds. It is the same on all members, and never decreases.
                 It isn't Unix time: it only advances while the cluster has a leader.
-            command: What was passed to ``Node.propose``.
+            command: The bytes passed to ``Node.propose``.
 
         Returns:
             The result for the caller of ``propose``: bytes, text, an integer of up to 64 bits, a bool or
@@ -58,7 +61,7 @@ class CustomStateMachine(Protocol):
         """Encode the whole state. The node calls this at startup, and between two commands.
 
         Returns:
-            The state, for ``restore``. It stays in memory until it is on disk, so keep it to some MB.
+            The state, for ``restore``. It stays in memory until it is on disk, so keep it to a few MB.
         """
         ...
 
@@ -66,7 +69,7 @@ class CustomStateMachine(Protocol):
         """Replace the whole state.
 
         Args:
-            data: What ``snapshot`` has returned, possibly on another member or in an earlier release of your
+            data: The output of ``snapshot``, possibly from another member or an earlier release of your
                 program.
         """
         ...
@@ -78,16 +81,19 @@ class CustomMachineError(Exception):
     The wrapper keeps callers from mistaking, for example, a ``ValueError`` for a corrupt snapshot.
     """
 
-    def __init__(self, guest: CustomStateMachine, method: str, error: BaseException) -> None:
-        super().__init__(f"{type(guest).__name__}.{method}() failed with {error!r:.300}")
+    def __init__(self, machine: CustomStateMachine, method: str, error: BaseException) -> None:
+        super().__init__(f"{type(machine).__name__}.{method}() failed with {error!r:.300}")
 
 
 def apply_custom_command(
-    guest: CustomStateMachine, time_ms: int, command: bytes
+    machine: CustomStateMachine, time_ms: int, command: bytes
 ) -> CustomResult | MalformedResult:
-    """Call ``guest.apply`` and validate its result. Raises ``CustomMachineError``."""
+    """Call ``machine.apply`` and validate its result.
+
+    A ``ValueError`` rejects the command. Any other failure raises ``CustomMachineError``.
+    """
     try:
-        result = guest.apply(time_ms, command)
+        result = machine.apply(time_ms, command)
         if result is not None and not isinstance(result, bytes | str | int):
             raise TypeError(f"a state machine's result must be bytes, str, int, bool or None, not {result!r}")
         # A larger number couldn't be stored for retries.
@@ -96,41 +102,41 @@ def apply_custom_command(
     except ValueError as error:
         return MalformedResult(str(error))
     except _CUSTOM_MACHINE_ERRORS as error:
-        raise CustomMachineError(guest, "apply", error) from error
+        raise CustomMachineError(machine, "apply", error) from error
     return CustomResult(result)
 
 
-def snapshot_custom_machine(guest: CustomStateMachine) -> bytes:
-    """Call ``guest.snapshot`` and validate its result. Raises ``CustomMachineError``."""
+def snapshot_custom_machine(machine: CustomStateMachine) -> bytes:
+    """Call ``machine.snapshot`` and validate its result. Raises ``CustomMachineError`` on failure."""
     try:
-        data: object = guest.snapshot()
+        data: object = machine.snapshot()
         if not isinstance(data, bytes | bytearray | memoryview):
             raise TypeError(f"snapshot() must return bytes, not {type(data).__name__}")
 
         # Copy a mutable buffer, because commands are applied while the snapshot is written.
         return bytes(data)
     except _CUSTOM_MACHINE_ERRORS as error:
-        raise CustomMachineError(guest, "snapshot", error) from error
+        raise CustomMachineError(machine, "snapshot", error) from error
 
 
-def restore_custom_machine(guest: CustomStateMachine, data: bytes) -> None:
-    """Call ``guest.restore``. Raises ``CustomMachineError``."""
+def restore_custom_machine(machine: CustomStateMachine, data: bytes) -> None:
+    """Call ``machine.restore``. Raises ``CustomMachineError`` on failure."""
     try:
-        result = cast(Callable[[bytes], object], guest.restore)(data)
+        result = cast(Callable[[bytes], object], machine.restore)(data)
 
         # An ``async def``, or a classmethod that builds a new instance, would silently restore nothing.
-        if isinstance(result, (Coroutine, type(guest))) and result is not guest:
+        if isinstance(result, (Coroutine, type(machine))) and result is not machine:
             raise TypeError(f"restore() must change self in place, not return a new {type(result).__name__}")
     except _CUSTOM_MACHINE_ERRORS as error:
-        raise CustomMachineError(guest, "restore", error) from error
+        raise CustomMachineError(machine, "restore", error) from error
 
 
 class CompositeMachine(KvMachine):
-    """The key-value store together with ``guest``."""
+    """A state machine that combines the key-value store with a custom state machine."""
 
-    def __init__(self, guest: CustomStateMachine) -> None:
+    def __init__(self, custom_machine: CustomStateMachine) -> None:
         super().__init__()
-        self.custom_machine = guest
+        self.custom_machine = custom_machine
         self._now_ms = 0
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
@@ -152,7 +158,9 @@ class CustomStateUnsupported(Exception):
 
 
 class KeysOnlyMachine(KvMachine):
-    """A state machine for tools that read a node's data. Raises ``CustomStateUnsupported`` rather than omit a guest's
+    """A state machine for tools that read a node's data.
+
+    Raises ``CustomStateUnsupported`` on a custom command or snapshot, rather than silently dropping that
     state.
     """
 
@@ -169,12 +177,13 @@ class _KeysOnlyRestorer(StateRestorer[KvMachine]):
     def feed(self, chunk: bytes) -> None:
         if self._is_first_chunk and is_custom_chunk(chunk):
             raise CustomStateUnsupported
-        self._is_first_chunk = self._is_first_chunk and not chunk
+        if chunk:
+            self._is_first_chunk = False
         super().feed(chunk)
 
 
 class _CompositeExporter(StateExporter):
-    """The guest's chunks, followed by those of the store."""
+    """Exports the custom state machine's chunks, followed by the key-value store's chunks."""
 
     def __init__(self, machine: CompositeMachine) -> None:
         super().__init__(machine)
@@ -187,8 +196,8 @@ class _CompositeExporter(StateExporter):
             raise
 
     def __next__(self) -> bytes:
-        piece = next(self._custom_chunks, None)
-        return super().__next__() if piece is None else piece
+        chunk = next(self._custom_chunks, None)
+        return super().__next__() if chunk is None else chunk
 
     def close(self) -> None:
         self._custom_chunks = iter(())
@@ -196,9 +205,13 @@ class _CompositeExporter(StateExporter):
 
 
 class _CompositeRestorer(StateRestorer[KvMachine]):
-    def __init__(self, install: Callable[[MachineState], KvMachine], guest: CustomStateMachine) -> None:
+    """Restores both state machines from the chunks of a ``_CompositeExporter``."""
+
+    def __init__(
+        self, install: Callable[[MachineState], KvMachine], custom_machine: CustomStateMachine
+    ) -> None:
         super().__init__(install)
-        self._custom_machine = guest
+        self._custom_machine = custom_machine
         self._custom_chunks: list[bytes] = []
         self._decoder = CustomChunkDecoder()
 

@@ -1,4 +1,7 @@
-"""The state that only etcd's API has. As in etcd, changing it takes no revision, so it isn't kept in rows."""
+"""State that is specific to the etcd API: alarms, logins, and the progress of an import from etcd.
+
+As in etcd, changes to this state don't consume a revision, so it is kept outside the store's rows.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +18,18 @@ from raftkv.state_machine.store.row import ACCOUNTS_PREFIX
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
-# Each change of accounts ends with this operation. In older logs the operation has no value, and such changes
-# took a revision.
+# The last operation of every transaction that changes accounts (users, roles or tokens). In older logs, this
+# put has an empty value, and those transactions do consume a revision.
 ACCOUNTS_CHANGED = Put(ACCOUNTS_PREFIX + b"changed", b"1")
 
 
 class ImportPhase(IntEnum):
-    """The phase of an import."""
+    """The phase of an import from etcd."""
 
     NONE = 0
-    # The store is incomplete.
+    # The initial copy is incomplete.
     LOADING = 1
-    # The store is a copy of etcd's, perhaps some revisions behind.
+    # The store is a complete copy of etcd's data, but may lag some revisions behind.
     FOLLOWING = 2
     FINISHED = 3
 
@@ -41,7 +44,8 @@ class ImportState:
     last_part_number: int = 0
     # The cluster time at which that part was applied.
     time_ms: int = 0
-    # The revision, and the length and size of the history, after that part: see ``ChangeHistory.extra_retention``.
+    # The store's revision, and the history's length and size, after that part. Used for
+    # ``ChangeHistory.extra_retention``.
     revision: int = 0
     changes: int = 0
     size_bytes: int = 0
@@ -51,14 +55,17 @@ class ImportState:
         return self.phase in (ImportPhase.LOADING, ImportPhase.FOLLOWING)
 
     def rejection_reason(self, command: Command) -> RejectionReason | None:
-        """Returns why ``command`` can't be executed during the import, when all revisions belong to etcd."""
+        """Return why ``command`` must be rejected while an import is running, or None if it is allowed.
+
+        During an import, only the source etcd cluster may assign revisions.
+        """
         match command:
             case AsUser():
                 return self.rejection_reason(command.command)
             case Level() | Tick() | Compact() | Trim() | Etcd(EtcdImport() | EtcdLogin() | EtcdAlarm()):
                 return None
             case Txn(then=then, otherwise=[]) if then and all(map(_changes_accounts, then)):
-                # A change of accounts takes no revision.
+                # Account changes don't consume a revision.
                 return None
             case _:
                 return RejectionReason(RejectionCode.IMPORTING, self.rejection_message)
@@ -74,10 +81,11 @@ class ImportState:
 
 
 def _changes_accounts(operation: Operation) -> bool:
-    """Whether ``operation`` only changes users, roles or tokens, without any lease."""
-    if isinstance(operation, Txn) or (
-        isinstance(operation, Put) and operation != Put(operation.key, operation.value)
-    ):
+    """Return whether ``operation`` only writes users, roles or tokens, and uses no lease."""
+    if isinstance(operation, Txn):
+        return False
+    # A put must have no options, such as a lease or TTL.
+    if isinstance(operation, Put) and operation != Put(operation.key, operation.value):
         return False
     return all(
         span.writes
@@ -90,34 +98,34 @@ def _changes_accounts(operation: Operation) -> bool:
 @dataclass(slots=True)
 class EtcdLoginSession:
     user: str
-    # A digest of the password's stored hash, so that a new password ends the login.
+    # A digest of the stored password hash, so that a password change invalidates the login.
     password_digest: bytes
     # The cluster time at which the login was last used on this node.
     last_used_ms: int
 
 
 class EtcdState:
-    """The alarms, the last import and the logins of etcd's API.
+    """The etcd API's alarms, latest import and logins.
 
-    NB: ``logins`` aren't in snapshots, so no result may depend on them. A client whose token a node doesn't
-    know authenticates again, as with etcd's own tokens.
+    ``logins`` isn't included in snapshots, so no command result may depend on it. If a node doesn't recognize
+    a token, the client authenticates again, as it would with etcd.
     """
 
     def __init__(self) -> None:
-        self.alarms: list[tuple[int, int]] = []  # (member, kind)
+        self.alarms: list[tuple[int, int]] = []  # (member id, alarm type)
         self.last_import = ImportState()
-        # The logins by the digest of their token, least recently used first.
+        # Keyed by token digest, least recently used first.
         self.logins = OrderedDict[bytes, EtcdLoginSession]()
 
     def export_values(self) -> list[int]:
-        """Returns the state as numbers for a snapshot. The list is empty if there is nothing to keep."""
+        """Return the import state and alarms as a flat list for a snapshot, or [] if there are none."""
         values = [*astuple(self.last_import), *(number for alarm in self.alarms for number in alarm)]
         return values if any(values) else []
 
     def restore_values(self, values: list[Any]) -> None:
-        """The inverse of ``values``. Raises ValueError."""
-        at = len(fields(ImportState))
-        if len(values) < at or not all(type(each) is int for each in values):
+        """Restore the output of ``export_values``. Raises ``ValueError`` if it is invalid."""
+        alarms_start = len(fields(ImportState))
+        if len(values) < alarms_start or not all(type(value) is int for value in values):
             raise ValueError("not the state of etcd's API")
-        self.last_import = ImportState(*values[:at])
-        self.alarms = list(zip(values[at::2], values[at + 1 :: 2], strict=True))
+        self.last_import = ImportState(*values[:alarms_start])
+        self.alarms = list(zip(values[alarms_start::2], values[alarms_start + 1 :: 2], strict=True))

@@ -1,4 +1,8 @@
-"""Executes a command once for its idempotency key. See ``state_machine/idempotency/``."""
+"""At-most-once execution of commands that have an idempotency key.
+
+The first execution stores its result, and retries receive the stored result. The tables that hold these
+results are in ``state_machine/idempotency/``.
+"""
 
 from __future__ import annotations
 
@@ -29,28 +33,32 @@ def execute_new_numbered_writes(
     writes: Iterable[OnceForClient],
     put_all: Callable[[list[PlainWrite]], list[Result]],
 ) -> list[Result]:
-    """Executes the first of a client's ``writes`` together, with the same effect as ``execute_once`` on each.
+    """Execute a prefix of one client's ``writes`` in bulk, and return the results for that prefix.
 
-    Returns their results. It stops before a write that is a retry, or is unusual in any other way. ``writes``
-    must only contain puts and deletes for which ``as_plain_write`` isn't None.
+    This is a fast path with the same effect as calling ``execute_once`` on each write. It stops before the
+    first write that is a retry or needs other special handling. Every write must wrap a put or delete that
+    ``as_plain_write`` accepts.
     """
     table = state.numbered_keys
     time_ms = state.time_ms
     shards = state.shards
-    name = table.scope_key(state.user, NumberedKey(client, 0, 0)).client
-    if not (new := table.select_new_writes(name, writes, time_ms)):
+    scoped_client = table.scope_key(state.user, NumberedKey(client, 0, 0)).client
+    new_writes = table.select_new_writes(scoped_client, writes, time_ms)
+    if not new_writes:
         return []
-    results = put_all([cast(PlainWrite, as_plain_write(each.command)) for each in new])
-    outcomes = {}
-    for each, result in zip(new, results, strict=True):
-        shard = None if shards is None else shards.shard_of_command(each.command)
-        outcomes[each.seq] = StoredResult.for_command(time_ms, each.fingerprint, shard, pack_result(result))
-    table.add_new_results(name, outcomes)
+    results = put_all([cast(PlainWrite, as_plain_write(write.command)) for write in new_writes])
+    stored_results = {}
+    for write, result in zip(new_writes, results, strict=True):
+        shard = None if shards is None else shards.shard_of_command(write.command)
+        stored_results[write.seq] = StoredResult.for_command(
+            time_ms, write.fingerprint, shard, pack_result(result)
+        )
+    table.add_new_results(scoped_client, stored_results)
     return results
 
 
 def as_plain_write(command: object) -> PlainWrite | None:
-    """What the store must do for a put or a delete without a condition or a lease; None for anything else."""
+    """Convert a put or delete without a condition or lease to a ``PlainWrite``; otherwise return None."""
     if type(command) is Put and command.condition is None and not (command.lease or command.ttl_ms):
         return command.key, command.value, command.content_type
     if type(command) is Delete and command.condition is None:
@@ -65,29 +73,33 @@ def execute_once(
     command: UserCommand,
     execute: Callable[[UserCommand], Sliced[Result]],
 ) -> Sliced[Result]:
-    """Executes ``command`` and stores its result, or returns the stored result if it was executed before.
+    """Execute ``command`` and store its result, or return the stored result if this is a retry.
 
-    In a sharded store, a batch is executed once in each shard: see ``get_stored_result``.
+    In a sharded store, a ``Batch`` is executed once per shard
+    (``state_machine/idempotency/stored_result.py``).
     """
     table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
-    name = table.scope_key(state.user, key)
-    known = table.look_up(name, state.time_ms)
+    scoped_key = table.scope_key(state.user, key)
+    existing = table.look_up(scoped_key, state.time_ms)
     revision = state.store.revision
-    if isinstance(known, RejectionReason):
-        return RejectedResult(*known, revision)
+    if isinstance(existing, RejectionReason):
+        return RejectedResult(*existing, revision)
     shard = None if state.shards is None else state.shards.shard_of_command(command)
-    batch_shard = (shard or 0) if state.shards is not None and isinstance(command, Batch) else None
-    if known is not None:
-        if not known.fingerprint.startswith(fingerprint):
+    batch_shard: int | None = None
+    if state.shards is not None and isinstance(command, Batch):
+        batch_shard = shard or 0
+    if existing is not None:
+        # A stored fingerprint may have a suffix that identifies its shards.
+        if not existing.fingerprint.startswith(fingerprint):
             detail = "this idempotency key was already used for a different request"
             return RejectedResult(RejectionCode.KEY_REUSED, detail, revision)
-        if (stored := known.decode_for_retry(batch_shard)) is not None:
-            return cast(Result, stored)
+        if (previous_result := existing.decode_for_retry(batch_shard)) is not None:
+            return cast(Result, previous_result)
     result = yield from execute(command)
     if batch_shard is None:
-        kept = pack_for_retry(result, state.store.revision)
-        table.add(name, StoredResult.for_command(state.time_ms, fingerprint, shard, kept))
-    # Any other result means that none of the batch's operations was executed, so nothing is stored.
+        packed = pack_for_retry(result, state.store.revision)
+        table.add(scoped_key, StoredResult.for_command(state.time_ms, fingerprint, shard, packed))
+    # Any result but a ``BatchResult`` means that none of the batch's operations ran, so nothing is stored.
     elif isinstance(result, BatchResult):
-        table.add(name, StoredResult.for_batch(state.time_ms, fingerprint, batch_shard, result))
+        table.add(scoped_key, StoredResult.for_batch(state.time_ms, fingerprint, batch_shard, result))
     return result

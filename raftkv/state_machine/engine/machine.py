@@ -1,7 +1,11 @@
-"""The replicated key-value store: a state machine whose state depends only on the log.
+"""``KvMachine``, the deterministic state machine that applies log entries to the key-value store.
 
-``apply`` never raises because of an entry's content: every committed entry gives the same result on every
-node.
+``apply_in_slices`` decodes an entry's batch, removes expired leases and, unless the batch is a duplicate,
+executes its commands in order. Methods that return ``Sliced`` are generators. They yield between *slices* of
+a few milliseconds, so that a long command doesn't block the node (``state_machine/store/slices.py``).
+
+Every committed entry produces the same result on every node. Invalid content never raises an exception: a
+malformed batch is ignored, and a malformed command gets an error result.
 """
 
 from __future__ import annotations
@@ -81,10 +85,10 @@ from raftkv.state_machine.store.row import unpack_item
 from raftkv.state_machine.store.slices import Sliced, batched, run_to_completion
 from raftkv.state_machine.store.store import PlainWrite
 
-# Each batch frees this many buckets of a replaced store, which takes about half a millisecond.
+# After a snapshot replaces the store, each batch frees this many of the old buckets, in about 0.5 ms.
 _BUCKETS_FREED_PER_BATCH = 8
 
-# A union that is written in an ``isinstance`` call would be built for every command.
+# Predefined because a union written inside an ``isinstance`` call would be rebuilt for every command.
 _PutOrDelete = Put | Delete
 _AtomicCommand = Operation | Grant
 
@@ -92,53 +96,53 @@ _Commands = Sequence[Command | MalformedResult]
 
 
 class HistoryListener(Protocol):
-    """Keeps the history outside the state machine, which never depends on the recorder.
+    """Callbacks for a component that stores the history outside the state machine.
 
-    No method may raise.
+    The state machine's behavior never depends on the listener. Callbacks must not raise.
     """
 
     def on_snapshot_installed(self) -> None:
-        """A snapshot has replaced the state, so changes may have been skipped."""
+        """Handle the replacement of the state by a snapshot, which may leave a gap in the history."""
         ...
 
     def on_purge(self, key: bytes, prefix: bytes) -> None: ...
 
 
 class KvMachine(MachineState):
-    """The key-value store with its sessions.
+    """The ``StateMachine`` implementation for the key-value store.
 
-    The cost of each command is limited (``cost``), and so is that of a whole batch. A long command is applied
-    in slices, between which readers see the store as it was before that command.
+    Both individual commands and whole batches have a cost limit (``state_machine/commands/cost.py``). Between
+    the slices of a long command, readers see the store as it was before that command.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        # Whether other members have custom state that this node lacks. It isn't part of a snapshot.
+        # If true, other members have custom state that this node lacks. Not included in snapshots.
         self.has_skipped_custom_command = False
-        # The work limit per command in the batches that this node encodes.
+        # The per-command work limit that this node writes into its batches.
         self.work_limit = MAX_WORK
-        # This clock stamps the batches that this node encodes.
+        # The source of the timestamps that this node writes into its batches.
         self.wall_clock: Callable[[], int] = lambda: 0
-        # The stamp of the current batch.
+        # The timestamp of the batch being applied.
         self.wall_ms = 0
         self.revision_times = RevisionTimeIndex()
         self.history_listener: HistoryListener | None = None
-        # The buckets of the store that a snapshot has replaced. They are freed a few at a time.
+        # Buckets of the old store after a snapshot was installed. They are freed incrementally.
         self._buckets_to_free: list[Bucket] = []
-        # A running import, or else the shards, decide which commands may be executed.
+        # Restricts which commands may execute: the running import if any, otherwise the shard state if any.
         self._command_guard: GroupShardState | ImportState | None = None
-        # The work limit of the current batch, and the work that was done for it so far.
+        # The current batch's per-command work limit, and the steps spent on the batch so far.
         self._batch_work_limit = 0
         self._batch_steps = 0
-        # The steps of each command of the current entry, by position.
+        # The steps spent on each command of the current batch, keyed by position.
         self._command_steps: dict[int, int] = {}
 
     def check_supported(self, command: bytes) -> None:
-        """Raises ``UpgradeUnfinished`` if any part of an encoded command needs a higher feature level.
+        """Raise ``UpgradeUnfinished`` if an encoded command needs a feature level above the cluster's.
 
-        The level never falls, so a command that passes is still supported when it is applied.
+        The level never decreases, so a command that passes this check is still supported when it is applied.
         """
-        # Except during an upgrade, the cluster supports all that this release can encode.
+        # Except during an upgrade, the cluster supports every command that this release can encode.
         if self.feature_level >= FEATURE_LEVEL:
             return
         try:
@@ -146,12 +150,12 @@ class KvMachine(MachineState):
         except ValueError:
             # Every release rejects a malformed command when it applies it.
             return
-        for part in decoded.walk():
-            if part.feature_level > self.feature_level:
+        for struct in decoded.walk():
+            if struct.feature_level > self.feature_level:
                 raise UpgradeUnfinished(
-                    f"{part.op} was not applied: it needs feature level {part.feature_level}, and "
-                    f"this node has only seen the cluster reach level {self.feature_level}. Upgrade all members, "
-                    "start those that are down, and try again",
+                    f"{struct.op} was not applied: it needs feature level {struct.feature_level}, and "
+                    f"this node has only seen the cluster reach level {self.feature_level}. Upgrade all "
+                    "members, start those that are down, and try again",
                     retry_after_ms=1000,
                 )
 
@@ -159,9 +163,9 @@ class KvMachine(MachineState):
         return encode_batch(batch, commands, self.work_limit, self.wall_clock())
 
     def apply(self, time_ms: int, data: bytes) -> ApplyResult | None:
-        """Applies a batch without pauses. This is for tools, which have nothing else to do meanwhile.
+        """Apply a batch without yielding. Intended for tools, which have no other work to interleave.
 
-        Raises ``FatalNodeError`` (78) if the batch turns on the features of a newer release.
+        Raises ``FatalNodeError`` (exit code 78) if the batch enables the features of a newer release.
         """
         return run_to_completion(self.apply_in_slices(time_ms, data))
 
@@ -170,23 +174,23 @@ class KvMachine(MachineState):
             logged = decode_batch(data)
         except ValueError:
             return None
-        batch = logged.id
+        batch_id = logged.id
         self._batch_work_limit = logged.work_limit
         self.wall_ms = logged.wall_ms
         if self._buckets_to_free:
             del self._buckets_to_free[-_BUCKETS_FREED_PER_BATCH:]
-        # Reset these here, because a snapshot may have interrupted the last batch.
+        # Reset at the start of a batch, because a snapshot install may have interrupted the previous batch.
         self._batch_steps = 0
         self._command_steps = {}
         self.user = NO_USER
-        is_new = self._record_batch_if_new(batch)
+        is_new = self._record_batch_if_new(batch_id)
         self.revision_times.record(self.store.revision, logged.wall_ms)
         self.timeline.advance(logged.wall_ms, time_ms)
         yield from self._advance_time(time_ms)
         if not is_new:
-            return ApplyResult(batch, None, self._batch_steps)
+            return ApplyResult(batch_id, None, self._batch_steps)
         results = yield from self._execute_all([_decode_or_malformed(command) for command in logged.commands])
-        return ApplyResult(batch, results, self._batch_steps, self._command_steps)
+        return ApplyResult(batch_id, results, self._batch_steps, self._command_steps)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
@@ -194,20 +198,23 @@ class KvMachine(MachineState):
         return StateExporter(self)
 
     def create_restorer(self) -> StateRestorer[KvMachine]:
-        # Free the previous store now. Otherwise there could be three stores in memory.
+        # Finish freeing the old store, so that the old, current and incoming stores are never all in memory.
         self._buckets_to_free = []
         return StateRestorer(self._replace_state)
 
-    def _replace_state(self, other: MachineState) -> KvMachine:
-        self._buckets_to_free = self.store.replace_contents(other.store).list_buckets()
-        self.leases, self.sessions, self.feature_level = other.leases, other.sessions, other.feature_level
-        self.idempotency_keys, self.numbered_keys, self.time_ms = (
-            other.idempotency_keys,
-            other.numbered_keys,
-            other.time_ms,
-        )
-        other.etcd.logins = self.etcd.logins
-        self.etcd, self.timeline = other.etcd, other.timeline
+    def _replace_state(self, restored: MachineState) -> KvMachine:
+        """Adopt the state restored from a snapshot, and rebuild everything derived from it."""
+        self._buckets_to_free = self.store.replace_contents(restored.store).list_buckets()
+        self.leases = restored.leases
+        self.sessions = restored.sessions
+        self.feature_level = restored.feature_level
+        self.idempotency_keys = restored.idempotency_keys
+        self.numbered_keys = restored.numbered_keys
+        self.time_ms = restored.time_ms
+        # Snapshots don't include logins, so carry them over.
+        restored.etcd.logins = self.etcd.logins
+        self.etcd = restored.etcd
+        self.timeline = restored.timeline
         self.revision_times.clear()
         moves.load_shard_state(self)
         importing.apply_import_state(self)
@@ -216,19 +223,20 @@ class KvMachine(MachineState):
             self.history_listener.on_snapshot_installed()
         return self
 
-    # -- before an entry's commands --------------------------------------------------------------------------
+    # -- deduplication and lease expiry --------------------------------------------------------------------
 
     def _record_batch_if_new(self, batch: BatchId) -> bool:
         return self.sessions.record_if_new(batch)
 
     def _advance_time(self, time_ms: int) -> Sliced[None]:
-        """Advance the cluster time, and remove expired leases, each with all of its keys at one revision.
+        """Advance cluster time, and remove expired leases together with their keys.
 
-        If too many leases have expired for one entry, the next entries remove the rest. Until then they can
-        still be renewed. Only a lease with thousands of keys costs so much that expensive commands of this
-        entry are postponed.
+        Expiry stops once it has used half of the entry's steps. Later entries remove the remaining expired
+        leases, which can still be renewed until then. A lease is always removed as a whole, so a lease with
+        thousands of keys can overshoot enough to postpone this entry's expensive commands.
         """
-        self.time_ms = self.store.history.time_ms = time_ms
+        self.time_ms = time_ms
+        self.store.history.time_ms = time_ms
         self.store.history.free_compacted()
         while (
             self.leases.next_expiry_ms <= time_ms
@@ -241,22 +249,22 @@ class KvMachine(MachineState):
             yield from self._delete_lease_and_keys(lease)
 
     def _delete_lease_and_keys(self, lease: int) -> Sliced[int]:
-        """Remove a lease, and delete its keys at one revision.
+        """Remove a lease, delete all of its keys in a single revision, and return the number of keys.
 
-        Returns their number. No budget limits this.
+        The work budget doesn't limit this deletion.
         """
         store = self.store
-        keys: dict[bytes, None] = {}
-        for some in batched(store.leased_keys.iter_keys(lease), store.slice_rows):
-            if keys:
+        deletions: dict[bytes, None] = {}
+        for keys in batched(store.leased_keys.iter_keys(lease), store.slice_rows):
+            if deletions:
                 yield
-            keys.update(dict.fromkeys(some))
-            self._batch_steps += revocation_cost(some)
-        if keys:
-            yield from store.commit_in_slices(keys)
+            deletions.update(dict.fromkeys(keys))
+            self._batch_steps += revocation_cost(keys)
+        if deletions:
+            yield from store.commit_in_slices(deletions)
             store.emptied_leases.clear()
         self.leases.remove(lease)
-        return len(keys)
+        return len(deletions)
 
     def _update_command_guard(self) -> None:
         self._command_guard = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
@@ -264,54 +272,57 @@ class KvMachine(MachineState):
     # -- the main loop -------------------------------------------------------------------------------------
 
     def _execute_all(self, commands: _Commands, work: WorkBudget | None = None) -> Sliced[list[Result]]:
-        """Execute ``commands`` in order. ``work`` is the budget of the ``Batch`` that contains them, if any.
+        """Execute ``commands`` in order. ``work`` is the budget of the enclosing ``Batch`` command, if any.
 
-        Each pass of the loop executes one command, or the whole *run* that begins with it: adjacent puts and
-        deletes of one user, without a condition or a lease. Either none of them has an idempotency key, or
-        all are numbered writes of one client. A run has the same effect as its commands one by one, but takes
-        a fraction of the time.
+        Each iteration executes either a single command or a whole *run*. A run is a sequence of adjacent puts
+        and deletes from one user, without conditions or leases, that either have no idempotency keys or are
+        all numbered writes (``OnceForClient``) from one client. Executing a run in bulk has the same effect
+        as executing its commands one by one, but is much faster.
         """
         results: list[Result] = []
         outer_user = self.user
-        while (at := len(results)) < len(commands):
-            command = commands[at]
+        # Every command produces one result, so the result count is the position of the next command.
+        while (position := len(results)) < len(commands):
+            command = commands[position]
             if isinstance(command, MalformedResult):
                 results.append(command)
                 continue
 
-            inner: Command = command
+            unwrapped: Command = command
             self.user = outer_user
             if type(command) is AsUser:
-                inner = command.command
+                unwrapped = command.command
                 self.user = command.user
 
-            if (
-                self._command_guard is not None
-                and (objection := self._command_guard.rejection_reason(inner)) is not None
+            guard = self._command_guard
+            rejection = None if guard is None else guard.rejection_reason(unwrapped)
+            if rejection is not None:
+                results.append(self._reject(*rejection))
+            elif (write := as_plain_write(unwrapped)) is not None:
+                results += self._write_all(self._collect_plain_writes(write, commands, position, outer_user))
+            elif type(unwrapped) is OnceForClient and (
+                run_results := self._execute_numbered_writes(unwrapped, commands, position)
             ):
-                results.append(self._reject(*objection))
-            elif (write := as_plain_write(inner)) is not None:
-                results += self._write_all(self._collect_plain_writes(write, commands, at, outer_user))
-            elif type(inner) is OnceForClient and (run := self._execute_numbered_writes(inner, commands, at)):
-                results += run
-            elif inner is not command and is_plain_write(inner):
-                # With its wrapper, this conditional write would need a budget, and might be postponed.
-                results.append((yield from self._execute(inner, work)))
+                results += run_results
+            elif unwrapped is not command and is_plain_write(unwrapped):
+                # A conditional write inside ``AsUser``. Execute it unwrapped, because the wrapper would need
+                # a budget, and could be postponed.
+                results.append((yield from self._execute(unwrapped, work)))
             else:
-                worked_before = self._batch_steps
+                steps_before = self._batch_steps
                 results.append((yield from self._execute(command, work)))
-                if work is None and self._batch_steps > worked_before:
-                    self._command_steps[at] = self._batch_steps - worked_before
+                if work is None and self._batch_steps > steps_before:
+                    self._command_steps[position] = self._batch_steps - steps_before
         self.user = outer_user
         return results
 
     def _collect_plain_writes(
         self, first: PlainWrite, commands: _Commands, start: int, outer_user: str
     ) -> list[PlainWrite]:
-        """Returns the run that begins with ``first``, the write of the command at ``start``."""
+        """Return the run of plain writes that starts with ``first``, which comes from ``commands[start]``."""
         run = [first]
-        for at in range(start + 1, len(commands)):
-            command = commands[at]
+        for position in range(start + 1, len(commands)):
+            command = commands[position]
             user = outer_user
             if type(command) is AsUser:
                 user = command.user
@@ -328,7 +339,10 @@ class KvMachine(MachineState):
         return run
 
     def _execute_numbered_writes(self, first: OnceForClient, commands: _Commands, start: int) -> list[Result]:
-        """Apply the run that begins with ``first``, at ``start``. Returns [] if ``first`` can't begin one."""
+        """Execute the run of numbered writes that starts with ``first``, at position ``start``.
+
+        Return an empty list if ``first`` isn't eligible for this fast path.
+        """
         if as_plain_write(first.command) is None or self._must_postpone:
             return []
         return execute_new_numbered_writes(
@@ -338,11 +352,11 @@ class KvMachine(MachineState):
     def _iter_numbered_writes(
         self, first: OnceForClient, commands: _Commands, start: int
     ) -> Iterator[OnceForClient]:
-        """Yields the run that begins with ``first``, at ``start``. The caller stops reading at a retry."""
+        """Lazily yield the run that starts with ``first``. The caller stops iterating at the first retry."""
         yield first
-        for at in range(start + 1, len(commands)):
-            command = commands[at]
-            # A ``Batch`` has no numbered writes, so there is no outer user.
+        for position in range(start + 1, len(commands)):
+            command = commands[position]
+            # Numbered writes never occur inside a ``Batch``, so there is no outer user to inherit.
             user = NO_USER
             if type(command) is AsUser:
                 user = command.user
@@ -356,12 +370,16 @@ class KvMachine(MachineState):
             yield command
 
     def _write_all(self, writes: list[PlainWrite]) -> list[Result]:
+        """Apply a run of writes to the store, and return one result per write."""
         results: list[Result] = []
         revision = self.store.revision
         for (_, value, _), version in zip(writes, self.store.put_all(writes), strict=True):
             if value is None:
-                revision += version
-                results.append(DeleteResult(version, revision))
+                # For a delete, ``put_all`` returns the number of deleted keys (0 or 1) instead of a version.
+                # Deleting a missing key doesn't consume a revision.
+                deleted = version
+                revision += deleted
+                results.append(DeleteResult(deleted, revision))
             else:
                 revision += 1
                 results.append(PutResult(revision, version))
@@ -369,9 +387,10 @@ class KvMachine(MachineState):
             run_to_completion(self._remove_unused_leases())
         return results
 
-    # -- one command -----------------------------------------------------------------------------------------
+    # -- single commands -----------------------------------------------------------------------------------
 
     def _execute(self, command: Command, work: WorkBudget | None = None) -> Sliced[Result]:
+        """Execute one command. ``work`` is the budget of the enclosing ``Batch`` command, if any."""
         if isinstance(command, _PutOrDelete) and is_plain_write(command):
             result = self._write_one(command)
         elif work is None:
@@ -388,10 +407,11 @@ class KvMachine(MachineState):
         return self._batch_steps > max_entry_steps(self._batch_work_limit)
 
     def _execute_budgeted(self, command: Command) -> Sliced[Result]:
-        """Execute a command with its own budget, or postpone it if earlier commands have cost too much.
+        """Execute a command with a fresh budget, or postpone it if the entry has already cost too much.
 
-        A bare keepalive is never postponed, because its lease might expire. One with a user or an idempotency
-        key can be, so nodes put keepalives first in their batches.
+        An unwrapped ``KeepAlive`` is never postponed, because its lease might expire. A keepalive wrapped
+        with a user or an idempotency key can be postponed, which is why nodes put keepalives first in a
+        batch.
         """
         if self._must_postpone and type(command) is not KeepAlive:
             return PostponedResult(command)
@@ -402,7 +422,7 @@ class KvMachine(MachineState):
         return result
 
     def _execute_in_batch(self, command: Command, work: WorkBudget) -> Sliced[Result]:
-        """Execute a command of a ``Batch``, which may have thousands of gets."""
+        """Execute one command of a ``Batch``. Small gets take a fast path, as there may be thousands."""
         if type(command) is Get:
             row = self.store.get_row(command.key)
             if row is None:
@@ -425,19 +445,19 @@ class KvMachine(MachineState):
         return PutResult(store.revision, version)
 
     def _remove_unused_leases(self) -> Sliced[None]:
-        """Remove leases that were created for a single key, if that key is gone."""
+        """Remove implicit leases (created for a single key's TTL) whose key is no longer attached."""
         emptied = self.store.emptied_leases
-        used = self.store.leased_keys.counts
-        for number, some in enumerate(batched(emptied, self.store.slice_rows)):
-            if number:
+        key_counts = self.store.leased_keys.counts
+        for slice_index, leases in enumerate(batched(emptied, self.store.slice_rows)):
+            if slice_index > 0:
                 yield
-            self.leases.remove_implicit([lease for lease in some if lease not in used])
+            self.leases.remove_implicit([lease for lease in leases if lease not in key_counts])
         emptied.clear()
 
-    # -- the kinds of commands -------------------------------------------------------------------------------
+    # -- command handlers ----------------------------------------------------------------------------------
 
     def _dispatch(self, command: Command, work: WorkBudget) -> Sliced[Result]:
-        """Execute a command by its type, within the budget ``work``."""
+        """Call the handler for the command's type, with ``work`` as its budget."""
         if isinstance(command, Etcd):
             return (yield from self._execute_etcd(command, work))
         if isinstance(command, _AtomicCommand):
@@ -483,11 +503,16 @@ class KvMachine(MachineState):
                 assert_never(command)
 
     def _execute_custom(self, command: bytes) -> Result:
+        """Reject a custom command. ``CompositeMachine`` overrides this method to execute it."""
         self.has_skipped_custom_command = True
         return MalformedResult("this node has no custom state machine")
 
     def _execute_batch(self, commands: Sequence[BatchableCommand], work: WorkBudget) -> Sliced[Result]:
-        """Execute the commands of a ``Batch``. Plain commands are executed whatever the others cost."""
+        """Execute the commands of a ``Batch``.
+
+        ``PLAIN_COST`` is charged up front for every command, so plain commands still execute even if other
+        commands exhaust the budget.
+        """
         try:
             work.spend(PLAIN_COST * len(commands))
         except BudgetExceeded:
@@ -502,7 +527,8 @@ class KvMachine(MachineState):
         return RevokeResult(deleted, self.store.revision)
 
     def _raise_feature_level(self, level: int) -> Result:
-        # Later entries may have commands that this release would skip, so that its state would diverge.
+        # Stop the node: later entries may contain commands that this release would skip, which would make its
+        # state diverge.
         if level > FEATURE_LEVEL:
             raise FatalNodeError(
                 f"the cluster uses features of a newer release of raftkv (feature level {level}; this "
@@ -522,7 +548,7 @@ class KvMachine(MachineState):
             return self._reject_over_budget()
 
     def _execute_txn(self, command: _AtomicCommand, work: WorkBudget) -> Sliced[Result]:
-        """Execute a command that has all of its effects, or none."""
+        """Execute a command atomically: commit all of its effects, or roll them back on failure."""
         txn = TxnExecutor(self.store, self.leases, self.time_ms, work, self.user)
         try:
             if isinstance(command, Grant):
@@ -541,10 +567,10 @@ class KvMachine(MachineState):
         return result
 
     def _needs_no_revision(self, command: Operation) -> bool:
-        """Whether ``command`` is a change of accounts that takes no revision, as in etcd.
+        """Return whether ``command`` is an account change that, as in etcd, doesn't consume a revision.
 
-        There are two exceptions. In a sharded store, groups tell by the revision whose copy of the accounts
-        is newer. And the first row of a store needs revision 1, at which etcd begins.
+        There are two exceptions. In a sharded store, groups compare revisions to find the newer copy of the
+        accounts. In a store at revision 0, the first row needs revision 1, which is etcd's initial revision.
         """
         changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
@@ -554,17 +580,20 @@ class KvMachine(MachineState):
 
     def _compact(self, command: Compact | Trim) -> Result:
         history = self.store.history
-        now = self.store.revision
-        if command.revision > now:
-            return self._reject(RejectionCode.FUTURE_REVISION, f"the store is at revision {now} only")
+        current_revision = self.store.revision
+        if command.revision > current_revision:
+            return self._reject(
+                RejectionCode.FUTURE_REVISION, f"the store is at revision {current_revision} only"
+            )
         history.compact(command.revision)
         if isinstance(command, Compact):
             self.timeline.compacted = max(self.timeline.compacted, command.revision)
-        return CompactResult(history.compacted, now)
+        return CompactResult(history.compacted, current_revision)
 
     def _purge(self, key: bytes, prefix: bytes) -> Result:
         self.store.history.compact(self.store.revision)
-        self.timeline.purged = self.store.revision = self.store.revision + 1
+        self.store.revision += 1
+        self.timeline.purged = self.store.revision
         if self.history_listener is not None:
             self.history_listener.on_purge(key, prefix)
         return EmptyResult(self.store.revision)

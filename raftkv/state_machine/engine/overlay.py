@@ -1,4 +1,4 @@
-"""The store as an open transaction sees it: with its changes, which nothing else sees yet."""
+"""A transaction's private view of the store, which includes the transaction's uncommitted changes."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ class TxnOverlay:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        # The changed rows, in the order of their first change. None hides a row of the store.
+        # Changed rows, in order of first change. None is a tombstone that hides the store's row.
         self.rows: dict[bytes, Row] = {}
-        # The same rows, without those that are None.
+        # ``rows`` without the tombstones.
         self.written_rows: RowsByKey = {}
 
     def __len__(self) -> int:
@@ -32,10 +32,11 @@ class TxnOverlay:
         return self.rows[key] if key in self.rows else self._store.get_row(key)
 
     def put(self, key: bytes, row: bytes) -> None:
-        self.rows[key] = self.written_rows[key] = row
+        self.rows[key] = row
+        self.written_rows[key] = row
 
     def remove(self, keys: Collection[bytes]) -> None:
-        """Hide ``keys``, which must exist. Keys that the store doesn't have leave no trace."""
+        """Delete ``keys``, which must exist. A key that was created in this overlay leaves no tombstone."""
         self.rows.update(dict.fromkeys(keys))
         for key in self.written_rows.keys() & keys:
             del self.written_rows[key]
@@ -43,24 +44,28 @@ class TxnOverlay:
                 del self.rows[key]
 
     def count(self, start: bytes, end: bytes | None) -> Sliced[int]:
-        """Counts the keys in a range. This visits all changes."""
+        """Count the keys in a range. This scans every change in the overlay."""
         store = self._store
         count = store.count(start, end)
-        for number, some in enumerate(batched(self.rows.items(), 16 * store.slice_rows)):
-            if number:
+        for slice_index, changes in enumerate(batched(self.rows.items(), 16 * store.slice_rows)):
+            if slice_index > 0:
                 yield
-            within = [pair for pair in some if start <= pair[0] and (end is None or pair[0] < end)]
-            count += sum([-1 if row is None else store.get_row(key) is None for key, row in within])
+            for key, row in changes:
+                if start <= key and (end is None or key < end):
+                    if row is None:
+                        count -= 1
+                    elif store.get_row(key) is None:
+                        count += 1
         return count
 
     def iter_pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[ScanPage]:
-        """Returns the rows of a range in order, in pages.
+        """Return an iterator over pages of the ``(key, row)`` pairs in a range, in key order.
 
-        Each page visits ``SCAN_ROWS`` rows, so it is empty if all of them are hidden.
+        Each page covers up to ``SCAN_ROWS`` rows including deleted rows, so a page can be empty.
         """
         stored = self._store.rows(start, end, reverse=reverse)
-        rows = self.rows
-        if not rows:
+        changes = self.rows
+        if not changes:
             return batched(stored, SCAN_ROWS)
         created = [
             (key, row)
@@ -68,9 +73,10 @@ class TxnOverlay:
             if start <= key and (end is None or key < end) and self._store.get_row(key) is None
         ]
 
-        # Merging runs Python code for each row.
+        # Avoid ``merge`` if possible, because it runs Python code for every row.
         merged = merge(stored, sorted(created, reverse=reverse), reverse=reverse) if created else stored
+        # Substitute the overlay's version of each row, and drop deleted rows.
         return (
-            [(key, row) for key, old in page if (row := rows.get(key, old)) is not None]
+            [(key, row) for key, base_row in page if (row := changes.get(key, base_row)) is not None]
             for page in batched(merged, SCAN_ROWS)
         )

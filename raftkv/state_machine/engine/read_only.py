@@ -1,4 +1,4 @@
-"""Operations that only read, executed outside of the log, with the same results as through the log."""
+"""Execution of read-only operations that bypasses the log, but gives the same results as the log would."""
 
 from __future__ import annotations
 
@@ -19,26 +19,28 @@ ReadOperation = Get | GetRange | Txn
 
 
 def may_write(command: object) -> bool:
-    """Whether a command is anything but a read, or a transaction with only reads in both branches."""
+    """Return False for reads and for transactions with only reads in both branches; otherwise True."""
     if isinstance(command, Txn):
         return any(map(may_write, (*command.then, *command.otherwise)))
     return not isinstance(command, Get | GetRange)
 
 
 def is_bounded_read(command: object) -> bool:
-    """Whether a command changes nothing, and the limits of a request bound its work. A comparison of a range
-    may visit any number of keys, and only the log can keep the store unchanged for so long.
+    """Return whether ``command`` is read-only, and its work is bounded by the request limits.
+
+    A transaction with a range comparison doesn't qualify. It may visit any number of keys, and only going
+    through the log keeps the store unchanged for that long.
     """
     if isinstance(command, Txn):
-        compares_keys = all(each.end is None for each in command.compares)
-        return compares_keys and all(map(is_bounded_read, (*command.then, *command.otherwise)))
+        compares_single_keys = all(compare.end is None for compare in command.compares)
+        return compares_single_keys and all(map(is_bounded_read, (*command.then, *command.otherwise)))
     return isinstance(command, Get | GetRange)
 
 
 def execute_read(
     machine: KvMachine, operation: ReadOperation, max_bytes: int
 ) -> OperationResult | FailureResult:
-    """Executes ``operation`` on the current state. It fails if it would return more than ``max_bytes``."""
+    """Execute ``operation`` on the current state. Reject it if it would return more than ``max_bytes``."""
     work = WorkBudget(machine.work_limit)
     work.remaining_bytes = max_bytes
     try:

@@ -1,13 +1,14 @@
-"""Converts the snapshot chunks of a state machine into those of a new cluster, for a restore or recovery.
+"""Conversion of a snapshot into the initial state of a new cluster, for a restore or recovery.
 
-The new cluster lacks the writes that the old one made after the backup, but clients may have seen them. So
-nothing that clients remember may have another meaning in the new cluster:
+The new cluster lacks the writes that the old cluster made after the backup, but clients may have seen those
+writes. The conversion ensures that nothing a client remembers takes on a different meaning:
 
-- Revisions continue later (see ``choose_unused_revision``), and all earlier ones count as compacted.
-- Lease ids skip as many numbers as revisions do, so that no client renews or revokes another client's lease.
-- The history begins anew, with an empty timeline.
-- There are no alarms of etcd's API, and no import is running.
-- There are no sessions: the new nodes have no batches yet, and the old nodes may have had the same names.
+- The revision skips ahead (see ``choose_unused_revision``), and all earlier revisions count as compacted.
+- Lease ids skip ahead by the same amount, so that no client renews or revokes another client's lease.
+- The history and the timeline start out empty.
+- The etcd API's alarms and import state are dropped.
+- Batch deduplication sessions are dropped, because the new nodes have no batches yet, and may have the same
+  names as the old nodes.
 
 The state of a custom state machine is copied unchanged.
 """
@@ -32,59 +33,70 @@ from raftkv.state_machine.engine.snapshot import (
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
 from raftkv.state_machine.store.row import MAX_REVISION
 
+# The number of revisions to skip if the clock-based revision isn't ahead of the known revision.
 _BUMP_WITHOUT_CLOCK = 1_000_000_000
 
 
-def choose_unused_revision(known: int, now_s: float) -> int:
-    """Returns a revision that a cluster at revision ``known`` can't have reached by the Unix time ``now_s``.
+def choose_unused_revision(known_revision: int, now_s: float) -> int:
+    """Return a revision that a cluster last seen at ``known_revision`` can't have reached by ``now_s``.
 
-    Nor can a cluster that was restored from it earlier, so adding a fixed distance wouldn't do. The revision
-    is the number of microseconds since 2026: no cluster writes that fast. Floats represent it exactly until
-    2311.
+    Adding a fixed offset isn't enough, because the result must also be ahead of any cluster created by an
+    earlier restore. Instead, the Unix time ``now_s`` is converted to microseconds since 2026, a number that
+    grows faster than any cluster can write. Floats represent it exactly until 2311.
     """
-    by_clock = revision_from_time(now_s)
-    return by_clock if by_clock > known else known + _BUMP_WITHOUT_CLOCK
+    clock_revision = revision_from_time(now_s)
+    return clock_revision if clock_revision > known_revision else known_revision + _BUMP_WITHOUT_CLOCK
 
 
 def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes]:
-    """Convert the chunks of a state machine into the first chunks of a new cluster, whose revision is raised
-    to ``min_revision``. Raises ValueError if that is too large or the first chunk is invalid. The other
-    chunks aren't checked here (``snapshot.SnapshotChecker`` does that).
+    """Yield the chunks of a new cluster's initial snapshot, with a revision of at least ``min_revision``.
+
+    Raises ``ValueError`` if the revision is too large or the header is invalid. The other chunks aren't
+    validated here; use ``snapshot.SnapshotChecker`` for that.
     """
-    rest = filter(None, chunks)
-    while is_custom_chunk(chunk := next(rest, b"")):
+    remaining = filter(None, chunks)
+    while is_custom_chunk(chunk := next(remaining, b"")):
         yield chunk
-    old = decode_state_header(chunk)
-    revision = max(old.revision, min_revision)
-    skipped = revision - old.revision
+    old_header = decode_state_header(chunk)
+    revision = max(old_header.revision, min_revision)
+    skipped = revision - old_header.revision
     if revision > MAX_REVISION:
-        raise ValueError(f"revision {old.revision} can't be raised by {skipped}")
-    new = old._replace(
+        raise ValueError(f"revision {old_header.revision} can't be raised by {skipped}")
+    new_header = old_header._replace(
         version=VERSION_WITHOUT_ETCD,
         level=FEATURE_LEVEL,
         revision=revision,
         compacted=revision,
         restored_revision=revision,
-        next_lease=max(1, old.next_lease, min(old.next_lease + skipped, MAX_CHOSEN_ID)),
+        next_lease=max(1, old_header.next_lease, min(old_header.next_lease + skipped, MAX_CHOSEN_ID)),
         sessions=0,
         changes=0,
         checksum=0,
     )
-    yield bytes(msgpack.packb(new))
-    for _ in islice(rest, (old.version == VERSION) + old.sessions):
+    yield bytes(msgpack.packb(new_header))
+
+    # Drop the etcd state, if any, and the sessions. Each occupies one chunk.
+    etcd_chunks = 1 if old_header.version == VERSION else 0
+    for _ in islice(remaining, etcd_chunks + old_header.sessions):
         pass
-    yield from _take_row_chunks(rest, old.leases + old.idempotency_keys + old.clients)
-    for _ in _take_row_chunks(rest, old.changes, beginning=1):
+
+    # Keep the leases and the stored results.
+    yield from _take_row_chunks(
+        remaining, old_header.leases + old_header.idempotency_keys + old_header.clients
+    )
+
+    # Drop the history, and keep the keys that follow it.
+    for _ in _take_row_chunks(remaining, old_header.changes, beginning=1):
         pass
-    yield from rest
+    yield from remaining
 
 
-def _take_row_chunks(chunks: Iterator[bytes], count: int, *, beginning: int = 0) -> Iterator[bytes]:
-    """Yields the next chunks, until they contain ``count`` rows of four values.
+def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, beginning: int = 0) -> Iterator[bytes]:
+    """Yield chunks until ``row_count`` rows, of four values each, have been consumed.
 
-    Each chunk has ``beginning`` other values before its rows.
+    ``beginning`` is the number of extra values that precede the rows in each chunk.
     """
-    while count > 0:
+    while row_count > 0:
         chunk = next(chunks)
         yield chunk
-        count -= (len(unpack_chunk(chunk, 2 * CHUNK_VALUES)) - beginning) // 4
+        row_count -= (len(unpack_chunk(chunk, 2 * CHUNK_VALUES)) - beginning) // 4

@@ -1,4 +1,7 @@
-"""The approximate times of recent revisions, for display. They aren't replicated, and need no archive."""
+"""An in-memory index of the approximate wall-clock times of recent revisions.
+
+The times are only for display. The index isn't replicated, and works without an archive.
+"""
 
 from __future__ import annotations
 
@@ -7,29 +10,31 @@ from bisect import bisect_left
 
 _SAMPLE_INTERVAL_MS = 1_000
 
-# Beyond this number, the older half is forgotten. So at least six hours are kept, in less than 1 MB.
+# At this limit, the older half of the samples is discarded. That retains at least six hours in under 1 MB.
 _MAX_SAMPLES = 12 * 3600
 
 
 class RevisionTimeIndex:
-    """Knows the revisions since the node has loaded its last snapshot."""
+    """Maps revisions to times, using at most one sample per second since the node last loaded a snapshot."""
 
     def __init__(self) -> None:
         self.clear()
 
     def clear(self) -> None:
-        self._revisions, self._times_ms = array("Q"), array("d")
+        self._revisions = array("Q")
+        self._times_ms = array("d")
 
     def record(self, revision: int, wall_ms: int) -> None:
-        """Records that a batch with the stamp ``wall_ms`` follows ``revision``."""
+        """Record that the store was at ``revision`` just before a batch with the timestamp ``wall_ms``."""
         if self._times_ms and abs(wall_ms - self._times_ms[-1]) < _SAMPLE_INTERVAL_MS:
             return
         if len(self._revisions) == _MAX_SAMPLES:
-            del self._revisions[: _MAX_SAMPLES // 2], self._times_ms[: _MAX_SAMPLES // 2]
+            del self._revisions[: _MAX_SAMPLES // 2]
+            del self._times_ms[: _MAX_SAMPLES // 2]
         self._revisions.append(revision)
         self._times_ms.append(wall_ms)
 
     def wall_ms(self, revision: int) -> float:
-        """Returns the time of a revision to about a second, in ms since 1970, or 0 if it is unknown."""
+        """Return a revision's Unix time in milliseconds, accurate to about a second, or 0 if unknown."""
         position = bisect_left(self._revisions, revision)
         return self._times_ms[position - 1] if position else 0

@@ -1,16 +1,19 @@
-"""Which shards this group holds. Its own log decides that: the table of owners only says where to ask.
+"""A group's shard state: which shards it serves, how shards move, and which shard a command belongs to.
 
-A shard moves in steps, each a command in the log of one of the two groups. Every move has a later *epoch*, so
-commands may arrive late, repeatedly, and in any order::
+The group's own log is the authority on which shards it serves. The shard owner table is only a routing hint.
+
+A shard moves from a source group to a target group in steps, each of which is a command in one group's log.
+Every move has a higher *epoch* than the previous move, so delayed, duplicated and reordered steps are safe::
 
     target   Prepare, Import ...                    Activate, or Refuse, whichever comes first
-    source                        Freeze, (copied)                       Drop, or Thaw after a refusal
+    source                        Freeze, (copied)                       Drop, or Thaw after Refuse
 
-Two groups never serve the same shard: the source has stopped before the target is activated, and continues
-only when the target has refused. ``tests/unit/state_machine/test_sharding.py`` tries every order of steps.
+Two groups never serve the same shard: the source stops before the target is activated, and resumes only after
+the target has applied ``Refuse``. ``tests/unit/state_machine/test_sharding.py`` tries every order of steps.
 
-Only a group that the home cluster has confirmed serves anything (``GroupStatus``). Each step names the
-incarnation of the home cluster that sends it, and a group obeys only the one that it follows (decision 48).
+A group serves no shards until the home cluster has confirmed it (``GroupStatus``). Each step identifies the
+incarnation of the home cluster that sent it, and a group only accepts steps from the incarnation that it
+follows (decision 48).
 """
 
 from __future__ import annotations
@@ -40,12 +43,12 @@ from raftkv.state_machine.store.ring import SHARDS, extract_hash_tag, shard_of_k
 from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
 from raftkv.state_machine.store.store import prefix_end
 
-# The state is a row of the store, so that it is part of snapshots and backups.
+# The shard state is stored under this reserved key, so that snapshots and backups include it.
 STATE_KEY = b"\x00shards/held"
 
 
 class ShardStage(IntEnum):
-    """The stage of a shard in a group. The numbers are stored, so don't change them."""
+    """The stage of a shard within one group. The values are persisted, so don't change them."""
 
     NONE = 0
     # The shard is being copied to this group.
@@ -53,7 +56,7 @@ class ShardStage(IntEnum):
     SERVING = 2
     # The shard is being copied from this group, and no group serves it.
     FROZEN = 3
-    # A move to this group was given up.
+    # A move to this group was aborted.
     REFUSED = 4
 
 
@@ -61,64 +64,64 @@ _STAGES = tuple(ShardStage)
 
 
 class GroupStatus(IntEnum):
-    """The status of a group in its store. The numbers are stored, so don't change them."""
+    """The status of a group in its sharded store. The values are persisted, so don't change them."""
 
     # The group has joined or was restored, and the home cluster has not confirmed it yet.
     WAITING = 0
     MEMBER = 1
     # The group was removed, but can be added again.
     REMOVED = 2
-    # Another incarnation has replaced this one for good.
+    # Another incarnation of the group has permanently replaced this cluster.
     REPLACED = 3
 
 
 class LocalShard(NamedTuple):
-    """What a group has of a shard."""
+    """The state of one shard in this group."""
 
     stage: ShardStage = ShardStage.NONE
     # The epoch of the shard's last move that this group took part in.
     epoch: int = 0
-    # The revision at which the shard left its former group.
+    # The previous owner's revision when the shard left that group.
     departure_revision: int = 0
-    # The revision at which the shard came to this group.
+    # This group's revision when the shard arrived.
     arrival_revision: int = 0
-    # Whether the group has rows of the shard. They must be swept before others are imported.
+    # Whether the group has rows of the shard that must be swept before a new copy can be imported.
     has_rows: bool = False
-    # The number of the last piece that was imported: see ``moves.chunk_number``.
+    # The number of the last imported chunk (see ``moves.chunk_number``).
     last_chunk: int = 0
-    # The revision at which this group stopped serving the shard, or 0 if it still does or doesn't know.
+    # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
     frozen_revision: int = 0
-    # The cluster time at that revision.
+    # The cluster time at ``frozen_revision``.
     frozen_ms: int = 0
 
     @property
     def is_complete(self) -> bool:
-        """Whether the group has all of the shard, as it was at some time."""
+        """Whether the group has a complete, though possibly outdated, copy of the shard."""
         return self.stage in (ShardStage.SERVING, ShardStage.FROZEN)
 
 
-def apply_move_step(held: LocalShard, step: type[steps.OfMove], epoch: int) -> LocalShard | None:
-    """Returns what the group has after ``step`` of the move ``epoch``, or None if the step isn't possible."""
-    is_current = epoch == held.epoch
-    is_newer = epoch > held.epoch
-    stage = held.stage
+def apply_move_step(shard: LocalShard, step: type[steps.OfMove], epoch: int) -> LocalShard | None:
+    """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed."""
+    is_current = epoch == shard.epoch
+    is_newer = epoch > shard.epoch
+    stage = shard.stage
     match step:
         case steps.Prepare if is_newer and stage is not ShardStage.SERVING:
-            return LocalShard(ShardStage.STAGING, epoch, has_rows=held.has_rows or held.last_chunk > 0)
+            return LocalShard(ShardStage.STAGING, epoch, has_rows=shard.has_rows or shard.last_chunk > 0)
         case steps.Freeze if is_newer and stage is ShardStage.SERVING:
-            return held._replace(stage=ShardStage.FROZEN, epoch=epoch)
-        case steps.Activate if is_current and stage is ShardStage.STAGING and not held.has_rows:
+            return shard._replace(stage=ShardStage.FROZEN, epoch=epoch)
+        case steps.Activate if is_current and stage is ShardStage.STAGING and not shard.has_rows:
             return LocalShard(ShardStage.SERVING, epoch, has_rows=True)
         case steps.Refuse if stage is not ShardStage.SERVING and (
             is_newer or (is_current and stage is ShardStage.STAGING)
         ):
-            return LocalShard(ShardStage.REFUSED, epoch, has_rows=held.has_rows or held.last_chunk > 0)
+            return LocalShard(ShardStage.REFUSED, epoch, has_rows=shard.has_rows or shard.last_chunk > 0)
         case steps.Thaw if (is_current and stage is ShardStage.FROZEN) or (
             is_newer and stage is ShardStage.SERVING
         ):
-            return held._replace(stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_ms=0)
+            return shard._replace(stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_ms=0)
         case steps.Drop if (is_current or is_newer) and stage is ShardStage.FROZEN:
-            return held._replace(stage=ShardStage.NONE, has_rows=True)
+            return shard._replace(stage=ShardStage.NONE, has_rows=True)
         case _:
             return None
 
@@ -129,77 +132,83 @@ class GroupMembership(NamedTuple):
     name: str
     store_id: str
     group_id: str
-    # The incarnation of the home cluster that the group obeys. It is "" after a restore: it obeys none yet.
+    # The incarnation of the home cluster that the group follows; "" after a restore, until it follows one.
     home: str
     status: GroupStatus
-    # From this id on, a lease's id tells its shard.
+    # Lease ids from this value onward encode their shard.
     first_lease: int = 0
-    # The store's restored revision when ``home`` was set. A different value means that it was restored since.
+    # The store's ``restored_revision`` when ``home`` was set. A mismatch reveals a later restore.
     restored_revision: int = 0
-    # The revision of the last change, so that a step can't be applied to a later state.
+    # The revision at which this record last changed. Used to reject steps meant for an earlier state.
     changed_revision: int = 0
 
 
 class GroupShardState:
-    """The shards of this group. ``serving`` has a byte for each shard, which is 1 if this group serves it."""
+    """This group's membership in a sharded store, and its state for every shard.
 
-    def __init__(self, affiliation: GroupMembership, held: Sequence[LocalShard]) -> None:
-        # Change this list only with ``set_shard``.
-        self.local_shards = list(held)
-        self._packed = [msgpack.packb(each) for each in held]
-        self.set_membership(affiliation)
+    ``serving`` is a lookup table with one byte per shard: 1 if this group serves the shard, otherwise 0.
+    """
 
-    def set_membership(self, affiliation: GroupMembership) -> None:
-        self.membership = affiliation
-        self.group, self.first_lease = affiliation.name, affiliation.first_lease
-        self.is_member = affiliation.status is GroupStatus.MEMBER
+    def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShard]) -> None:
+        # Modify only through ``set_shard``, which keeps ``_packed`` and ``serving`` in sync.
+        self.local_shards = list(local_shards)
+        self._packed = [msgpack.packb(local_shard) for local_shard in local_shards]
+        self.set_membership(membership)
+
+    def set_membership(self, membership: GroupMembership) -> None:
+        self.membership = membership
+        self.group = membership.name
+        self.first_lease = membership.first_lease
+        self.is_member = membership.status is GroupStatus.MEMBER
         self.serving = bytes(
-            self.is_member and each.stage is ShardStage.SERVING for each in self.local_shards
+            self.is_member and local_shard.stage is ShardStage.SERVING for local_shard in self.local_shards
         )
 
     def accepts_steps_from(self, home: str) -> bool:
-        """Whether this incarnation of the home cluster may move the group's shards."""
+        """Return whether the home cluster incarnation ``home`` may move this group's shards."""
         return self.is_member and self.membership.home == home
 
-    def set_shard(self, shard: int, held: LocalShard) -> None:
-        self.local_shards[shard] = held
-        self._packed[shard] = msgpack.packb(held)
-        serves = self.is_member and held.stage is ShardStage.SERVING
-        self.serving = self.serving[:shard] + bytes([serves]) + self.serving[shard + 1 :]
+    def set_shard(self, shard: int, local_shard: LocalShard) -> None:
+        self.local_shards[shard] = local_shard
+        self._packed[shard] = msgpack.packb(local_shard)
+        is_serving = self.is_member and local_shard.stage is ShardStage.SERVING
+        self.serving = self.serving[:shard] + bytes([is_serving]) + self.serving[shard + 1 :]
 
     def encode(self) -> bytes:
-        # The parts are kept encoded, because this runs for each step of each moving shard, while no group
-        # serves it.
+        # Each shard's encoding is cached for speed: this runs at every step of every move, including while
+        # the moving shard is unavailable.
         return b"".join([msgpack.packb(self.membership), *self._packed])
 
     @staticmethod
     def decode(data: bytes, restored_revision: int) -> GroupShardState:
-        """The inverse of ``encode``.
+        """Decode the output of ``encode``.
 
-        If the store's ``restored_revision`` has changed, the group waits again.
+        If ``restored_revision`` differs from the encoded value, the store has been restored in the meantime,
+        so the group must wait to be confirmed again.
         """
         unpacker = msgpack.Unpacker()
         unpacker.feed(data)
-        head, *rows = unpacker
-        affiliation = GroupMembership(*head)
-        if affiliation.restored_revision == restored_revision:
-            affiliation = affiliation._replace(status=GroupStatus(affiliation.status))
+        membership_fields, *rows = unpacker
+        membership = GroupMembership(*membership_fields)
+        if membership.restored_revision == restored_revision:
+            membership = membership._replace(status=GroupStatus(membership.status))
         else:
-            affiliation = affiliation._replace(home="", status=GroupStatus.WAITING)
-        return GroupShardState(affiliation, [LocalShard(_STAGES[stage], *rest) for stage, *rest in rows])
+            membership = membership._replace(home="", status=GroupStatus.WAITING)
+        return GroupShardState(membership, [LocalShard(_STAGES[stage], *rest) for stage, *rest in rows])
 
     def shard_of_lease(self, lease: int) -> int | None:
-        """Returns the shard of a lease, or None if it predates the shards: its keys may be in any shard."""
+        """Return a lease's shard, or None if the lease predates sharding and may have keys in any shard."""
         return lease % SHARDS if lease >= self.first_lease else None
 
-    # -- what a command may do -----------------------------------------------------------------------------
+    # -- mapping commands to shards ------------------------------------------------------------------------
 
     def rejection_reason(self, command: Command, *, is_stored: bool = False) -> RejectionReason | None:
-        """Returns why ``command`` can't be executed in this group, or None if the shards don't prevent it.
+        """Return why this group can't execute ``command``, or None if sharding doesn't prevent it.
 
-        ``is_stored`` means that its result will be returned again, so no part may be rejected for its shard.
+        ``is_stored`` means that the result will be stored for retries. A ``Batch`` is then checked as a
+        whole, because a shard rejection of one of its commands would be replayed to every retry.
         """
-        # This is a fast path for the most common command.
+        # Fast path for the most common command.
         if type(command) is Put and not command.lease:
             key = command.key
             if key[:1] != b"\0" and self.serving[shard_of_key(key)]:
@@ -216,16 +225,14 @@ class GroupShardState:
             shard = self.shard_of_command(command)
         except MultipleShardsError as error:
             return RejectionReason(RejectionCode.CROSS_SHARD, str(error))
-        return (
-            None
-            if shard is None or self.serving[shard]
-            else RejectionReason(RejectionCode.MOVED, self.not_served_reason(shard))
-        )
+        if shard is None or self.serving[shard]:
+            return None
+        return RejectionReason(RejectionCode.MOVED, self.not_served_reason(shard))
 
     def shard_of_command(self, command: Command) -> int | None:
-        """Returns the shard of all that a command touches, or None if it touches no client's data.
+        """Return the shard that ``command`` accesses, or None if it accesses no client data.
 
-        Raises ``MultipleShardsError``.
+        Raises ``MultipleShardsError`` if the command isn't confined to one shard.
         """
         match command:
             case Grant(lease=0):
@@ -249,11 +256,12 @@ class GroupShardState:
                     return None
 
     def shard_of_spans(self, spans: Iterable[KeySpan]) -> int | None:
-        """Returns the shard of all ``spans``, or None if they cover no client's data. Raises
-        ``MultipleShardsError``.
+        """Return the shard that contains all ``spans``, or None if they cover no client data.
+
+        Raises ``MultipleShardsError`` if they aren't confined to one shard.
         """
-        found: int | None = None
-        first = b""
+        common_shard: int | None = None
+        first_name = b""
         for span in spans:
             if span.lease:
                 shard = self.shard_of_lease(span.lease)
@@ -263,30 +271,30 @@ class GroupShardState:
                 name = span.start
             if shard is None:
                 continue
-            if found is not None and found != shard:
-                raise _cross_shard_keys_error(first, name)
-            found = shard
-            first = first or name
-        return found
+            if common_shard is not None and common_shard != shard:
+                raise _cross_shard_keys_error(first_name, name)
+            common_shard = shard
+            first_name = first_name or name
+        return common_shard
 
     def translate_revision(self, shard: int, revision: int) -> int | None:
-        """Translates a ``revision`` of a shard into this group's revisions, which differ from before a move.
+        """Translate a ``revision``, which may come from the shard's previous owner, to a local revision.
 
-        Returns None if the revision is too old.
+        Each group counts revisions independently. Return None if ``revision`` predates the shard's move.
         """
-        held = self.local_shards[shard]
-        return None if revision < held.departure_revision else max(revision, held.arrival_revision)
-
-    def not_served_reason(self, shard: int) -> str:
-        """Why this group doesn't serve ``shard``."""
+        local_shard = self.local_shards[shard]
         return (
-            f"shard {shard} isn't served by group {self.group}"
-            if self.is_member
-            else self.non_member_reason()
+            None if revision < local_shard.departure_revision else max(revision, local_shard.arrival_revision)
         )
 
+    def not_served_reason(self, shard: int) -> str:
+        """Return a message that explains why this group doesn't serve ``shard``."""
+        if self.is_member:
+            return f"shard {shard} isn't served by group {self.group}"
+        return self.non_member_reason()
+
     def non_member_reason(self) -> str:
-        """Why a group that isn't a member serves nothing, and what to do."""
+        """Return a message that explains why this group isn't a member, and what to do about it."""
         match self.membership.status:
             case GroupStatus.REMOVED:
                 return f"group {self.group} was removed from the store. Use the nodes of another group"
@@ -307,11 +315,11 @@ class GroupShardState:
 
 
 class MultipleShardsError(Exception):
-    """A command is about keys of several shards. The message says what to do."""
+    """A command may access keys in several shards. The message explains how to avoid that."""
 
 
-def _cross_shard_keys_error(one: bytes, other: bytes) -> MultipleShardsError:
-    names = " and ".join(repr(format_stored_key(each))[:100] for each in (one, other))
+def _cross_shard_keys_error(first_key: bytes, second_key: bytes) -> MultipleShardsError:
+    names = " and ".join(repr(format_stored_key(key))[:100] for key in (first_key, second_key))
     return MultipleShardsError(
         f"{names} are in different shards. Give keys that belong together the same tag, such as "
         "{user:7}/cart and {user:7}/name"
@@ -327,23 +335,24 @@ def _cross_shard_range_error(start: bytes) -> MultipleShardsError:
 
 
 def shard_of_range(start: bytes, end: bytes | None) -> int | None:
-    """Returns the shard of all keys from ``start`` to before ``end`` (None: to the last).
+    """Return the shard that contains all keys in ``[start, end)``, or None if they aren't client data.
 
-    Returns None if they aren't clients' data. Raises ``MultipleShardsError`` if they may be in several shards.
+    An ``end`` of None means no upper bound. Raises ``MultipleShardsError`` if the range may span shards.
     """
-    governing = effective_key_range(start, end)
-    if governing is None:
+    effective_range = effective_key_range(start, end)
+    if effective_range is None:
         is_local = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
         if end == start + b"\0" or (is_local and end is not None and end <= FIRST_KEY):
             return None
         raise _cross_shard_range_error(start)
-    start, end = governing
+    start, end = effective_range
     if end == start + b"\0":
         return shard_of_key(start if start[0] else to_client_key(start))
     tag = extract_hash_tag(start)
-    # All keys of the range have this tag if they all begin with ``common``.
+    # A key without a tag is its own tag. If ``start`` has a real tag, the range lies in one shard provided
+    # that all of its keys share the prefix that ends with this tag.
     if tag != start:
-        common = start[: start.index(b"{" + tag + b"}") + len(tag) + 2]
-        if end is not None and end <= (prefix_end(common) or end):
+        tagged_prefix = start[: start.index(b"{" + tag + b"}") + len(tag) + 2]
+        if end is not None and end <= (prefix_end(tagged_prefix) or end):
             return shard_of_key(start)
     raise _cross_shard_range_error(start)

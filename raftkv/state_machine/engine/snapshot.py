@@ -1,27 +1,26 @@
-"""The snapshot format of the state machine (docs/internals/snapshots.md): exports it as chunks, and restores
-it.
+"""Export and restore of the state machine as a stream of snapshot chunks (docs/internals/snapshots.md).
 
-Every chunk is a flat msgpack array. Version 3 has these, in order:
+Every chunk is a flat msgpack array. Format version 3 has the following sections, in order. "..." means that a
+chunk holds several rows back to back.
 
-- ``StateHeader``, followed by ``Timeline.export_values``,
-- for each node with a session, ordered by name: ``[node, incarnation, low, applied]``, where ``applied`` has
-  8 little-endian bytes per number, in order,
-- leases, ordered by id: ``[id, ttl_ms, expires_ms, origin ...]`` (see ``Lease.origin``),
-- idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``,
-- clients with their idempotency keys, longest idle first: ``[client, used_ms, low, outcomes ...]``, where
-  ``outcomes`` is a msgpack array ``[seq, time_ms, fingerprint, result ...]``,
-- the history, oldest first: ``[begun_ms, revision, key, new, old ...]``. ``begun_ms`` is the time when a
-  block began, or nil if the chunk continues a block. ``old`` is False if the previous change of the same key
-  has it as ``new``,
-- the keys, in order: ``[key, row, key, row ...]``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` rows in the
-  layout of ``row``.
+- Header: ``StateHeader``, followed by ``Timeline.export_values``.
+- Sessions, one chunk per node, sorted by name: ``[node, incarnation, low_watermark, applied_seqs]``.
+  ``applied_seqs`` holds sorted, 8-byte little-endian numbers.
+- Leases, sorted by id: ``[id, ttl_ms, expires_ms, origin ...]`` (see ``Lease.origin``).
+- Idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``.
+- Clients with numbered keys, least recently used first: ``[client, used_ms, low_watermark, results ...]``.
+  ``results`` is an encoded msgpack array ``[seq, time_ms, fingerprint, result ...]``.
+- History, oldest first: ``[block_start_ms, revision, key, new, old ...]``. ``block_start_ms`` occurs once per
+  chunk. It is the start time of a history block, or nil if the chunk continues a block. ``old`` is False if
+  it equals ``new`` in the previous change to the same key.
+- Keys, sorted: ``[key, row, key, row ...]``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` rows per chunk.
+  ``state_machine/store/row.py`` defines the row layout.
 
-Version 4 is written only if etcd's API has a state of its own. That is its second chunk:
-``EtcdState.export_values``.
+Version 4 adds ``EtcdState.export_values`` as the second chunk, and is only written if that list isn't empty.
 
-Chunks must be fed exactly as they were exported. The storage layer detects changed bytes by checksums. The
-checks here ensure that the result is a state that some log leads to, and that a chunk can't allocate more
-memory than it fills.
+Chunks must be restored exactly as they were exported. The storage layer detects corruption with checksums.
+The validation here ensures that some log could have produced the restored state, and that a chunk can't
+allocate more memory than its contents need.
 """
 
 from __future__ import annotations
@@ -55,12 +54,13 @@ from raftkv.state_machine.store.row import MAX_REVISION, check_row, has_lease, u
 from raftkv.state_machine.store.store_snapshot import MAX_CHUNK_ROWS
 
 VERSION = 4
-# This version is written if etcd's API has no state of its own.
+# Written instead of ``VERSION`` if there is no etcd API state.
 VERSION_WITHOUT_ETCD = 3
 
-# This leaves room to distinguish the head of a later version from garbage.
+# More than a header needs, so that a later version's longer header can be distinguished from garbage.
 _MAX_HEADER_VALUES = 64
 _ETCD_SECTION = "states of etcd's API"
+# A metadata chunk is complete once it reaches either of these limits.
 CHUNK_VALUES = 1_024
 _CHUNK_BYTES = 64 << 10
 
@@ -68,7 +68,7 @@ Machine = TypeVar("Machine")
 
 
 class StateHeader(NamedTuple):
-    """The first chunk of a snapshot. Fields with plural names are the numbers of rows that follow."""
+    """The first chunk of a snapshot. Fields with plural names are the row counts of the later sections."""
 
     version: int
     revision: int
@@ -87,37 +87,35 @@ class StateHeader(NamedTuple):
 
 
 class UnknownSnapshotVersion(ValueError):
-    """The chunks have another version, probably a later one. They aren't damaged."""
+    """The snapshot isn't corrupt, but has an unsupported version, probably from a later release."""
 
 
 # -- export ------------------------------------------------------------------------------------------------
 
 
 class StateExporter(Iterator[bytes]):
-    """The chunks of a state machine as it was when this object was created, whatever is applied meanwhile.
+    """An iterator over the chunks of a point-in-time snapshot, unaffected by commands applied later.
 
-    Each ``next`` does a limited amount of work, about a millisecond, however many keys there are. It returns
-    an empty chunk if no chunk is complete yet; skip those. ``close`` ends it early. An export that is neither
-    read to its end nor closed keeps using memory with every write.
+    Each ``next`` call takes about a millisecond, regardless of the store's size. If no chunk is ready by
+    then, it returns an empty chunk, which the caller should skip. Always exhaust or ``close`` an exporter,
+    because an open exporter retains more memory with every write.
     """
 
     def __init__(self, machine: MachineState) -> None:
-        """Raises RuntimeError if ``store.MAX_OPEN_SNAPSHOTS`` other exports are still open."""
+        """Capture the state. Raises ``RuntimeError`` if ``store.MAX_OPEN_SNAPSHOTS`` exports are open."""
         self._store = machine.store
         self._snapshot = machine.store.snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
-        # The revision and the number of keys of the exported store.
-        self.revision, self.keys = self._snapshot.revision, self._snapshot.key_count
+        # The revision and key count of the exported store.
+        self.revision = self._snapshot.revision
+        self.keys = self._snapshot.key_count
         sessions = machine.sessions.export_rows()
         etcd = machine.etcd.export_values()
-        more, rest = _export_metadata(machine, machine.store.history)
-        head = list(
-            StateHeader(
-                VERSION if etcd else VERSION_WITHOUT_ETCD, self.revision, self.keys, len(sessions), **more
-            )
-        )
-        head += machine.timeline.export_values()
-        self._metadata_chunks = chain([head, etcd] if etcd else [head], sessions, rest)
+        header_fields, other_chunks = _export_metadata(machine, machine.store.history)
+        version = VERSION if etcd else VERSION_WITHOUT_ETCD
+        header = list(StateHeader(version, self.revision, self.keys, len(sessions), **header_fields))
+        header += machine.timeline.export_values()
+        self._metadata_chunks = chain([header, etcd] if etcd else [header], sessions, other_chunks)
         self._is_closed = False
 
     def __next__(self) -> bytes:
@@ -128,16 +126,16 @@ class StateExporter(Iterator[bytes]):
             self.close()
         if self._is_closed:
             raise StopIteration
-        piece = self._snapshot.read_chunk()
-        return self._pack(piece) if piece else b""
+        keys_and_rows = self._snapshot.read_chunk()
+        return self._pack(keys_and_rows) if keys_and_rows else b""
 
     @property
     def retained_bytes(self) -> int:
-        """The size of the unexported rows that were changed or removed since the export began."""
+        """The size of the old rows retained for this export because they changed before being exported."""
         return self._snapshot.retained_bytes
 
     def close(self) -> None:
-        """Free the memory and end the export. Can be called repeatedly."""
+        """Stop the export and free its memory. Safe to call repeatedly."""
         self._metadata_chunks = chain()
         self._is_closed = True
         self._store.release_snapshot(self._snapshot)
@@ -146,12 +144,12 @@ class StateExporter(Iterator[bytes]):
 def _export_metadata(
     machine: MachineState, history: ChangeHistory
 ) -> tuple[dict[str, int], Iterator[list[Any]]]:
-    """Returns the head's fields and the chunks for all state except the sessions and the keys."""
+    """Return header fields, and the chunks for the leases, idempotency keys, clients and history."""
     leases = machine.leases.rows()
     idempotency_keys = machine.idempotency_keys.export_rows()
     blocks = history.export_blocks()
     clients = machine.numbered_keys.export_rows()
-    head = {
+    header_fields = {
         "level": machine.feature_level,
         "time_ms": machine.time_ms,
         "compacted": history.compacted,
@@ -164,51 +162,55 @@ def _export_metadata(
         "clients": len(clients),
     }
     lease_rows = ((lease, row.ttl_ms, row.expires_ms, row.origin) for lease, row in leases)
-    result_rows = ((name, *outcome) for name, outcome in idempotency_keys)
+    result_rows = ((name, *stored_result) for name, stored_result in idempotency_keys)
     client_rows = map(pack_client, clients)
-    return head, chain(
+    return header_fields, chain(
         _chunk_rows(lease_rows), _chunk_rows(result_rows), _chunk_rows(client_rows), _chunk_history(blocks)
     )
 
 
 def _chunk_rows(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
-    piece: list[Any] = []
-    size = 0
+    """Flatten ``rows`` into chunks of bounded size, without splitting a row."""
+    chunk: list[Any] = []
+    size_bytes = 0
     for row in rows:
-        piece += row
-        size += sum([len(part) for part in row if type(part) is bytes])
-        if len(piece) >= CHUNK_VALUES or size >= _CHUNK_BYTES:
-            yield piece
-            piece = []
-            size = 0
-    if piece:
-        yield piece
+        chunk += row
+        size_bytes += sum([len(value) for value in row if type(value) is bytes])
+        if len(chunk) >= CHUNK_VALUES or size_bytes >= _CHUNK_BYTES:
+            yield chunk
+            chunk = []
+            size_bytes = 0
+    if chunk:
+        yield chunk
 
 
 def _chunk_history(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
-    last: dict[bytes, bytes | None] = {}
+    """Yield the history chunks for ``blocks``, which are (start time, changes) pairs."""
+    latest_rows: dict[bytes, bytes | None] = {}
 
-    def rows(changes: list[Any]) -> Iterator[tuple[Any, ...]]:
+    def encode_changes(changes: list[Any]) -> Iterator[tuple[Any, ...]]:
         for revision, key, old, new in changes:
-            # NB: ``old`` can differ from the key's previous row, if the key was in another group meanwhile.
-            yield revision, key, new, False if key in last and last[key] == old else old
-            last[key] = new
+            # ``old`` usually repeats the key's previous row, and is then replaced by False. The two can
+            # differ if the key was in another group in between.
+            is_repeated = key in latest_rows and latest_rows[key] == old
+            yield revision, key, new, False if is_repeated else old
+            latest_rows[key] = new
 
-    for begun_ms, changes in blocks:
-        begins: int | None = begun_ms
-        for piece in _chunk_rows(rows(changes)):
-            yield [begins, *piece]
-            begins = None
+    for block_start_ms, changes in blocks:
+        start_marker: int | None = block_start_ms
+        for chunk in _chunk_rows(encode_changes(changes)):
+            yield [start_marker, *chunk]
+            start_marker = None
 
 
 # -- restore -----------------------------------------------------------------------------------------------
 
 
 class StateRestorer(Generic[Machine]):
-    """Builds the state of a state machine from its chunks; ``install`` makes a machine of it.
+    """Rebuilds a ``MachineState`` from snapshot chunks, and passes it to the ``install`` callback.
 
-    ``feed`` and ``finish`` raise ValueError with the reason if the chunks aren't valid. Then everything that
-    was fed is lost.
+    ``feed`` and ``finish`` raise ``ValueError`` if the chunks are invalid. The restore can't be continued
+    after such an error.
     """
 
     def __init__(self, install: Callable[[MachineState], Machine]) -> None:
@@ -217,39 +219,39 @@ class StateRestorer(Generic[Machine]):
         self._last_key: bytes | None = None
         # The latest row of each key in the history so far.
         self._latest_rows: dict[bytes, bytes | None] = {}
-        # The number of rows of each kind, in the order of their chunks.
+        # Row count per section according to the header, in snapshot order.
         self._expected_counts: dict[str, int] = {}
-        # How many of these rows are still missing.
+        # Rows still to be read, per section.
         self._remaining_counts: dict[str, int] = {}
         self._next_handler: Callable[[bytes], None] = self._load_header
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next chunk; empty ones are ignored. The work depends only on this chunk's size."""
+        """Consume the next chunk, ignoring empty chunks. The cost depends only on the chunk's size."""
         if not chunk:
             return
         # If this chunk is invalid, ``_reject_chunk`` stays in place and rejects all further chunks.
-        take, self._next_handler = self._next_handler, _reject_chunk
-        take(chunk)
-        self._next_handler = self._chunk_handler(
-            next((kind for kind, left in self._remaining_counts.items() if left), "keys")
-        )
+        handler = self._next_handler
+        self._next_handler = _reject_chunk
+        handler(chunk)
+        incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
+        self._next_handler = self._chunk_handler(next(incomplete_sections, "keys"))
 
     def finish(self) -> Machine:
-        """Install the state and return the result. This is quick. No chunk can be fed afterwards."""
-        take, self._next_handler = self._next_handler, _reject_chunk
-        if take == self._load_header:
+        """Install the state, which is fast, and return the machine. No chunks can be fed afterward."""
+        handler = self._next_handler
+        self._next_handler = _reject_chunk
+        if handler == self._load_header:
             raise ValueError("no chunk was fed")
-        if take == _reject_chunk:
-            take(b"")
-        for kind, wanted in self._expected_counts.items():
-            if self._remaining_counts[kind]:
-                raise ValueError(
-                    f"only {wanted - self._remaining_counts[kind]} of {wanted} {kind.replace('_', ' ')} were found"
-                )
+        if handler == _reject_chunk:
+            _reject_chunk(b"")
+        for section, expected in self._expected_counts.items():
+            if self._remaining_counts[section]:
+                received = expected - self._remaining_counts[section]
+                raise ValueError(f"only {received} of {expected} {section.replace('_', ' ')} were found")
         self._latest_rows.clear()
         return self._install(self._state)
 
-    def _chunk_handler(self, kind: str) -> Callable[[bytes], None]:
+    def _chunk_handler(self, section: str) -> Callable[[bytes], None]:
         return {
             _ETCD_SECTION: self._load_etcd_state,
             "sessions": self._load_session,
@@ -258,33 +260,32 @@ class StateRestorer(Generic[Machine]):
             "clients": self._load_clients,
             "changes": self._load_changes,
             "keys": self._load_rows,
-        }[kind]
+        }[section]
 
     def _load_header(self, chunk: bytes) -> None:
-        head = decode_state_header(chunk)
-        machine = self._state
-        machine.store.revision = head.revision
-        if head.level > FEATURE_LEVEL:
+        header = decode_state_header(chunk)
+        state = self._state
+        state.store.revision = header.revision
+        if header.level > FEATURE_LEVEL:
             raise UnknownSnapshotVersion(
-                f"feature level {head.level} (this release supports {FEATURE_LEVEL})"
+                f"feature level {header.level} (this release supports {FEATURE_LEVEL})"
             )
-        if head.level < OLDEST_LEVEL or max(head.compacted, head.restored_revision) > head.revision:
+        if header.level < OLDEST_LEVEL or max(header.compacted, header.restored_revision) > header.revision:
             raise ValueError("the first chunk has invalid numbers")
-        machine.feature_level, machine.time_ms = head.level, head.time_ms
-        machine.leases.next_id = head.next_lease
-        machine.store.history = ChangeHistory(head.compacted, head.checksum)
-        machine.store.restored_revision = head.restored_revision
-        machine.timeline = timeline = Timeline.from_values(
-            unpack_chunk(chunk, _MAX_HEADER_VALUES)[len(head) :]
-        )
-        if max(timeline.begins_after, timeline.compacted, timeline.purged) > head.revision:
+        state.feature_level = header.level
+        state.time_ms = header.time_ms
+        state.leases.next_id = header.next_lease
+        state.store.history = ChangeHistory(header.compacted, header.checksum)
+        state.store.restored_revision = header.restored_revision
+        timeline = Timeline.from_values(unpack_chunk(chunk, _MAX_HEADER_VALUES)[len(header) :])
+        state.timeline = timeline
+        if max(timeline.begins_after, timeline.compacted, timeline.purged) > header.revision:
             raise ValueError("the first chunk has invalid numbers")
-        if timeline.begins_after < head.restored_revision:
-            timeline.start_history_at(head.restored_revision)
-        counted = ("sessions", "leases", "idempotency_keys", "clients", "changes", "keys")
-        self._expected_counts = {_ETCD_SECTION: int(head.version == VERSION)} | {
-            kind: getattr(head, kind) for kind in counted
-        }
+        if timeline.begins_after < header.restored_revision:
+            timeline.start_history_at(header.restored_revision)
+        self._expected_counts = {_ETCD_SECTION: 1 if header.version == VERSION else 0}
+        for section in ("sessions", "leases", "idempotency_keys", "clients", "changes", "keys"):
+            self._expected_counts[section] = getattr(header, section)
         self._remaining_counts = self._expected_counts.copy()
 
     def _load_etcd_state(self, chunk: bytes) -> None:
@@ -298,19 +299,26 @@ class StateRestorer(Generic[Machine]):
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
         for lease, ttl_ms, expires_ms, origin in self._decode_rows(chunk, "leases"):
-            if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)):
+            if not all(type(value) is int for value in (lease, ttl_ms, expires_ms)):
                 raise ValueError("not a lease")
-            is_possible = 0 != lease <= MAX_ID and not leases.next_id <= lease <= MAX_CHOSEN_ID
-            has_times = 0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= PAUSED_WITHOUT_SHARD_MS
-            if not is_possible or not has_times or leases.get(lease) is not None:
+            is_unallocated = leases.next_id <= lease <= MAX_CHOSEN_ID
+            has_valid_id = lease != 0 and lease <= MAX_ID and not is_unallocated
+            has_valid_times = (
+                0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= PAUSED_WITHOUT_SHARD_MS
+            )
+            if not has_valid_id or not has_valid_times or leases.get(lease) is not None:
                 raise ValueError("a lease has invalid numbers")
             leases.add(lease, Lease.from_origin(ttl_ms, expires_ms, origin))
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
         for name, time_ms, fingerprint, result in self._decode_rows(chunk, "idempotency_keys"):
-            sound = type(name) is str and type(time_ms) is int
-            if not sound or type(fingerprint) is not bytes or type(result) is not bytes:
+            if (
+                type(name) is not str
+                or type(time_ms) is not int
+                or type(fingerprint) is not bytes
+                or type(result) is not bytes
+            ):
                 raise ValueError("not an idempotency key")
             if table.get(name) is not None:
                 raise ValueError("an idempotency key is repeated")
@@ -322,30 +330,32 @@ class StateRestorer(Generic[Machine]):
 
     def _load_changes(self, chunk: bytes) -> None:
         history = self._state.store.history
-        last = self._latest_rows
-        before = max(history.last_revision, history.compacted + 1)
+        latest_rows = self._latest_rows
+        min_revision = max(history.last_revision, history.compacted + 1)
         values = unpack_chunk(chunk, CHUNK_VALUES * 2)
-        begun_ms = values[0] if values else None
+        block_start_ms = values[0] if values else None
         rows = values[1:]
         changes = []
-        if type(begun_ms) is not int and (begun_ms is not None or not last):
+        # A chunk must either start a block, or continue the block of an earlier chunk.
+        if type(block_start_ms) is not int and (block_start_ms is not None or not latest_rows):
             raise ValueError("a piece of the history without a beginning")
         for revision, key, new, old in self._split_into_rows(rows, 4, "changes"):
-            if type(revision) is not int or not before <= revision <= self._state.store.revision:
+            if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")
-            if type(key) is not bytes or (old is False and key not in last):
+            if type(key) is not bytes or (old is False and key not in latest_rows):
                 raise ValueError("not a change")
-            former = last[key] if old is False else old
-            for row in (former, new):
+            old_row = latest_rows[key] if old is False else old
+            for row in (old_row, new):
                 if type(row) is bytes:
                     check_row(row, revision)
                 elif row is not None:
                     raise ValueError("not a row")
-            if new is None and former is None:
+            if new is None and old_row is None:
                 raise ValueError("a change in the history changes nothing")
-            changes.append((revision, key, former, new))
-            last[key], before = new, revision
-        history.import_changes(changes, begun_ms)
+            changes.append((revision, key, old_row, new))
+            latest_rows[key] = new
+            min_revision = revision
+        history.import_changes(changes, block_start_ms)
         history.time_ms = self._state.time_ms
 
     def _load_rows(self, chunk: bytes) -> None:
@@ -355,44 +365,50 @@ class StateRestorer(Generic[Machine]):
             raise ValueError("a key or row is not bytes")
         keys = values[::2]
         rows = values[1::2]
-        in_order = keys if self._last_key is None else [self._last_key, *keys]
-        if any(map(ge, in_order, in_order[1:])):
+        # Keys must be strictly increasing, also across chunks.
+        keys_to_check = keys if self._last_key is None else [self._last_key, *keys]
+        if any(map(ge, keys_to_check, keys_to_check[1:])):
             raise ValueError("keys are out of order")
         revision = self._state.store.revision
-        changed = self._latest_rows
+        history_rows = self._latest_rows
         for row in rows:
             check_row(row, revision)
-        if not all(map(self._state.leases.get, set(map(unpack_lease_id, filter(has_lease, rows))))):
+        lease_ids = set(map(unpack_lease_id, filter(has_lease, rows)))
+        if not all(map(self._state.leases.get, lease_ids)):
             raise ValueError("a key is attached to a lease that doesn't exist")
-        # Let the store and the history share equal rows in memory, as on the node that exported them.
-        if not changed.keys().isdisjoint(keys):
-            pairs = zip(map(changed.get, keys), rows, strict=True)
-            rows = [in_history if in_history == row else row for in_history, row in pairs]
+        # Share equal row objects between the store and the history, as on the exporting node.
+        if not history_rows.keys().isdisjoint(keys):
+            pairs = zip(map(history_rows.get, keys), rows, strict=True)
+            rows = [history_row if history_row == row else row for history_row, row in pairs]
         self._append_rows(keys, rows)
         self._last_key = keys[-1]
 
     def _append_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
         self._state.store.extend(keys, rows)
 
-    def _decode_rows(self, chunk: bytes, kind: str) -> Iterator[tuple[Any, ...]]:
-        return self._split_into_rows(unpack_chunk(chunk, CHUNK_VALUES + 4), 4, kind)
+    def _decode_rows(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
+        return self._split_into_rows(unpack_chunk(chunk, CHUNK_VALUES + 4), 4, section)
 
-    def _split_into_rows(self, values: list[Any], width: int, kind: str) -> Iterator[tuple[Any, ...]]:
-        """Divide ``values`` into rows of ``width``, and count them."""
-        self._count_rows(values, width, kind)
-        each = iter(values)
-        return zip(*[each] * width, strict=True)
+    def _split_into_rows(self, values: list[Any], width: int, section: str) -> Iterator[tuple[Any, ...]]:
+        """Group ``values`` into rows of ``width`` values, and count the rows toward ``section``."""
+        self._count_rows(values, width, section)
+        iterator = iter(values)
+        return zip(*[iterator] * width, strict=True)
 
-    def _count_rows(self, values: list[Any], width: int, kind: str) -> None:
+    def _count_rows(self, values: list[Any], width: int, section: str) -> None:
+        """Deduct a chunk's rows from the section's remaining count. Raises ``ValueError`` on a mismatch."""
         if not values or len(values) % width:
             raise ValueError("a chunk has no rows, or an incomplete one")
-        self._remaining_counts[kind] -= len(values) // width
-        if self._remaining_counts[kind] < 0:
-            raise ValueError(f"more than {self._expected_counts[kind]} {kind}")
+        self._remaining_counts[section] -= len(values) // width
+        if self._remaining_counts[section] < 0:
+            raise ValueError(f"more than {self._expected_counts[section]} {section}")
 
 
 class SnapshotChecker(StateRestorer[None]):
-    """Checks chunks as ``StateRestorer`` does, but keeps only statistics. Also accepts custom state."""
+    """Validates chunks like ``StateRestorer``, but counts keys instead of storing them.
+
+    Also accepts snapshots that include a custom state machine.
+    """
 
     def __init__(self) -> None:
         super().__init__(lambda machine: None)
@@ -413,7 +429,7 @@ class SnapshotChecker(StateRestorer[None]):
             super().feed(chunk)
 
     def _append_custom_state(self, piece: bytes) -> None:
-        """Receive the next piece of the custom state. This is a hook for subclasses."""
+        """Handle the payload of a custom state chunk. A hook for subclasses."""
 
     @property
     def custom_state_bytes(self) -> int | None:
@@ -434,7 +450,7 @@ class SnapshotChecker(StateRestorer[None]):
 
 
 def decode_state_header(chunk: bytes) -> StateHeader:
-    """Decode the first chunk. Raises ``UnknownSnapshotVersion``, or ValueError if it is invalid."""
+    """Decode the header chunk. Raises ``UnknownSnapshotVersion``, or ``ValueError`` if it is invalid."""
     if is_custom_chunk(chunk):
         raise StateMachineMismatch(
             "the snapshot has a custom state machine, but this node has none. Start the node from your "
@@ -458,8 +474,10 @@ def _reject_chunk(chunk: bytes) -> None:
 
 
 def unpack_chunk(chunk: bytes, max_values: int) -> list[Any]:
-    """Decode a chunk without checking its values. ``max_values`` limits the length of any array in it,
-    because msgpack allocates memory for the claimed length before it reads the elements.
+    """Decode a chunk without validating its values.
+
+    ``max_values`` limits the length of every array in the chunk, because msgpack allocates memory for the
+    declared length before it reads the elements.
     """
     try:
         values = msgpack.unpackb(chunk, max_array_len=max_values, max_map_len=0, max_ext_len=0)

@@ -1,4 +1,4 @@
-"""The complete state of the state machine: the content of its snapshots."""
+"""``MachineState`` holds all of the state machine's data, which is what a snapshot stores."""
 
 from __future__ import annotations
 
@@ -24,40 +24,40 @@ class MachineState:
         self.idempotency_keys = IdempotencyTable()
         self.numbered_keys = NumberedKeyTable()
         self.sessions = AppliedBatches()
-        # This is a decoded view of a row of the store. It is None if the store isn't sharded.
+        # This group's shards, decoded from a row of the store. None if the store isn't sharded.
         self.shards: GroupShardState | None = None
         self.etcd = EtcdState()
         self.timeline = Timeline()
         self.feature_level = OLDEST_LEVEL
         # The cluster time of the last batch.
         self.time_ms = 0
-        # The user of the command that is being executed. It isn't in snapshots.
+        # The user of the command that is being executed. Not stored in snapshots.
         self.user = NO_USER
 
     def has_stored_result(self, user: str, key: str) -> bool:
-        """Whether a command with this idempotency key was applied, and its result is still stored."""
+        """Return whether a command with this idempotency key was applied, and its result is still stored."""
         return self.get_stored_result(user, key) is not None
 
     def get_stored_result(self, user: str, key: str) -> StoredResult | None:
         """Return the result stored for a user's idempotency key, or None. It may have expired."""
-        if (by_client := parse_numbered_key(key)) is None:
+        if (numbered_key := parse_numbered_key(key)) is None:
             return self.idempotency_keys.get(self.idempotency_keys.scope_key(user, key))
-        return self.numbered_keys.get(self.numbered_keys.scope_key(user, by_client))
+        return self.numbered_keys.get(self.numbered_keys.scope_key(user, numbered_key))
 
-    def is_lease_visible(self, lease: int, known: Lease) -> bool:
-        """Whether readers see a lease.
+    def is_lease_visible(self, lease_id: int, lease_state: Lease) -> bool:
+        """Return whether a lease is visible to readers.
 
-        A lease that was created for one key appears and disappears with that key, even if their command has
-        many slices.
+        An implicit lease (created for one key with a TTL) appears and disappears atomically with its key,
+        even if the command is applied over many slices.
         """
-        return not known.is_implicit or lease in self.store.leased_keys.counts
+        return not lease_state.is_implicit or lease_id in self.store.leased_keys.counts
 
     @property
     def next_expiry_ms(self) -> float:
-        """The cluster time at which the next lease may expire. Without writes, a ``Tick`` is needed then."""
+        """The earliest cluster time at which a lease may expire. An idle cluster needs a ``Tick`` then."""
         return self.leases.next_expiry_ms
 
     @property
     def checksum(self) -> int:
-        """A checksum of all changes: equal for equal revisions on all nodes."""
+        """A checksum of all changes. Nodes at the same revision have the same checksum."""
         return self.store.history.checksum

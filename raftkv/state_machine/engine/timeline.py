@@ -1,8 +1,15 @@
-"""What the history means: when each change was, where the history begins, and what was compacted or purged.
-It is replicated state, so all members agree on it, however much of the history each one keeps (decision 82).
+"""The timeline assigns times to changes, and records the history's start, last compaction and last purge.
 
-Changes are dated in *history time*, in milliseconds: the stamp of their batch (``archive/clock.py``), plus
-all that the clocks were ever set back. It never decreases. A *wall* time is what the clocks showed.
+The timeline is replicated state, so all members agree on it, no matter how much history each of them retains
+(decision 82). Times are in milliseconds. This module uses these terms:
+
+- *Wall time* is the time that the nodes' clocks show. A batch's timestamp is a wall time
+  (``archive/clock.py``).
+- A *rewind* occurs when the clocks are set back.
+- *History time* is wall time plus the sum of all rewinds so far. It never decreases, and changes are dated
+  with it.
+- *Cluster time* counts how long the cluster has had a leader. It predicts the next timestamp, which makes
+  clock jumps detectable.
 """
 
 from __future__ import annotations
@@ -12,19 +19,18 @@ from dataclasses import dataclass, fields
 from itertools import chain
 from typing import Any, NamedTuple
 
-# The stamps of two nodes with good clocks may differ by this much.
+# The maximum skew between the timestamps of two nodes with correct clocks.
 TOLERANCE_MS = 2_000
-# Stamps that stay behind for this long aren't just those of late batches: the clocks were set back.
+# Timestamps that lag for this long indicate a rewind, rather than a few delayed batches.
 REWIND_CONFIRMATION_MS = 3_000
-# Beyond this number, the oldest setbacks are merged.
+# Beyond this number, the two oldest rewinds are merged.
 MAX_REWINDS = 12
 
 
 class ClockRewind(NamedTuple):
-    """A time when the clocks were set back.
+    """A record of the clocks being set back by ``step_ms``, at the history time ``at_ms``.
 
-    From the history time ``at_ms`` on, the clocks showed ``step_ms`` less. Before that, they had run without
-    a leap since ``steady_ms``.
+    Until then, the clocks had run without a forward jump since the history time ``steady_ms``.
     """
 
     at_ms: int
@@ -33,7 +39,7 @@ class ClockRewind(NamedTuple):
 
 
 class HistoryTimeRange(NamedTuple):
-    """The history times that a moment may mean. They are equal unless clocks were set back."""
+    """The history times that a wall time may refer to. The bounds differ only if the clocks were set back."""
 
     earliest_ms: int
     latest_ms: int
@@ -41,166 +47,187 @@ class HistoryTimeRange(NamedTuple):
 
 @dataclass(slots=True)
 class Timeline:
-    """Dates the changes, and bounds the history.
+    """The replicated clock and bounds of the history.
 
     Times are history times, unless their names say otherwise.
     """
 
     # Changes up to this revision aren't part of the history.
     begins_after: int = 0
-    # No earlier moment can be read.
+    # The earliest point in time that can be read.
     begins_ms: int = 0
-    # Whether ``begins_ms`` is still unknown. The next stamp will set it.
+    # Whether ``begins_ms`` is still unknown. The next timestamped batch sets it.
     is_undated: bool = False
-    # A client has compacted the history up to here, so no earlier revision can be read by its number.
+    # The revision up to which a client has compacted the history. Earlier revisions can't be read by number.
     compacted: int = 0
-    # The revision that the last purge has taken.
+    # The revision of the last purge.
     purged: int = 0
-    # This is the time of the last batch, or 0 if no batch had a stamp.
+    # The time of the last batch, or 0 if no batch has had a timestamp.
     now_ms: int = 0
-    # This is the cluster time of the last batch.
+    # The cluster time of the last batch.
     cluster_ms: int = 0
-    # This is the time of the last leap.
+    # The time of the last forward jump in the timestamps, due to the clocks or to a leaderless period.
     steady_ms: int = 0
-    # The cluster time since which all stamps have been behind, or 0 if they aren't.
+    # The cluster time since which all timestamps have been lagging, or 0 if they aren't lagging.
     behind_cluster_ms: int = 0
     rewinds: tuple[ClockRewind, ...] = ()
 
-    # -- what the log changes --------------------------------------------------------------------------------
+    # -- updates from the log ------------------------------------------------------------------------------
 
-    def advance(self, stamp_ms: int, cluster_ms: int) -> None:
-        """Date the next batch. ``stamp_ms`` is its stamp, or 0, and ``cluster_ms`` is its entry's cluster
-        time.
+    def advance(self, timestamp_ms: int, cluster_ms: int) -> None:
+        """Advance the history time for the next batch, and detect clock jumps.
+
+        ``timestamp_ms`` is the batch's wall time, or 0 if it has none. ``cluster_ms`` is the cluster time of
+        its log entry.
         """
-        if not stamp_ms:
+        if not timestamp_ms:
             return
-        stamped_ms = stamp_ms + self._offset_ms
+        history_ms = timestamp_ms + self._offset_ms
         expected_ms = self._expected_time_ms(cluster_ms)
-        if stamped_ms >= expected_ms - TOLERANCE_MS:
-            self.now_ms = max(self.now_ms, stamped_ms)
+        if history_ms >= expected_ms - TOLERANCE_MS:
+            self.now_ms = max(self.now_ms, history_ms)
             self.behind_cluster_ms = 0
-            if stamped_ms > expected_ms + TOLERANCE_MS:
-                self.steady_ms = stamped_ms
+            if history_ms > expected_ms + TOLERANCE_MS:
+                self.steady_ms = history_ms
         else:
-            self.now_ms, self.behind_cluster_ms = expected_ms, self.behind_cluster_ms or cluster_ms
+            # The batch was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
+            self.now_ms = expected_ms
+            self.behind_cluster_ms = self.behind_cluster_ms or cluster_ms
             if cluster_ms - self.behind_cluster_ms >= REWIND_CONFIRMATION_MS:
-                self._record_rewind(expected_ms - stamped_ms)
+                self._record_rewind(expected_ms - history_ms)
         self.cluster_ms = cluster_ms
         if self.is_undated:
             self.begins_ms = self.now_ms
             self.is_undated = False
 
     def _record_rewind(self, step_ms: int) -> None:
-        setbacks = (*self.rewinds, ClockRewind(self.now_ms, step_ms, self.steady_ms))
-        if len(setbacks) > MAX_REWINDS:
-            first, second, *rest = setbacks
-            setbacks = (second._replace(step_ms=first.step_ms + second.step_ms), *rest)
-        self.rewinds = setbacks
+        rewinds = (*self.rewinds, ClockRewind(self.now_ms, step_ms, self.steady_ms))
+        if len(rewinds) > MAX_REWINDS:
+            first, second, *rest = rewinds
+            rewinds = (second._replace(step_ms=first.step_ms + second.step_ms), *rest)
+        self.rewinds = rewinds
         self.behind_cluster_ms = 0
 
     def start_history_at(self, revision: int) -> None:
-        """Let the history begin at ``revision``. Earlier moments are refused."""
-        self.begins_after, self.begins_ms, self.is_undated = revision, self.now_ms, not self.now_ms
+        """Start the history at ``revision``, so that reads of earlier points in time are rejected."""
+        self.begins_after = revision
+        self.begins_ms = self.now_ms
+        self.is_undated = not self.now_ms
 
     def on_store_joined(self, revision: int) -> None:
-        """Record that the cluster joins a store at ``revision``. Before that, it had none of the store's
-        keys.
+        """Record that the cluster joins a sharded store at ``revision``.
+
+        Earlier points in time remain readable, because the cluster had none of the store's keys then.
         """
         self.begins_after = revision
         self.begins_ms = 0
         self.is_undated = False
 
-    # -- what moments mean -----------------------------------------------------------------------------------
+    # -- converting between wall time and history time -----------------------------------------------------
 
     @property
     def _offset_ms(self) -> int:
-        return sum([each.step_ms for each in self.rewinds])
+        """The difference between history time and wall time: the sum of all recorded rewinds."""
+        return sum([rewind.step_ms for rewind in self.rewinds])
 
     def _expected_time_ms(self, cluster_ms: int) -> int:
-        return self.now_ms and self.now_ms + max(0, cluster_ms - self.cluster_ms)
+        """Extrapolate the history time from the elapsed cluster time. Return 0 before the first timestamp."""
+        if not self.now_ms:
+            return 0
+        return self.now_ms + max(0, cluster_ms - self.cluster_ms)
 
     @property
     def is_complete(self) -> bool:
-        """Whether no moment is before the beginning: nothing was restored, imported or given up."""
+        """Whether the history covers all past times: it was never restored, imported or dropped."""
         return self.covers_time(0)
 
     def covers_time(self, history_ms: int) -> bool:
-        """Whether that time isn't before the beginning."""
+        """Return whether ``history_ms`` is known to be at or after the start of the history."""
         return not self.is_undated and history_ms >= self.begins_ms
 
     def to_wall_ms(self, history_ms: int) -> int:
-        """What the clocks showed at a history time."""
-        return history_ms - sum(each.step_ms for each in self.rewinds if each.at_ms <= history_ms)
+        """Convert a history time to the wall time that the clocks showed then."""
+        return history_ms - sum(rewind.step_ms for rewind in self.rewinds if rewind.at_ms <= history_ms)
 
     def unrecorded_rewind_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
-        """Returns how far the clocks seem to be set back beyond what the log has recorded. Usually 0."""
+        """Return how far the clocks appear to be set back beyond the recorded rewinds. Usually 0."""
         behind_ms = self._expected_time_ms(cluster_ms) - self._offset_ms - wall_now_ms
         return behind_ms if behind_ms > TOLERANCE_MS else 0
 
     def current_time_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
-        """The time that a batch would get now."""
+        """Return the history time that a batch would be assigned now."""
         return max(
             self.now_ms, wall_now_ms + self._offset_ms + self.unrecorded_rewind_ms(wall_now_ms, cluster_ms)
         )
 
     def needs_timestamp(self, wall_now_ms: int, cluster_ms: int) -> bool:
-        """Whether the log needs a batch now, even without writes: to date the beginning, or to settle
-        whether the clocks were set back.
+        """Return whether the log needs a timestamped batch now, even if there are no writes.
+
+        Such a batch dates the start of the history, or helps to confirm or rule out a suspected rewind.
         """
         if self.is_undated or not wall_now_ms:
             return bool(wall_now_ms)
         if not self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
-            # A batch was late. Send a fresh stamp, so that a second late batch doesn't confirm a setback.
+            # If a delayed batch raised a suspicion, clear it with a fresh timestamp. Otherwise, a second
+            # delayed batch could falsely confirm a rewind.
             return self.behind_cluster_ms > 0
         return not self.behind_cluster_ms or cluster_ms - self.behind_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def resolve_wall_time(
         self, wall_ms: int, wall_now_ms: int, cluster_ms: int, *, is_age: bool
     ) -> HistoryTimeRange:
-        """Returns the history times that the wall time ``wall_ms`` may mean.
+        """Return the range of history times that the wall time ``wall_ms`` may refer to.
 
-        ``is_age`` says that it was counted back from ``wall_now_ms``, and not read from a clock.
-        ``cluster_ms`` is the current cluster time.
+        ``is_age`` means that ``wall_ms`` was computed by subtracting an age from ``wall_now_ms``, rather than
+        read from a clock. ``cluster_ms`` is the current cluster time.
         """
-        setbacks = self.rewinds
+        rewinds = self.rewinds
         if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
-            # Until the log has recorded a setback, the clock of a single node can only add doubt to a time.
-            setbacks += (ClockRewind(self._expected_time_ms(cluster_ms), behind_ms, self.steady_ms * is_age),)
+            # Until the log has recorded the rewind, a single node's clock may only widen the range.
+            steady_ms = self.steady_ms if is_age else 0
+            rewinds += (ClockRewind(self._expected_time_ms(cluster_ms), behind_ms, steady_ms),)
         latest_ms = wall_ms + self._offset_ms + behind_ms
-        return HistoryTimeRange(_earliest_history_time_ms(latest_ms, setbacks, is_age=is_age), latest_ms)
+        return HistoryTimeRange(_earliest_history_time_ms(latest_ms, rewinds, is_age=is_age), latest_ms)
 
     # -- snapshots -------------------------------------------------------------------------------------------
 
     def export_values(self) -> list[int]:
-        """Returns the timeline as numbers for a snapshot. The list is empty if there is nothing to keep."""
-        values = [int(getattr(self, each.name)) for each in fields(self)[:-1]]
+        """Flatten the timeline into integers for a snapshot. An unused timeline gives an empty list."""
+        values = [int(getattr(self, field.name)) for field in fields(self)[:-1]]
         return [*values, *chain(*self.rewinds)] if any(values) else []
 
     @staticmethod
     def from_values(values: Sequence[int]) -> Timeline:
-        """The inverse of ``values``. Raises ValueError."""
-        at = len(fields(Timeline)) - 1
-        width = len(ClockRewind._fields)
+        """Rebuild a timeline from the output of ``export_values``. Raises ValueError if it is invalid."""
+        scalar_count = len(fields(Timeline)) - 1
+        rewind_width = len(ClockRewind._fields)
         if not values:
             return Timeline()
-        if len(values) not in range(at, at + width * MAX_REWINDS + 1, width):
+        if len(values) not in range(
+            scalar_count, scalar_count + rewind_width * MAX_REWINDS + 1, rewind_width
+        ):
             raise ValueError(f"the first chunk has {len(values)} numbers for the timeline")
-        setbacks = tuple(ClockRewind(*values[each : each + width]) for each in range(at, len(values), width))
-        arguments: list[Any] = [*values[:at], setbacks]
+        rewinds = tuple(
+            ClockRewind(*values[offset : offset + rewind_width])
+            for offset in range(scalar_count, len(values), rewind_width)
+        )
+        arguments: list[Any] = [*values[:scalar_count], rewinds]
         return Timeline(*arguments)
 
 
-def _earliest_history_time_ms(latest_ms: int, setbacks: Sequence[ClockRewind], *, is_age: bool) -> int:
-    """Returns the earliest history time that a moment may mean.
+def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *, is_age: bool) -> int:
+    """Return the earliest history time that a requested point in time may refer to.
 
-    ``latest_ms`` is right if the clocks were ahead until each setback. If they weren't ahead yet, or the user
-    has read the time from them, the moment is earlier by that setback's step.
+    ``latest_ms`` assumes that the clocks were ahead until each rewind corrected them. If they weren't ahead
+    yet at the requested time, or the user read the time from those clocks, the intended time is earlier by
+    that rewind's step.
     """
     earliest_ms = latest_ms
-    for at_ms, step_ms, steady_ms in reversed(setbacks):
+    for at_ms, step_ms, steady_ms in reversed(rewinds):
         if is_age:
-            is_in_doubt = earliest_ms < steady_ms
+            is_ambiguous = earliest_ms < steady_ms
         else:
-            is_in_doubt = earliest_ms < at_ms or steady_ms <= earliest_ms - step_ms < at_ms
-        earliest_ms -= step_ms * is_in_doubt
+            is_ambiguous = earliest_ms < at_ms or steady_ms <= earliest_ms - step_ms < at_ms
+        if is_ambiguous:
+            earliest_ms -= step_ms
     return max(0, earliest_ms)

@@ -1,8 +1,11 @@
-"""Transactions: operations that take effect together at one revision, or not at all.
+"""Transaction execution: a transaction's operations take effect atomically, at one revision.
 
-They work on an overlay over the store, which only ``commit`` applies, so a failed transaction leaves no
-trace. Each operation sees the effects of the previous ones. A key that is written several times changes once.
-Whatever visits a range works in slices (``state_machine/store/slices.py``).
+Writes are buffered in an overlay, and reach the store only in ``commit``, so a failed transaction leaves no
+trace. Each operation sees the effects of the previous operations. Several writes to the same key result in a
+single change.
+
+Methods that scan a range are generators that work in slices (``state_machine/store/slices.py``). Their work
+is charged to the command's work budget (``state_machine/commands/cost.py``).
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ _NO_ITEM = Item(b"", 0, 0, 0, None)
 
 
 class TxnFailed(Exception):
-    """An operation isn't possible; ``result`` says why."""
+    """An operation failed, which aborts its transaction. ``result`` is the command's error result."""
 
     def __init__(self, result: MalformedResult | RejectedResult | ConditionNotMet) -> None:
         super().__init__(str(result))
@@ -102,74 +105,78 @@ def no_such_lease_result(lease: int, revision: int) -> RejectedResult:
 
 
 class TxnExecutor:
-    """A transaction in progress. Commit it at most once.
+    """Executes one transaction. Call ``commit`` at most once.
 
-    Its methods raise ``TxnFailed`` and ``BudgetExceeded``; then call ``roll_back``.
+    If a method raises ``TxnFailed`` or ``BudgetExceeded``, the caller must call ``roll_back``.
     """
 
     def __init__(
-        self, store: Store, leases: LeaseTable, time_ms: int, work: WorkBudget, user: str = NO_USER
+        self, store: Store, leases: LeaseTable, time_ms: int, budget: WorkBudget, user: str = NO_USER
     ) -> None:
-        """Begins a transaction. The leases that it grants belong to ``user``."""
+        """Begin a transaction. Any leases that it grants belong to ``user``."""
         self._user = user
         self._store = store
-        self._budget = work
+        self._budget = budget
         self._leases = leases
         self._time_ms = time_ms
         self._overlay = TxnOverlay(store)
         self._granted_leases: list[int] = []
-        # ``roll_back`` restores this id.
+        # Saved so that ``roll_back`` can restore the lease id counter.
         self._next_lease = leases.next_id
         # The existing leases that this transaction attaches keys to.
         self._attached_leases: set[int] = set()
 
     @property
     def revision(self) -> int:
-        """The revision of the store if this is committed now."""
-        return self._store.revision + bool(self._overlay.rows)
+        """The revision that the store would have if the transaction were committed now."""
+        return self._store.revision + 1 if self._overlay.rows else self._store.revision
 
     def commit(self) -> Sliced[None]:
+        """Apply the buffered writes to the store, at one new revision."""
         if self._attached_leases:
             yield from self._check_lease_key_limits()
         if self._granted_leases:
-            used = {unpack_lease_id(row) for row in self._overlay.written_rows.values()}
+            leases_in_use = {unpack_lease_id(row) for row in self._overlay.written_rows.values()}
             for lease in self._granted_leases:
                 # The key that the lease was created for may have been overwritten or deleted since.
-                if lease not in used:
+                if lease not in leases_in_use:
                     self._leases.remove(lease)
         if self._overlay.rows:
             yield from self._store.commit_in_slices(self._overlay.rows)
 
     def commit_without_revision(self) -> None:
-        """Commits a change of accounts without a new revision.
+        """Commit a change to users, roles or tokens without creating a revision.
 
-        Its rows appear as created at the current one.
+        The written rows appear to have been created at the current revision.
         """
         store = self._store
         store.import_rows(
-            (key, row and pack_row(unpack_item(row).value, store.revision, store.revision, 1, None))
+            (key, pack_row(unpack_item(row).value, store.revision, store.revision, 1, None) if row else row)
             for key, row in self._overlay.rows.items()
         )
-        store.unversioned_change_count += bool(self._overlay)
+        if self._overlay:
+            store.unversioned_change_count += 1
 
     def roll_back(self) -> None:
+        """Undo the transaction's lease grants, which aren't buffered in the overlay."""
         for lease in self._granted_leases:
             self._leases.remove(lease)
         self._leases.next_id = self._next_lease
 
     def _check_lease_key_limits(self) -> Sliced[None]:
-        """Fails if a lease would get so many keys that ending it would take too long."""
-        most = max_keys_per_lease(self._budget.limit)
-        added = dict.fromkeys(self._attached_leases, 0)
-        for key, row in self._overlay.rows.items():
-            for each, more in ((self._store.get_row(key), -1), (row, 1)):
-                if each is not None and (lease := unpack_lease_id(each)) in added:
-                    added[lease] += more
+        """Raise ``TxnFailed`` if a lease would have so many keys that deleting them would take too long."""
+        max_keys = max_keys_per_lease(self._budget.limit)
+        key_count_deltas = dict.fromkeys(self._attached_leases, 0)
+        for key, new_row in self._overlay.rows.items():
+            for row, delta in ((self._store.get_row(key), -1), (new_row, 1)):
+                if row is not None and (lease := unpack_lease_id(row)) in key_count_deltas:
+                    key_count_deltas[lease] += delta
             yield from self._budget.maybe_yield(ROW_VISIT_COST)
         if any(
-            more > 0 and self._store.count_leased_keys(lease) + more > most for lease, more in added.items()
+            delta > 0 and self._store.count_leased_keys(lease) + delta > max_keys
+            for lease, delta in key_count_deltas.items()
         ):
-            detail = f"not written: a lease can have {most} keys. Use another lease"
+            detail = f"not written: a lease can have {max_keys} keys. Use another lease"
             raise TxnFailed(self._reject(RejectionCode.TOO_COSTLY, detail))
 
     # -- operations ----------------------------------------------------------------------------------------
@@ -188,21 +195,21 @@ class TxnExecutor:
             case GetRange():
                 return (yield from self._get_range(operation))
             case DeleteRange():
-                rows, more = yield from self._delete_range(operation.start, operation.end, operation.limit)
-                return DeleteResult(len(rows), self.revision, more)
+                rows, has_more = yield from self._delete_range(
+                    operation.start, operation.end, operation.limit
+                )
+                return DeleteResult(len(rows), self.revision, has_more)
             case Increment():
                 return self._increment(operation.key, operation.by)
             case Claim():
-                return (
-                    yield from self._claim(operation)
-                    if operation.lease
-                    else self._assign_to_waiter(operation)
-                )
+                if operation.lease:
+                    return (yield from self._claim(operation))
+                return (yield from self._assign_to_waiter(operation))
             case Txn():
                 succeeded = yield from self._evaluate_compares(operation.compares)
                 results = []
-                for each in operation.then if succeeded else operation.otherwise:
-                    results.append((yield from self.execute(each)))
+                for nested_operation in operation.then if succeeded else operation.otherwise:
+                    results.append((yield from self.execute(nested_operation)))
                     yield from self._budget.maybe_yield()
                 return TxnResult(succeeded, tuple(results), self.revision)
             case _:
@@ -223,9 +230,9 @@ class TxnExecutor:
     def _write(
         self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
     ) -> PutResult:
-        old = self._overlay.get_row(key)
+        old_row = self._overlay.get_row(key)
         revision = self._store.revision + 1
-        create_revision, version = _next_version(old, revision)
+        create_revision, version = _next_version(old_row, revision)
         row = pack_row(value, create_revision, revision, version, content_type, lease, sub_revision)
         self._overlay.put(key, row)
         return PutResult(revision, version, lease)
@@ -245,15 +252,15 @@ class TxnExecutor:
         if self._leases.get(lease) is None:
             raise TxnFailed(no_such_lease_result(lease, self._store.revision))
 
-    def _increment(self, key: bytes, by: int) -> IncrementResult:
-        """Adds ``by`` to the key's value. Its content type and lease don't change."""
+    def _increment(self, key: bytes, delta: int) -> IncrementResult:
+        """Add ``delta`` to the key's integer value, preserving its content type and lease."""
         row = self._read(key)
         revision = self._store.revision + 1
         item = _NO_ITEM if row is None else unpack_item(row)
         digits = item.value if row is not None else b"0"
         if len(digits) > MAX_DIGITS or not digits.removeprefix(b"-").isdigit():
             raise TxnFailed(self._reject(RejectionCode.NOT_A_NUMBER, "the stored value isn't an integer"))
-        value = int(digits) + by
+        value = int(digits) + delta
         if abs(value) > MAX_NUMBER:
             raise TxnFailed(self._reject(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits"))
         create_revision, version = _next_version(row, revision)
@@ -262,32 +269,36 @@ class TxnExecutor:
         return IncrementResult(value, revision, version)
 
     def _claim(self, claim: Claim) -> Sliced[ClaimResult]:
+        """Claim the first unclaimed key. If there is none, register the waiter, if any. See ``Claim``."""
         self._attach_to_lease(claim.lease)
-        found = yield from self._find_unclaimed_key(claim)
-        waiter = claim.waiter_prefix + claim.waiter
-        if found is None:
+        unclaimed = yield from self._find_unclaimed_key(claim)
+        waiter_key = claim.waiter_prefix + claim.waiter
+        if unclaimed is None:
             if claim.waiter:
-                self._write(waiter, b"", None, claim.lease)
+                self._write(waiter_key, b"", None, claim.lease)
             return ClaimResult(None, self.revision)
-        key, item = found
-        if claim.waiter and self._overlay.get_row(waiter) is not None:
-            self._overlay.remove([waiter])
+        key, item = unclaimed
+        if claim.waiter and self._overlay.get_row(waiter_key) is not None:
+            self._overlay.remove([waiter_key])
         return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
     def _assign_to_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
+        """Claim the first unclaimed key on behalf of the first waiter, and write that waiter's receipt."""
         waiters = yield from self._read_first_rows(
             self._iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), 1
         )
-        waiter, lease = next(((key, unpack_lease_id(row)) for key, row in waiters.items()), (b"", 0))
-        if (
-            not lease
-            or (found := (yield from self._find_unclaimed_key(claim))) is None
-            or found[1].version > 1
-        ):
+        waiter_key, lease = next(((key, unpack_lease_id(row)) for key, row in waiters.items()), (b"", 0))
+        if not lease:
             return ClaimResult(None, self.revision)
-        key, item = found
+        unclaimed = yield from self._find_unclaimed_key(claim)
+        if unclaimed is None:
+            return ClaimResult(None, self.revision)
+        key, item = unclaimed
+        # The waiter may have died, so it only gets a key that has never been claimed (see ``Claim``).
+        if item.version > 1:
+            return ClaimResult(None, self.revision)
         self._attach_to_lease(lease)
-        self._overlay.remove([waiter])
+        self._overlay.remove([waiter_key])
         item = self._write_claim(key, item, lease)
         fits = len(key) + len(item.value) <= MAX_RECEIPT_BYTES
         receipt = b"%d:%b%b" % (len(key), key, item.value) if fits else b""
@@ -296,7 +307,7 @@ class TxnExecutor:
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
-        """Returns the first key that can be claimed. The key of its claim must be in the range, too."""
+        """Return the first claimable key and its item. Its claim key must be within the range, too."""
         for page in self._iter_pages(claim.start, claim.end):
             for key, row in page:
                 self._budget.spend(ROW_VISIT_COST + ROW_FETCH_COST)
@@ -311,81 +322,87 @@ class TxnExecutor:
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
-        """Writes the claim for ``key``, and returns the key's new item.
+        """Write the claim key for ``key``, and return the updated item of ``key``.
 
-        NB: version 1 means that a key was never claimed. So a claimed key gets at least version 2, even if
-        this transaction has created it.
+        Version 1 means that a key has never been claimed, so a claimed key gets at least version 2, even if
+        this transaction created it.
         """
         self._charge_read_bytes(len(key) + len(item.value))
         self._budget.spend(write_cost(item.value))
         self._write(key + CLAIM_SUFFIX, b"", None, lease)
         revision = self._store.revision + 1
-        created, version = _next_version(self._overlay.get_row(key), revision)
-        row = pack_row(item.value, created, revision, max(2, version), item.content_type, item.lease)
+        create_revision, version = _next_version(self._overlay.get_row(key), revision)
+        row = pack_row(item.value, create_revision, revision, max(2, version), item.content_type, item.lease)
         self._overlay.put(key, row)
         return unpack_item(row)
 
     def _get_range(self, operation: GetRange) -> Sliced[RangeResult]:
-        """Reads a range. The result ends early if its bytes don't fit, but keeps at least the first item."""
-        work = self._budget
+        """Read a range. The result is truncated at the byte limit, but always includes the first item."""
+        budget = self._budget
         pages = self._iter_pages(operation.start, operation.end, reverse=operation.reverse)
-        wanted = min(operation.limit, work.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST))
-        rows = yield from self._read_first_rows(pages, wanted + 1)
+        max_rows = min(operation.limit, budget.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST))
+        rows = yield from self._read_first_rows(pages, max_rows + 1)
         items: list[tuple[bytes, Item]] = []
         size_bytes = 0
-        for key, row in islice(rows.items(), wanted):
+        for key, row in islice(rows.items(), max_rows):
             item = unpack_item(row)
-            if items and size_bytes + len(key) + len(item.value) > work.remaining_bytes:
+            if items and size_bytes + len(key) + len(item.value) > budget.remaining_bytes:
                 break
             size_bytes += len(key) + len(item.value)
             items.append((key, without_value(item) if operation.keys_only else item))
-        more = len(rows) > len(items)
-        if more and len(items) == wanted < operation.limit:
-            raise work.exhaust()
-        work.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(items))
+        has_more = len(rows) > len(items)
+        if has_more and len(items) == max_rows < operation.limit:
+            # The work budget cut the range short, rather than the requested limit or the byte limit.
+            raise budget.exhaust()
+        budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(items))
         self._charge_read_bytes(size_bytes)
-        return RangeResult(tuple(items), more, self.revision)
+        return RangeResult(tuple(items), has_more, self.revision)
 
     def _delete_range(
         self, start: bytes, end: bytes | None, limit: int = 0
     ) -> Sliced[tuple[RowsByKey, bool]]:
-        """Delete a range, or only its first ``limit`` keys: fewer, if long keys and leases cost too much.
+        """Delete a range. Return the deleted rows, and whether the range has more keys.
 
-        Returns the deleted rows, and whether the range has more keys.
+        A nonzero ``limit`` deletes only the first ``limit`` keys, or fewer if the extra cost of long keys and
+        leases would exceed the budget.
         """
-        work = self._budget
+        budget = self._budget
         pages = self._iter_pages(start, end)
-        affordable = work.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST)
-        wanted = min(limit or affordable, affordable)
-        rows = yield from self._read_first_rows(pages, wanted + 1)
-        if more := len(rows) > wanted:
+        affordable_rows = budget.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST)
+        max_rows = min(limit or affordable_rows, affordable_rows)
+        rows = yield from self._read_first_rows(pages, max_rows + 1)
+        has_more = len(rows) > max_rows
+        if has_more:
             rows.popitem()
-            if not limit or wanted < limit:
-                raise work.exhaust()
-        while limit and len(rows) > 1 and deletion_cost(rows) > work.remaining_steps:
+            if not limit or max_rows < limit:
+                raise budget.exhaust()
+        while limit and len(rows) > 1 and deletion_cost(rows) > budget.remaining_steps:
             rows = dict(islice(rows.items(), len(rows) // 2))
-            more = True
+            has_more = True
         steps = 0
-        for some in map(dict, batched(rows.items(), self._store.slice_rows)):
-            steps += deletion_cost(some)
-            if steps > work.remaining_steps:
+        for chunk in map(dict, batched(rows.items(), self._store.slice_rows)):
+            steps += deletion_cost(chunk)
+            if steps > budget.remaining_steps:
                 # Use up the budget. Otherwise a batch could repeat this work for free.
-                raise work.exhaust()
-            self._overlay.remove(some)
-            yield from work.maybe_yield(ROW_VISIT_COST * len(some))
-        work.spend(steps)
-        return rows, more
+                raise budget.exhaust()
+            self._overlay.remove(chunk)
+            yield from budget.maybe_yield(ROW_VISIT_COST * len(chunk))
+        budget.spend(steps)
+        return rows, has_more
 
     def _iter_pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[ScanPage]:
-        """Returns a range as this transaction sees it. The caller pays for ``RANGE_COST`` and for the rows."""
+        """Iterate over a range in pages, including this transaction's uncommitted writes.
+
+        Only the overlay's cost is charged here. The caller charges ``RANGE_COST`` and the cost of the rows.
+        """
         self._budget.spend(overlay_cost(len(self._overlay)))
         return self._overlay.iter_pages(start, end, reverse=reverse)
 
-    def _read_first_rows(self, pages: Iterable[ScanPage], most: int) -> Sliced[RowsByKey]:
+    def _read_first_rows(self, pages: Iterable[ScanPage], limit: int) -> Sliced[RowsByKey]:
         rows: RowsByKey = {}
         for page in pages:
-            rows.update(page[: most - len(rows)])
-            if len(rows) == most:
+            rows.update(page[: limit - len(rows)])
+            if len(rows) == limit:
                 break
             yield from self._budget.maybe_yield(SCAN_ROWS)
         return rows
@@ -399,12 +416,12 @@ class TxnExecutor:
         user = self._user
         shares = self._leases.shares
         if not shares.has_capacity(user, MAX_LEASES):
-            why = (
+            detail = (
                 format_share_exhausted(user, "leases")
                 if shares[user]
                 else f"there are {MAX_LEASES} leases already"
             )
-            raise TxnFailed(self._reject(RejectionCode.TOO_MANY_LEASES, why))
+            raise TxnFailed(self._reject(RejectionCode.TOO_MANY_LEASES, detail))
         if lease and self._leases.get(lease) is not None:
             raise TxnFailed(self._reject(RejectionCode.LEASE_EXISTS, f"there is a lease {lease} already"))
         shard = None if key is None else shard_of_row(key)
@@ -415,7 +432,7 @@ class TxnExecutor:
         return granted
 
     def _read(self, key: bytes) -> Row:
-        """Returns the key's row, and charges the budget for reading its value."""
+        """Return the key's row, and charge the budget for reading its value."""
         row = self._overlay.get_row(key)
         if row is not None:
             self._budget.spend(read_cost(len(row)))
@@ -434,34 +451,36 @@ class TxnExecutor:
         if condition is not None:
             row = self._overlay.get_row(key)
             if not condition.is_met(0 if row is None else unpack_mod_revision(row)):
-                # The transaction fails, so report the stored revision.
+                # Report the committed revision, because the failure discards this transaction's writes.
                 raise TxnFailed(ConditionNotMet(self._store.mod_revision(key), self._store.revision))
 
     def _evaluate_compares(self, compares: Iterable[Compare]) -> Sliced[bool]:
         for compare in compares:
             key = compare.key
             if compare.end is None:
-                holds = compare_row(
+                is_met = compare_row(
                     self._read(key) if compare.target == CompareTarget.VALUE else self._overlay.get_row(key),
                     compare,
                 )
             else:
                 self._budget.spend(RANGE_COST)
-                holds = yield from compare_range(
+                is_met = yield from compare_range(
                     self._iter_pages(key, compare.end or None), compare, self._budget
                 )
-            if not holds:
+            if not is_met:
                 return False
             yield from self._budget.maybe_yield()
         return True
 
 
-def _next_version(old: Row, revision: int) -> tuple[int, int]:
-    """Returns (create_revision, version) of the row that replaces ``old`` at ``revision``.
+def _next_version(old_row: Row, revision: int) -> tuple[int, int]:
+    """Return (create_revision, version) for the row that replaces ``old_row`` at ``revision``.
 
-    The version counts revisions, so it grows only once per transaction.
+    The version counts the revisions that wrote the key, so it increases only once per transaction.
     """
-    if old is None:
+    if old_row is None:
         return revision, 1
-    create_revision, mod_revision, version, _ = unpack_header(old)
-    return create_revision, version + (mod_revision != revision)
+    create_revision, mod_revision, version, _ = unpack_header(old_row)
+    if mod_revision != revision:
+        version += 1
+    return create_revision, version

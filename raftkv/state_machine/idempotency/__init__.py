@@ -1,1 +1,1 @@
-"""The stored results of recent writes, by which a retried write is applied only once."""
+"""Deduplication of retried writes, by storing the results of recent writes under their idempotency keys."""

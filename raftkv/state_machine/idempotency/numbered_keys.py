@@ -1,12 +1,15 @@
-"""Idempotency keys that clients add to all of their writes automatically. They have their own space limit,
-and are released as soon as the client has the response.
+"""Numbered keys: the idempotency keys that clients add to all of their writes automatically.
 
-Such a key has the client's random id, a sequence number, and the lowest one that isn't settled:
-``client:ID:SEQ:LOW``. Writes below ``LOW`` were answered or given up. Their results are discarded, and a
-delayed copy of one of them is rejected, however late it arrives.
+They have a separate capacity from user-supplied keys (``keys.py``), and are released as soon as the client
+has the response.
 
-A client that has written nothing for ``RETENTION_MS`` of cluster time is forgotten, so it must not retry a write
-for longer than that. ``MAX_RETRY_MS`` leaves a margin for requests in flight.
+A numbered key has the form ``client:ID:SEQ:LOW``: the client's random id, the write's sequence number, and
+the client's *low watermark*. All writes below the watermark are *settled*, meaning that the client has
+received their responses or abandoned them. Their results are discarded, and a delayed duplicate of a settled
+write is rejected, however late it arrives.
+
+A client is evicted after ``RETENTION_MS`` of cluster time without a write, so it must not retry a write for
+longer than that. ``MAX_RETRY_MS`` leaves a margin for requests in flight.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from raftkv.state_machine.store.fair_share import FairShareQuota, format_share_e
 RETENTION_MS = 600_000
 MAX_RETRY_MS = RETENTION_MS // 2
 MAX_CLIENTS = 50_000
-# The stored results of all clients together may take at most this many bytes.
+# The maximum total size of all clients' stored results.
 MAX_BYTES = 32 << 20
 # One call of ``_evict_idle_clients`` removes at most this many clients.
 _EVICTION_BATCH_SIZE = 100
@@ -51,38 +54,38 @@ MAX_SEQ: int = 10**_MAX_DIGITS - 1
 class NumberedKey(NamedTuple):
     """An idempotency key that a client has generated."""
 
-    # The client's id. In the table, this is its name, which includes the user (see ``keys.py``).
+    # The client's id. Within the table, it is scoped: prefixed with the user (see ``keys.py``).
     client: str
     seq: int
-    # Every write below this number is settled. 0 < low <= seq < low + MAX_SPAN.
+    # Every write below this number is settled. 0 < low_watermark <= seq < low_watermark + MAX_SEQ_WINDOW.
     low_watermark: int
 
 
-def format_numbered_key(client: str, seq: int, low: int) -> str:
-    return f"client:{client}:{seq}:{low}"
+def format_numbered_key(client: str, seq: int, low_watermark: int) -> str:
+    return f"client:{client}:{seq}:{low_watermark}"
 
 
 def parse_numbered_key(key: str) -> NumberedKey | None:
-    """Parses a key that a client has generated. Returns None if ``key`` was set by a user."""
+    """Parse a client-generated key. Return None if ``key`` is a user-supplied key instead."""
     if not key.startswith("client:"):
         return None
     match key.split(":"):
         case [_, client, seq, low] if len(client) == 32 and _HEX.issuperset(client):
-            found = NumberedKey(client, _parse_number(seq), _parse_number(low))
-            return found if is_seq_in_window(found.seq, found.low_watermark) else None
+            parsed = NumberedKey(client, _parse_number(seq), _parse_number(low))
+            return parsed if is_seq_in_window(parsed.seq, parsed.low_watermark) else None
         case _:
             return None
 
 
 def make_idempotent(key: str, fingerprint: bytes, command: UserCommand) -> Once | OnceForClient:
-    """Wraps ``command`` to be applied only once for the idempotency ``key`` of a user or a client."""
-    if (by_client := parse_numbered_key(key)) is None:
+    """Wrap ``command`` so that it is applied only once for a numbered or user-supplied ``key``."""
+    if (numbered_key := parse_numbered_key(key)) is None:
         return Once(key, fingerprint, command)
-    return OnceForClient(*by_client, fingerprint, command)
+    return OnceForClient(*numbered_key, fingerprint, command)
 
 
 def _parse_number(text: str) -> int:
-    """Parses a decimal number. Returns 0 if ``text`` isn't one."""
+    """Parse a decimal number. Return 0 if ``text`` is invalid."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else 0
 
 
@@ -92,22 +95,24 @@ class ClientRow(NamedTuple):
     client: str
     last_used_ms: int
     low_watermark: int
-    # The results with their sequence numbers, in the order in which the writes were applied.
+    # (sequence number, result) pairs, in the order in which the writes were applied.
     results: tuple[tuple[int, StoredResult], ...]
 
 
 class _ClientSession:
+    """One client's low watermark, and the results of its unsettled writes by sequence number."""
+
     __slots__ = ("last_used_ms", "low_watermark", "results", "user")
 
-    def __init__(self, user: str, used_ms: int, low: int) -> None:
+    def __init__(self, user: str, last_used_ms: int, low_watermark: int) -> None:
         self.user = user
-        self.last_used_ms = used_ms
-        self.low_watermark = low
+        self.last_used_ms = last_used_ms
+        self.low_watermark = low_watermark
         self.results: dict[int, StoredResult] = {}
 
 
 class NumberedKeyTable:
-    """The results of unsettled writes by client. The client that has been idle the longest is first."""
+    """The results of unsettled writes, grouped by client. The least recently active client comes first."""
 
     def __init__(self) -> None:
         self._clients: OrderedDict[str, _ClientSession] = OrderedDict()
@@ -118,7 +123,7 @@ class NumberedKeyTable:
         return len(self._clients)
 
     def scope_key(self, user: str, key: NumberedKey) -> NumberedKey:
-        """Returns ``key`` with the client's name instead of its id, as the other methods take it."""
+        """Return ``key`` with its client id scoped to ``user``, as the other methods expect it."""
         return NumberedKey(
             resolve_scoped_key(self._clients, self._clients_by_user, user, key.client),
             key.seq,
@@ -126,149 +131,158 @@ class NumberedKeyTable:
         )
 
     def get(self, key: NumberedKey) -> StoredResult | None:
-        known = self._clients.get(key.client)
-        return None if known is None else known.results.get(key.seq)
+        session = self._clients.get(key.client)
+        return None if session is None else session.results.get(key.seq)
 
     def look_up(self, key: NumberedKey, time_ms: int) -> StoredResult | RejectionReason | None:
-        """Like ``IdempotencyTable.look_up``, and discards the results that ``key`` declares as settled."""
+        """Look up a key like ``IdempotencyTable.look_up``, discarding the results below its low watermark."""
         self._evict_idle_clients(time_ms)
-        known = self._clients.get(key.client)
-        if known is not None:
-            known.last_used_ms = time_ms
+        session = self._clients.get(key.client)
+        if session is not None:
+            session.last_used_ms = time_ms
             self._clients.move_to_end(key.client)
-            self._advance_low_watermark(known, key.low_watermark)
-            if key.seq < known.low_watermark:
+            self._advance_low_watermark(session, key.low_watermark)
+            if key.seq < session.low_watermark:
                 detail = "this copy of the write was not applied: its client has already given it up"
                 return RejectionReason(RejectionCode.KEY_RELEASED, detail)
-            if key.seq in known.results:
-                return known.results[key.seq]
+            if key.seq in session.results:
+                return session.results[key.seq]
         user = parse_user(key.client)
         if self._bytes_by_user.has_capacity(user, MAX_BYTES) and (
-            known or self._clients_by_user.has_capacity(user, MAX_CLIENTS)
+            session or self._clients_by_user.has_capacity(user, MAX_CLIENTS)
         ):
             return None
-        why = f": {format_share_exhausted(user, 'space for them')}" if self._clients_by_user[user] else ""
-        detail = f"too many clients are writing, or have written in the last minutes{why}; try again later"
+        share_hint = (
+            f": {format_share_exhausted(user, 'space for them')}" if self._clients_by_user[user] else ""
+        )
+        detail = (
+            f"too many clients are writing, or have written in the last minutes{share_hint}; try again later"
+        )
         return RejectionReason(RejectionCode.TOO_MANY_CLIENTS, detail)
 
     def select_new_writes(
-        self, name: str, writes: Iterable[OnceForClient], time_ms: int
+        self, scoped_client: str, writes: Iterable[OnceForClient], time_ms: int
     ) -> list[OnceForClient]:
-        """Looks up several plain ``writes`` of the client ``name`` at once, and returns the first ones that
-        are new.
+        """Look up one client's plain puts and deletes in bulk, and return the leading writes that are new.
 
-        It stops at a write that wouldn't be new, or wouldn't have room, if the earlier writes were already
-        added. Apply the returned writes, and then call ``add_new_results``.
+        The selection stops at the first write that wouldn't be new, or might not fit, once the preceding
+        writes were added. The caller must apply the returned writes, and then call ``add_new_results``.
         """
         self._evict_idle_clients(time_ms)
-        new: dict[int, OnceForClient] = {}
-        if (known := self._clients.get(name)) is None:
+        new_writes: dict[int, OnceForClient] = {}
+        if (session := self._clients.get(scoped_client)) is None:
             return []
 
-        # While the table is at most half full, every user has room.
-        most = max(0, MAX_BYTES // 2 - self._bytes_by_user.total) // _MAX_PLAIN_RESULT_BYTES
-        low = known.low_watermark
-        first_seq = inf
-        for write in islice(writes, most):
+        # While the table is at most half full, every user is within their fair share.
+        max_writes = max(0, MAX_BYTES // 2 - self._bytes_by_user.total) // _MAX_PLAIN_RESULT_BYTES
+        low_watermark = session.low_watermark
+        min_seq = inf
+        for write in islice(writes, max_writes):
             seq = write.seq
-            first_seq = min(first_seq, seq)
-            if first_seq < low or first_seq < write.low or seq in new or seq in known.results:
+            min_seq = min(min_seq, seq)
+            if min_seq < low_watermark or min_seq < write.low or seq in new_writes or seq in session.results:
                 break
-            low = max(low, write.low)
-            new[seq] = write
-        if new:
-            known.last_used_ms = time_ms
-            self._clients.move_to_end(name)
-            self._advance_low_watermark(known, low)
-        return list(new.values())
+            low_watermark = max(low_watermark, write.low)
+            new_writes[seq] = write
+        if new_writes:
+            session.last_used_ms = time_ms
+            self._clients.move_to_end(scoped_client)
+            self._advance_low_watermark(session, low_watermark)
+        return list(new_writes.values())
 
-    def add_new_results(self, name: str, outcomes: Mapping[int, StoredResult]) -> None:
-        """Store the results of the writes that ``select_new_writes`` has returned, by sequence number."""
-        known = self._clients[name]
-        known.results.update(outcomes)
-        self._bytes_by_user.add(known.user, sum([each.size_bytes for each in outcomes.values()]))
+    def add_new_results(self, scoped_client: str, results: Mapping[int, StoredResult]) -> None:
+        """Store the results, keyed by sequence number, of the writes that ``select_new_writes`` returned."""
+        session = self._clients[scoped_client]
+        session.results.update(results)
+        self._bytes_by_user.add(session.user, sum([result.size_bytes for result in results.values()]))
 
-    def _advance_low_watermark(self, known: _ClientSession, low: int) -> None:
-        if low <= known.low_watermark:
+    def _advance_low_watermark(self, session: _ClientSession, low_watermark: int) -> None:
+        """Raise a client's low watermark, and discard the results below it."""
+        if low_watermark <= session.low_watermark:
             return
-        if low - known.low_watermark <= len(known.results):
-            settled = [seq for seq in range(known.low_watermark, low) if seq in known.results]
+        # Iterate over whichever is smaller: the newly settled range, or the stored results.
+        if low_watermark - session.low_watermark <= len(session.results):
+            settled = [seq for seq in range(session.low_watermark, low_watermark) if seq in session.results]
         else:
-            settled = [seq for seq in known.results if seq < low]
-        self._bytes_by_user.add(known.user, -sum([known.results.pop(seq).size_bytes for seq in settled]))
-        known.low_watermark = low
+            settled = [seq for seq in session.results if seq < low_watermark]
+        self._bytes_by_user.add(session.user, -sum([session.results.pop(seq).size_bytes for seq in settled]))
+        session.low_watermark = low_watermark
 
-    def add(self, key: NumberedKey, outcome: StoredResult) -> None:
-        """Store the result of a write, like ``IdempotencyTable.add``. ``key`` must have been looked up
-        before.
-        """
+    def add(self, key: NumberedKey, result: StoredResult) -> None:
+        """Store a write's result, like ``IdempotencyTable.add``. Call ``look_up`` with ``key`` first."""
         self._store_result(
-            self._get_or_create_client(key.client, outcome.time_ms, key.low_watermark), key.seq, outcome
+            self._get_or_create_client(key.client, result.time_ms, key.low_watermark), key.seq, result
         )
 
-    def _get_or_create_client(self, name: str, used_ms: int, low: int) -> _ClientSession:
-        """Returns the entry of a client. If there is none, it is created with ``used_ms`` and ``low``."""
-        known = self._clients.get(name)
-        if known is None:
-            known = self._clients[name] = _ClientSession(parse_user(name), used_ms, low)
-            self._clients_by_user.add(known.user, 1)
-        return known
+    def _get_or_create_client(
+        self, scoped_client: str, last_used_ms: int, low_watermark: int
+    ) -> _ClientSession:
+        """Return a client's session. The other arguments are only used to initialize a new session."""
+        session = self._clients.get(scoped_client)
+        if session is None:
+            session = self._clients[scoped_client] = _ClientSession(
+                parse_user(scoped_client), last_used_ms, low_watermark
+            )
+            self._clients_by_user.add(session.user, 1)
+        return session
 
-    def _store_result(self, client: _ClientSession, seq: int, outcome: StoredResult) -> None:
-        if (known := client.results.get(seq)) is not None:
-            self._bytes_by_user.add(client.user, -known.size_bytes)
-            outcome = known.merge(outcome)
-        client.results[seq] = outcome
-        self._bytes_by_user.add(client.user, outcome.size_bytes)
+    def _store_result(self, session: _ClientSession, seq: int, result: StoredResult) -> None:
+        if (existing := session.results.get(seq)) is not None:
+            self._bytes_by_user.add(session.user, -existing.size_bytes)
+            result = existing.merge(result)
+        session.results[seq] = result
+        self._bytes_by_user.add(session.user, result.size_bytes)
 
     def _evict_idle_clients(self, time_ms: int) -> None:
-        """Remove clients that have been idle for too long, a few at a time."""
+        """Remove a batch of clients that have been idle for at least ``RETENTION_MS``."""
         for _ in range(_EVICTION_BATCH_SIZE):
-            client = next(iter(self._clients.values()), None)
-            if client is None or client.last_used_ms + RETENTION_MS > time_ms:
+            session = next(iter(self._clients.values()), None)
+            if session is None or session.last_used_ms + RETENTION_MS > time_ms:
                 return
             self._clients.popitem(last=False)
-            self._clients_by_user.add(client.user, -1)
+            self._clients_by_user.add(session.user, -1)
             self._bytes_by_user.add(
-                client.user, -sum(outcome.size_bytes for outcome in client.results.values())
+                session.user, -sum(result.size_bytes for result in session.results.values())
             )
 
     def export_rows(self) -> list[ClientRow]:
-        """A copy of all entries, in order."""
+        """Return a copy of all client sessions, least recently active first."""
         return [
-            ClientRow(name, known.last_used_ms, known.low_watermark, tuple(known.results.items()))
-            for name, known in self._clients.items()
+            ClientRow(
+                scoped_client, session.last_used_ms, session.low_watermark, tuple(session.results.items())
+            )
+            for scoped_client, session in self._clients.items()
         ]
 
     def restore_row(self, row: ClientRow) -> None:
-        """Add a row that ``export_rows`` has returned, in the same order. Raises ValueError if it is invalid."""
+        """Add a row from ``export_rows``. Rows must be restored in order. Raises ValueError if invalid."""
         if row.client in self._clients or row.low_watermark < 1 or row.last_used_ms < 0:
             raise ValueError("a client entry has invalid numbers")
-        known = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
-        for seq, outcome in row.results:
-            if seq in known.results or not row.low_watermark <= seq:
+        session = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
+        for seq, result in row.results:
+            if seq in session.results or not row.low_watermark <= seq:
                 raise ValueError("a client entry has invalid writes")
-            self._store_result(known, seq, outcome)
+            self._store_result(session, seq, result)
 
     def merge(self, row: ClientRow) -> None:
-        """Add a client's entry from another group, as just used. The client may have written here, too."""
-        known = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
-        known.last_used_ms = row.last_used_ms
+        """Merge a client's session from another group into any local session, and mark it as just used."""
+        session = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
+        session.last_used_ms = row.last_used_ms
         self._clients.move_to_end(row.client)
-        self._advance_low_watermark(known, row.low_watermark)
-        for seq, outcome in row.results:
-            if seq >= known.low_watermark:
-                self._store_result(known, seq, outcome)
+        self._advance_low_watermark(session, row.low_watermark)
+        for seq, result in row.results:
+            if seq >= session.low_watermark:
+                self._store_result(session, seq, result)
 
 
 def pack_client(row: ClientRow) -> tuple[str, int, int, bytes]:
-    """Returns ``row`` as it is stored in a snapshot."""
-    outcomes = [value for seq, outcome in row.results for value in (seq, *outcome)]
-    return row.client, row.last_used_ms, row.low_watermark, msgpack.packb(outcomes)
+    """Encode ``row`` in its snapshot format."""
+    flat_results = [value for seq, result in row.results for value in (seq, *result)]
+    return row.client, row.last_used_ms, row.low_watermark, msgpack.packb(flat_results)
 
 
 def unpack_client(values: Sequence[Any]) -> ClientRow:
-    """The inverse of ``pack_client``. Raises ValueError."""
+    """Decode the output of ``pack_client``. Raises ValueError if it is invalid."""
     match values:
         case [str(client), int(used_ms), int(low), bytes(packed)] if type(used_ms) is type(low) is int:
             pass
@@ -276,10 +290,11 @@ def unpack_client(values: Sequence[Any]) -> ClientRow:
             raise ValueError("not a client entry")
     try:
         flat = iter(msgpack.unpackb(packed, max_array_len=4 * MAX_SEQ_WINDOW, max_map_len=0, max_ext_len=0))
-        rows = [_decode_stored_result(each) for each in zip(flat, flat, flat, flat, strict=True)]
+        # Each result is four consecutive values: the sequence number, and the fields of ``StoredResult``.
+        results = [_decode_stored_result(fields) for fields in zip(flat, flat, flat, flat, strict=True)]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"a client entry can't be decoded: {error}") from None
-    return ClientRow(client, used_ms, low, tuple(rows))
+    return ClientRow(client, used_ms, low, tuple(results))
 
 
 def _decode_stored_result(values: tuple[Any, ...]) -> tuple[int, StoredResult]:

@@ -1,12 +1,13 @@
-"""What is stored for an idempotency key: the request's fingerprint, where it was applied, and its result.
+"""The record stored for an idempotency key: the request's fingerprint, its shards, and its result.
 
-In a sharded store, a result moves along with its shard. So a *mark* follows the fingerprint:
+In a sharded store, a result must move with its shard, so a *shard suffix* is appended to the fingerprint. The
+suffix has one of three forms:
 
-- No mark: the result is older than the shards, or belongs to no shard.
+- Empty: the result predates sharding, or belongs to no shard.
 - One byte: the result's shard.
-- A bit for each shard: the result belongs to a batch. A batch is applied shard by shard, always with the key
-  and the fingerprint of the whole batch, because any shard may move before a retry. The bits say where it was
-  applied. The result is then ``[revision, [results of each of these shards ...] | nil]`` (decision 38).
+- A bitmask with one bit per shard: the shards in which a batch has been applied. A batch is applied shard by
+  shard, always with the key and fingerprint of the whole batch, because any shard may move before a retry.
+  The result is encoded as ``[revision, [results of each of these shards ...] | nil]`` (decision 38).
 """
 
 from __future__ import annotations
@@ -34,23 +35,25 @@ _EMPTY_BYTES = len(pack_result(()))
 
 
 class StoredResult(NamedTuple):
+    """The encoded result of an applied command, retained so that a retry can return it."""
+
     # The cluster time at which the command was applied.
     time_ms: int
-    # The request's fingerprint, followed by the mark.
+    # The request's fingerprint, followed by the shard suffix.
     fingerprint: bytes
     result: bytes
 
     @staticmethod
     def for_command(time_ms: int, fingerprint: bytes, shard: int | None, result: bytes) -> StoredResult:
-        """Returns what is stored for a single command. ``result`` is encoded by ``pack_for_retry``."""
+        """Create the record for a single command. ``result`` must be encoded by ``pack_for_retry``."""
         return StoredResult(time_ms, fingerprint if shard is None else fingerprint + bytes([shard]), result)
 
     @staticmethod
     def for_batch(time_ms: int, fingerprint: bytes, shard: int, result: BatchResult) -> StoredResult:
-        """Returns what is stored for a batch's operations in one shard."""
-        kept = unpack_result(pack_for_retry(result, result.revision))
-        assert isinstance(kept, BatchResult)
-        results = None if kept.results is None else [pack_result(kept.results)]
+        """Create the record for a batch's operations in one shard."""
+        retry_result = unpack_result(pack_for_retry(result, result.revision))
+        assert isinstance(retry_result, BatchResult)
+        results = None if retry_result.results is None else [pack_result(retry_result.results)]
         return _StoredBatch(1 << shard, result.revision, results).to_stored_result(time_ms, fingerprint)
 
     @property
@@ -60,29 +63,30 @@ class StoredResult(NamedTuple):
 
     @property
     def has_shard(self) -> bool:
-        """Whether the result has a mark. Results from before the store was sharded have none."""
+        """Whether the fingerprint has a shard suffix. Results that predate sharding have none."""
         return len(self.fingerprint) > FINGERPRINT_BYTES
 
     def first_matching_shard(self, shards: Collection[int]) -> int | None:
-        """Returns the first of ``shards`` that this result must move with.
+        """Return the first of ``shards`` that this result must move with, or None.
 
-        Without a mark, it moves with all.
+        A result without a shard suffix moves with every shard.
         """
-        mark = self.fingerprint[FINGERPRINT_BYTES:]
-        if len(mark) == 1:
-            return mark[0] if mark[0] in shards else None
-        bits = int.from_bytes(mark) if mark else -1
-        return next((shard for shard in shards if bits >> shard & 1), None)
+        suffix = self.fingerprint[FINGERPRINT_BYTES:]
+        if len(suffix) == 1:
+            return suffix[0] if suffix[0] in shards else None
+        # -1 has all bits set.
+        shard_mask = int.from_bytes(suffix) if suffix else -1
+        return next((shard for shard in shards if shard_mask >> shard & 1), None)
 
     def decode_for_retry(self, batch_shard: int | None) -> Result | None:
-        """Returns the result for a retry.
+        """Decode the result to return for a retry.
 
-        With ``batch_shard``, it is only the result of a batch's operations in that shard, or None if they
-        weren't applied yet.
+        If ``batch_shard`` is given, return only the result of the batch's operations in that shard, or None
+        if they haven't been applied yet.
         """
         if not self._is_sharded_batch:
             result = unpack_result(self.result)
-            # Without bits, a batch's result covers all shards.
+            # A batch result without a shard mask covers all shards.
             if batch_shard is not None and isinstance(result, BatchResult):
                 return BatchResult(None, result.revision)
             return result
@@ -94,9 +98,9 @@ class StoredResult(NamedTuple):
         return BatchResult(unpack_results(batch.results[batch.result_index(batch_shard)]), batch.revision)
 
     def merge(self, other: StoredResult) -> StoredResult:
-        """Returns this result plus the shards in which ``other`` says that the same batch was applied.
+        """Combine two partial results of the same batch, adding the shards that only ``other`` covers.
 
-        If the two aren't results of the same batch, this result is returned unchanged.
+        If they don't belong to the same batch, return this result unchanged.
         """
         fingerprint = self.fingerprint[:FINGERPRINT_BYTES]
         if not (
@@ -110,9 +114,9 @@ class StoredResult(NamedTuple):
         )
 
     def validate(self) -> StoredResult:
-        """Validates a result from a snapshot or another group, and returns it.
+        """Validate a result from a snapshot or another group, and return it.
 
-        Raises ValueError if it couldn't be joined with another result.
+        Raises ValueError if the result is malformed in a way that would make ``merge`` fail.
         """
         if self._is_sharded_batch:
             _StoredBatch.from_stored_result(self)
@@ -124,44 +128,50 @@ class StoredResult(NamedTuple):
 
 
 class _StoredBatch(NamedTuple):
+    """The decoded ``StoredResult`` of a batch in a sharded store."""
+
+    # One bit for each shard in which the batch has been applied.
     shard_mask: int
-    # The highest revision of all these shards.
+    # The highest revision among those shards.
     revision: int
-    # An encoded tuple of results for each bit, lowest first, or None if they are too large.
+    # An encoded tuple of results for each shard in the mask, in shard order. None if too large to store.
     results: list[bytes] | None
 
     @staticmethod
     def from_stored_result(stored: StoredResult) -> _StoredBatch:
-        """Decodes the stored result of a batch. Raises ValueError if it is invalid."""
-        bits = int.from_bytes(stored.fingerprint[FINGERPRINT_BYTES:])
+        """Decode the stored result of a batch. Raises ValueError if it is invalid."""
+        shard_mask = int.from_bytes(stored.fingerprint[FINGERPRINT_BYTES:])
         match msgpack.unpackb(stored.result, max_array_len=SHARDS):
             case [int(revision), None]:
-                return _StoredBatch(bits, revision, None)
-            case [int(revision), list(results)] if list(map(type, results)) == [bytes] * bits.bit_count():
-                return _StoredBatch(bits, revision, results)
+                return _StoredBatch(shard_mask, revision, None)
+            case [int(revision), list(results)] if (
+                list(map(type, results)) == [bytes] * shard_mask.bit_count()
+            ):
+                return _StoredBatch(shard_mask, revision, results)
             case _:
                 raise ValueError("not the stored result of a batch")
 
     def to_stored_result(self, time_ms: int, fingerprint: bytes) -> StoredResult:
-        marked = fingerprint + self.shard_mask.to_bytes(_SHARD_MASK_BYTES)
-        return StoredResult(time_ms, marked, msgpack.packb((self.revision, self.results)))
+        suffixed_fingerprint = fingerprint + self.shard_mask.to_bytes(_SHARD_MASK_BYTES)
+        return StoredResult(time_ms, suffixed_fingerprint, msgpack.packb((self.revision, self.results)))
 
     def result_index(self, shard: int) -> int:
+        """Return the position of ``shard`` in ``results``: the number of lower shards in the mask."""
         return (self.shard_mask & ((1 << shard) - 1)).bit_count()
 
     def merge(self, other: _StoredBatch) -> _StoredBatch:
-        new = other.shard_mask & ~self.shard_mask
-        if not new:
+        added_mask = other.shard_mask & ~self.shard_mask
+        if not added_mask:
             return self
-        both = _StoredBatch(self.shard_mask | new, max(self.revision, other.revision), None)
+        merged = _StoredBatch(self.shard_mask | added_mask, max(self.revision, other.revision), None)
         if self.results is None or other.results is None:
-            return both
+            return merged
         results = self.results.copy()
-        while new:
-            # This is the lowest bit that is set.
-            shard = (new & -new).bit_length() - 1
-            results.insert(both.result_index(shard), other.results[other.result_index(shard)])
-            new &= new - 1
+        while added_mask:
+            # Take the lowest set bit. The last line of the loop clears it.
+            shard = (added_mask & -added_mask).bit_length() - 1
+            results.insert(merged.result_index(shard), other.results[other.result_index(shard)])
+            added_mask &= added_mask - 1
         # Count the size as if the results were one tuple, as they are in a store with a single group.
         size_bytes = sum(map(len, results)) - _EMPTY_BYTES * len(results)
-        return both._replace(results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else both
+        return merged._replace(results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged

@@ -1,1 +1,1 @@
-"""Keys, their history, watches and leases, in memory. This package knows no commands."""
+"""In-memory data structures for keys, their history, watches and leases, independent of commands."""

@@ -1,11 +1,12 @@
-"""The recent changes of the store, for reads at an earlier revision and for watches.
+"""The in-memory history of recent changes, which serves watches and reads at earlier revisions.
 
-The changes of a revision are adjacent, with at most one per key. A write appends one tuple. A read at an
-earlier revision starts from the current row: its mod_revision leads to the change that made it, which has the
-row before, and so on.
+Each write appends one ``Change`` tuple. The changes of a revision are adjacent, with at most one per key. A
+read at an earlier revision walks backwards from the current row: the row's mod_revision identifies the change
+that wrote it, that change holds the previous row, and so on.
 
-The last ``MAX_CHANGES`` changes are kept, up to ``MAX_BYTES``. Older ones are discarded in whole blocks. The
-garbage collector visits the blocks, and each new tuple only once, because it doesn't track tuples of bytes.
+The history retains the last ``MAX_CHANGES`` changes, up to ``MAX_BYTES``. Changes are stored in *blocks* of
+about ``BLOCK_BYTES``, and old changes are discarded a whole block at a time. The garbage collector traverses
+the blocks, but visits each tuple only once, because it stops tracking tuples of bytes.
 """
 
 from __future__ import annotations
@@ -27,26 +28,27 @@ Change = tuple[int, bytes, bytes | None, bytes | None]
 
 BLOCK_BYTES = 256 << 10
 MAX_CHANGES = 100_000
-# The keys and the new rows in the history may take at most this many bytes.
+# The maximum total size of the keys and new rows in the history.
 MAX_BYTES = 64 << 20
 
 _REVISION = itemgetter(0)
 _OLD = itemgetter(2)
-# This much is freed at once, which takes about a millisecond.
+# The amount of memory freed in one batch, which takes about a millisecond.
 _FREE_BATCH_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
 _FREE_COST_PER_CHANGE_BYTES = 2 << 10
 _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
 _MAX_LAST_COMPACTED = 10_000
 _TUPLE_BYTES = 80
-# Fewer changes than this may have large values, and are cheaper to add one by one.
+# Below this number, changes may have large values, and are cheaper to append individually.
 _MIN_BULK_CHANGES = 8
-# A read goes back through this many changes of a key. Then it scans all later changes instead.
+# A read walks back through at most this many changes of a key. It then falls back to scanning forward from
+# the requested revision.
 _MAX_LOOKBACK_STEPS = 16
 
 
 class CompactedError(Exception):
-    """The requested revision is compacted. ``oldest`` is the first one that can be read or watched from."""
+    """The requested revision is compacted. Reads and watches can start at revision ``oldest``."""
 
     def __init__(self, oldest: int) -> None:
         super().__init__(f"revisions before {oldest} are compacted")
@@ -54,9 +56,9 @@ class CompactedError(Exception):
 
 
 class ExtraRetention(NamedTuple):
-    """How much more history than usual is kept until ``revision`` is compacted.
+    """An allowance on top of ``MAX_CHANGES`` and ``MAX_BYTES``, valid until ``revision`` is compacted.
 
-    An imported history can have any length.
+    It is needed because an imported history can have any length.
     """
 
     revision: int = 0
@@ -68,8 +70,10 @@ _UNLIMITED = ExtraRetention(MAX_REVISION, MAX_REVISION, MAX_REVISION)
 
 
 class ChangeHistory:
-    """The changes with a revision above ``compacted``. ``checksum`` covers all changes since the history
-    began, in order: two state machines with equal checksums at the same revision had the same changes.
+    """The store's changes with a revision above ``compacted``.
+
+    ``checksum`` covers all changes since the history began, in order, so two state machines with the same
+    checksum at the same revision have applied the same changes.
     """
 
     def __init__(self, compacted: int, checksum: int = 0) -> None:
@@ -78,30 +82,32 @@ class ChangeHistory:
         # The revision and the checksum at the end of the last full block.
         self.checksum_checkpoint: tuple[int, int] | None = None
         self.extra_retention = ExtraRetention()
-        # The changes at ``compacted``, where etcd's watches may start. As in etcd, they lack the old rows.
-        # This is None if they are unknown or too many, and it isn't in snapshots.
+        # The changes at revision ``compacted``, where etcd watches may still start. As in etcd, they omit the
+        # old rows. None if they are unknown or too numerous. Not stored in snapshots.
         self.last_compacted_changes: list[Change] | None = None
         # The current cluster time.
         self.time_ms = 0
-        # The next four lists have one element per block. All changes of a revision are in one block. The
-        # first block's first revision and time are never read.
+        # The next four lists have one element per block. A revision never spans blocks. The first revision
+        # and start time of the first block are never read.
         self._blocks: list[list[Change]] = [[]]
         # The first revision in each block.
         self._first_revisions: list[int] = [0]
-        # The cluster time at which each block began.
+        # The cluster time at which each block was started.
         self._start_times_ms: list[int] = [0]
         # The size of each block. The last block's size is only set when it is full.
         self._sizes: list[int] = [0]
         # The number and the size of the changes in all blocks but the last.
         self._len = self._bytes = 0
         self._last_block: list[Change] = self._blocks[0]
-        # The free bytes in the last block.
+        # The free space in the last block. Negative if the block has overflowed.
         self._free_bytes = BLOCK_BYTES
-        # The last revision at which each key was deleted.
+        # The deletion index: the last revision at which each key was deleted. Reads of earlier revisions need
+        # it, because a deleted key has no row to walk back from.
         self._last_deletions: dict[bytes, int] = {}
-        # The revisions of earlier deletions. They are kept apart, because a list for every key is too slow.
+        # The revisions of each key's earlier deletions. Separate, because a list for every key would be too
+        # slow.
         self._earlier_deletions: dict[bytes, list[int]] = {}
-        # Compacted changes that still use memory.
+        # Compacted changes whose memory hasn't been freed yet.
         self._blocks_to_free: deque[list[Change]] = deque()
 
     def __len__(self) -> int:
@@ -119,53 +125,55 @@ class ChangeHistory:
     # -- changing the history ------------------------------------------------------------------------------
 
     def extend(self, changes: Iterable[Change]) -> None:
-        """Append ``changes``, which must be in order, and not before the last change."""
-        last = self._last_block
-        room = self._free_bytes
+        """Append ``changes``, which must be in revision order, and not older than the last change."""
+        block = self._last_block
+        free_bytes = self._free_bytes
         checksum = self.checksum
-        deleted = self._last_deletions
+        last_deletions = self._last_deletions
         for change in changes:
             revision, key, _, new = change
-            if room <= 0 and last[-1][0] != revision:
-                self._free_bytes = room
+            if free_bytes <= 0 and block[-1][0] != revision:
+                self._free_bytes = free_bytes
                 self.checksum = checksum
                 self._start_block(revision)
-                last = self._last_block
-                room = self._free_bytes
-            last.append(change)
+                block = self._last_block
+                free_bytes = self._free_bytes
+            block.append(change)
             if new is None:
-                room -= len(key) + _TUPLE_BYTES
+                free_bytes -= len(key) + _TUPLE_BYTES
                 checksum = crc32(key, checksum ^ revision & 0xFFFFFFFF)
-                if key in deleted:
-                    self._earlier_deletions.setdefault(key, []).append(deleted[key])
-                deleted[key] = revision
+                if key in last_deletions:
+                    self._earlier_deletions.setdefault(key, []).append(last_deletions[key])
+                last_deletions[key] = revision
             else:
-                room -= len(key) + len(new) + _TUPLE_BYTES
+                free_bytes -= len(key) + len(new) + _TUPLE_BYTES
                 checksum = crc32(new, crc32(key, checksum))
-        self._free_bytes = room
+        self._free_bytes = free_bytes
         self.checksum = checksum
 
     def extend_puts(self, changes: Sequence[Change]) -> None:
-        """A faster ``extend`` for changes that delete no key, which are nearly all changes on a busy node."""
+        """Append changes that include no deletions. This is the fast path for nearly all writes."""
         if len(changes) >= _MIN_BULK_CHANGES:
             parts = [part for _, key, _, new in changes for part in (key, new) if part is not None]
-            room = self._free_bytes - sum(map(len, parts)) - len(changes) * _TUPLE_BYTES
-            # Without room, one of the changes begins a new block, which ``extend`` handles.
-            if room > 0:
+            free_bytes = self._free_bytes - sum(map(len, parts)) - len(changes) * _TUPLE_BYTES
+            # If the block fills up, fall back to ``extend``, which starts a new block.
+            if free_bytes > 0:
                 self._last_block += changes
-                # The CRC of the joined parts equals the CRC of the parts one after the other.
-                self._free_bytes, self.checksum = room, crc32(b"".join(parts), self.checksum)
+                self._free_bytes = free_bytes
+                # One CRC over the joined parts equals the incremental CRC that ``extend`` computes.
+                self.checksum = crc32(b"".join(parts), self.checksum)
                 return
         self.extend(changes)
 
     def create_draft(self) -> ChangeHistory:
-        """Returns an empty history, to ``extend`` with the changes of the next revision.
+        """Return an empty history in which to collect the next revision's changes, for ``publish_draft``.
 
-        NB: the draft shares the index of deletions with this history. Readers ignore later revisions in that
-        index.
+        The draft shares this history's deletion index. That is safe because readers ignore later revisions in
+        the index.
         """
         draft = ChangeHistory(self.last_revision, self.checksum)
-        draft._last_deletions, draft._earlier_deletions = self._last_deletions, self._earlier_deletions
+        draft._last_deletions = self._last_deletions
+        draft._earlier_deletions = self._earlier_deletions
         return draft
 
     def publish_draft(self, draft: ChangeHistory) -> None:
@@ -176,27 +184,29 @@ class ChangeHistory:
         self._free_bytes -= draft.size_bytes
         self.checksum = draft.checksum
 
-    def import_changes(self, changes: Sequence[Change], begun_ms: int | None = None) -> None:
-        """Append changes from a snapshot or an import. Nothing is discarded, and the checksum doesn't change.
+    def import_changes(self, changes: Sequence[Change], block_start_ms: int | None = None) -> None:
+        """Append changes from a snapshot or an import, without compacting or changing the checksum.
 
-        With ``begun_ms``, the changes begin a new block with that time (see ``export_blocks``).
+        If ``block_start_ms`` is given, the changes go into a new block with that start time (see
+        ``export_blocks``).
         """
-        before = self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms
+        saved_state = self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms
         self.extra_retention = _UNLIMITED
-        if begun_ms is not None and self._last_block:
-            self.time_ms = begun_ms
+        if block_start_ms is not None and self._last_block:
+            self.time_ms = block_start_ms
             self._start_block(changes[0][0])
         self.extend(changes)
-        self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms = before
+        self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms = saved_state
 
     def _is_too_long(self) -> bool:
-        more = self.extra_retention if self.compacted < self.extra_retention.revision else ExtraRetention()
-        return self._len > MAX_CHANGES + more.changes or self._bytes > MAX_BYTES + more.size_bytes
+        extra = self.extra_retention if self.compacted < self.extra_retention.revision else ExtraRetention()
+        return self._len > MAX_CHANGES + extra.changes or self._bytes > MAX_BYTES + extra.size_bytes
 
     def _start_block(self, revision: int) -> None:
+        """Close the last block, start a new block at ``revision``, and enforce the size limits."""
         self.checksum_checkpoint = max(self._last_block[-1][0], self.extra_retention.revision), self.checksum
-        full_bytes = self._sizes[-1] = BLOCK_BYTES - self._free_bytes
-        self._bytes += full_bytes
+        closed_block_bytes = self._sizes[-1] = BLOCK_BYTES - self._free_bytes
+        self._bytes += closed_block_bytes
         self._len += len(self._last_block)
         self._last_block = []
         self._free_bytes = BLOCK_BYTES
@@ -204,173 +214,185 @@ class ChangeHistory:
         self._first_revisions.append(revision)
         self._start_times_ms.append(self.time_ms)
         self._sizes.append(0)
-        # The block that has just ended stays, however large: watchers may not have read it yet.
+        # Always retain the block that was just closed, however large, because watchers may not have read it
+        # yet.
         while self._is_too_long() and len(self._blocks) > 2:
             self.compact(self._blocks[0][-1][0])
-        # Free as much as was added, so that freeing keeps up, however large the entries are.
-        self.free_compacted(full_bytes)
+        # Free as many bytes as were added, so that freeing keeps up even with large log entries.
+        self.free_compacted(closed_block_bytes)
 
     def compact(self, revision: int) -> None:
-        """Discard the changes up to ``revision``. Does nothing if they are already gone. ``free_compacted`` frees
-        the memory later: freeing 100,000 changes or 1,000 large values at once takes up to 100 ms.
+        """Discard the changes up to and including ``revision``, unless they are already compacted.
+
+        ``free_compacted`` frees their memory later, because freeing 100,000 changes or 1,000 large values in
+        one go takes up to 100 ms.
         """
         if revision <= self.compacted:
             return
         self.compacted = revision
-        last = takewhile(lambda change: change[0] == revision, self._iter_changes_from(revision))
+        last_changes = takewhile(lambda change: change[0] == revision, self._iter_changes_from(revision))
         self.last_compacted_changes = [
-            (revision, key, None, new) for _, key, _, new in islice(last, _MAX_LAST_COMPACTED)
+            (revision, key, None, new) for _, key, _, new in islice(last_changes, _MAX_LAST_COMPACTED)
         ]
-        if next(last, None) is not None:
+        if next(last_changes, None) is not None:
             self.last_compacted_changes = None
         while len(self._blocks) > 1 and self._blocks[0][-1][0] <= revision:
             self._blocks_to_free.append(self._blocks[0])
             self._bytes -= self._sizes[0]
             self._len -= len(self._blocks[0])
-            for each in (self._blocks, self._first_revisions, self._start_times_ms, self._sizes):
-                del each[0]
+            for per_block_list in (self._blocks, self._first_revisions, self._start_times_ms, self._sizes):
+                del per_block_list[0]
         self._trim_first_block(revision)
 
-    def free_compacted(self, room: int = _FREE_BATCH_BYTES) -> None:
-        """Free about ``room`` bytes of compacted changes. Of the rows, only the old ones count: a new row is
-        still in the store, or is the old row of a later change.
+    def free_compacted(self, budget_bytes: int = _FREE_BATCH_BYTES) -> None:
+        """Free about ``budget_bytes`` of compacted changes.
+
+        Only old rows count towards the budget, because a new row is still referenced by the store, or as the
+        old row of a later change.
         """
-        while self._blocks_to_free and room > 0:
+        while self._blocks_to_free and budget_bytes > 0:
             block = self._blocks_to_free.popleft()
             # A block with a large revision is freed in parts.
             if len(block) > _FREE_BATCH_CHANGES:
                 self._blocks_to_free.extendleft(reversed([*batched(block, _FREE_BATCH_CHANGES)]))
                 continue
-            size_bytes = sum(map(len, filter(None, map(_OLD, block)))) + _FREE_COST_PER_CHANGE_BYTES * len(
-                block
-            )
+            old_row_bytes = sum(map(len, filter(None, map(_OLD, block))))
+            size_bytes = old_row_bytes + _FREE_COST_PER_CHANGE_BYTES * len(block)
             if size_bytes > _FREE_BATCH_BYTES and (half := len(block) // 2):
                 self._blocks_to_free.extendleft((block[half:], block[:half]))
             else:
                 self._prune_deletion_index(block)
-                room -= size_bytes
+                budget_bytes -= size_bytes
 
     def _trim_first_block(self, revision: int) -> None:
-        """Remove the compacted part of the first block. NB: an export may still use the old list."""
+        """Remove the compacted part of the first block.
+
+        The list is replaced rather than modified, because a snapshot export may still be reading it.
+        """
         block = self._blocks[0]
-        at = bisect_right(block, revision, key=_REVISION)
-        if not at:
+        count = bisect_right(block, revision, key=_REVISION)
+        if not count:
             return
-        self._blocks_to_free.append(block[:at])
-        # A large revision ends its block, so its changes aren't visited here.
-        gone_bytes = self.size_bytes if at == len(self) else sum(map(_change_size_bytes, block[:at]))
-        kept = self._blocks[0] = block[at:]
+        self._blocks_to_free.append(block[:count])
+        # A large revision is always the last in its block, so this never iterates over its changes.
+        removed_bytes = self.size_bytes if count == len(self) else sum(map(_change_size_bytes, block[:count]))
+        remainder = self._blocks[0] = block[count:]
         if block is self._last_block:
-            self._last_block = kept
-            self._free_bytes += gone_bytes
+            self._last_block = remainder
+            self._free_bytes += removed_bytes
         else:
-            self._bytes -= gone_bytes
-            self._sizes[0] -= gone_bytes
-            self._len -= at
+            self._bytes -= removed_bytes
+            self._sizes[0] -= removed_bytes
+            self._len -= count
 
     def _prune_deletion_index(self, changes: list[Change]) -> None:
+        """Remove the deletions among the compacted ``changes`` from the deletion index."""
         if not self._last_deletions:
             return
         # Count the deletions first, because a key may have been deleted tens of thousands of times.
-        for key, times in Counter([key for _, key, _, new in changes if new is None]).items():
-            before = self._earlier_deletions.pop(key, ())
-            if times > len(before):
+        for key, count in Counter([key for _, key, _, new in changes if new is None]).items():
+            earlier = self._earlier_deletions.pop(key, ())
+            if count > len(earlier):
                 del self._last_deletions[key]
-            elif times < len(before):
-                self._earlier_deletions[key] = list(before[times:])
+            elif count < len(earlier):
+                self._earlier_deletions[key] = list(earlier[count:])
 
     # -- reading the history -------------------------------------------------------------------------------
 
     def check_not_compacted(self, revision: int) -> None:
-        """Raises ``CompactedError`` if the store can't be read at ``revision`` any more."""
+        """Raise ``CompactedError`` if the store can no longer be read at ``revision``."""
         if revision < self.compacted:
             raise CompactedError(self.compacted)
 
-    def changes_since(self, revision: int, skipped: int = 0) -> Iterator[Change]:
-        """Returns the changes after ``revision`` in order, without the first ``skipped`` of the next
-        revision.
+    def changes_since(self, revision: int, offset: int = 0) -> Iterator[Change]:
+        """Iterate over the changes after ``revision``, skipping the first ``offset`` of the next revision.
 
         The history must not change during the iteration. Raises ``CompactedError``.
         """
         self.check_not_compacted(revision)
-        return self._iter_changes_from(revision + 1, skipped)
+        return self._iter_changes_from(revision + 1, offset)
 
-    def _iter_changes_from(self, revision: int, skipped: int = 0) -> Iterator[Change]:
-        at = max(0, bisect_right(self._first_revisions, revision) - 1)
-        block = self._blocks[at]
-        # ``islice`` isn't used, because it would visit all earlier changes of the block.
-        rest = map(
-            block.__getitem__, range(bisect_left(block, revision, key=_REVISION) + skipped, len(block))
-        )
-        return chain(rest, chain.from_iterable(islice(self._blocks, at + 1, None)))
+    def _iter_changes_from(self, revision: int, offset: int = 0) -> Iterator[Change]:
+        block_index = max(0, bisect_right(self._first_revisions, revision) - 1)
+        block = self._blocks[block_index]
+        start = bisect_left(block, revision, key=_REVISION) + offset
+        # Avoid ``islice``, which would iterate over all earlier changes in the block.
+        rest_of_block = map(block.__getitem__, range(start, len(block)))
+        return chain(rest_of_block, chain.from_iterable(islice(self._blocks, block_index + 1, None)))
 
     def changes_at(self, revision: int) -> list[Change]:
-        """The changes of one revision that isn't compacted."""
+        """Return the changes made at ``revision``, which must not be compacted."""
         block = self._blocks[max(0, bisect_right(self._first_revisions, revision) - 1)]
         return block[
             bisect_left(block, revision, key=_REVISION) : bisect_right(block, revision, key=_REVISION)
         ]
 
-    def row_at(self, key: bytes, now: bytes | None, revision: int) -> bytes | None:
-        """``key``'s row at ``revision``, given its current row ``now``. Raises ``CompactedError``."""
+    def row_at(self, key: bytes, current_row: bytes | None, revision: int) -> bytes | None:
+        """Return the row that ``key`` had at ``revision``. Raises ``CompactedError``."""
         self.check_not_compacted(revision)
-        row = now
-        before = self.last_revision + 1
+        row = current_row
+        change_revision = self.last_revision + 1
         for _ in range(_MAX_LOOKBACK_STEPS):
             if row is None:
-                before = self._find_last_deletion(key, before)
-                if before <= revision:
+                change_revision = self._find_last_deletion(key, change_revision)
+                if change_revision <= revision:
                     return None
             else:
-                before = unpack_mod_revision(row)
-                if before <= revision:
+                change_revision = unpack_mod_revision(row)
+                if change_revision <= revision:
                     return row
-            row = self._find_old_row(before, key)
-        return next(old for _, changed, old, _ in self._iter_changes_from(revision + 1) if changed == key)
+            row = self._find_old_row(change_revision, key)
+        return next(
+            old for _, changed_key, old, _ in self._iter_changes_from(revision + 1) if changed_key == key
+        )
 
     def _find_last_deletion(self, key: bytes, before: int) -> int:
-        """The last revision below ``before`` at which ``key`` was deleted; 0 if there is none."""
+        """Return the last revision below ``before`` at which ``key`` was deleted, or 0 if there is none."""
         if (last := self._last_deletions.get(key, 0)) < before:
             return last
         earlier = self._earlier_deletions.get(key, ())
-        at = bisect_left(earlier, before)
-        return earlier[at - 1] if at else 0
+        index = bisect_left(earlier, before)
+        return earlier[index - 1] if index else 0
 
     def _find_old_row(self, revision: int, key: bytes) -> bytes | None:
-        """The row that the change of ``key`` at ``revision`` replaced."""
-        for changed_at, changed, old, _ in self._iter_changes_from(revision):
-            if changed == key and changed_at == revision:
+        """Return the row that ``key`` had just before its change at ``revision``."""
+        for change_revision, changed_key, old, _ in self._iter_changes_from(revision):
+            if changed_key == key and change_revision == revision:
                 return old
-            if changed_at > revision:
+            if change_revision > revision:
                 break
         raise KeyError(f"no change of {key!r} at {revision}")
 
     def compactable_revision(self, keep: int, before_ms: float, max_bytes: float = inf) -> int:
-        """Returns the revision up to which whole blocks can be discarded, or 0 if none can.
+        """Return the revision up to which whole blocks can be discarded, or 0 if none can.
 
-        At least ``keep`` changes stay. Beyond these, only changes younger than ``before_ms`` (cluster time)
-        stay. But no more than ``max_bytes`` stay, except in the last block.
+        The last block is always retained. Other blocks can be discarded, oldest first, while any of these
+        conditions holds:
+
+        - At least ``keep`` changes would remain.
+        - The block was closed before the cluster time ``before_ms``.
+        - The history is still larger than ``max_bytes``.
         """
-        left = len(self)
-        left_bytes = self.size_bytes
-        upto = 0
-        for block, size_bytes, next_begun_ms in zip(
+        remaining_changes = len(self)
+        remaining_bytes = self.size_bytes
+        revision = 0
+        for block, size_bytes, closed_ms in zip(
             self._blocks, self._sizes, self._start_times_ms[1:], strict=False
         ):
-            left -= len(block)
-            if left < keep and next_begun_ms >= before_ms and left_bytes <= max_bytes:
+            remaining_changes -= len(block)
+            if remaining_changes < keep and closed_ms >= before_ms and remaining_bytes <= max_bytes:
                 break
-            left_bytes -= size_bytes
-            upto = block[-1][0]
-        return upto
+            remaining_bytes -= size_bytes
+            revision = block[-1][0]
+        return revision
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
     def export_blocks(self) -> list[tuple[int, list[Change]]]:
-        """Returns (begun_ms, changes) for each block. Changes that are appended later aren't included."""
+        """Return (start time, changes) for each non-empty block. Later appends don't affect the result."""
         blocks = [*self._blocks[:-1], self._last_block.copy()]
-        begun_ms = [0, *self._start_times_ms[1:]]
-        return [each for each in zip(begun_ms, blocks, strict=True) if each[1]]
+        start_times_ms = [0, *self._start_times_ms[1:]]
+        return [(start_ms, block) for start_ms, block in zip(start_times_ms, blocks, strict=True) if block]
 
 
 def _change_size_bytes(change: Change) -> int:

@@ -1,6 +1,6 @@
-"""An index of the keys that are attached to each lease, in order. The store keeps it up to date.
+"""An index from each lease to its attached keys, maintained by the store.
 
-A lease may have hundreds of thousands of keys, so nothing here visits all of them.
+A lease may have hundreds of thousands of keys, so no operation here scans all of them.
 """
 
 from __future__ import annotations
@@ -11,45 +11,48 @@ from struct import Struct
 
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 
-# This packs a lease id and a flag. False is the prefix of the lease's keys, and True sorts after them all.
+# ``_pack(lease, False)`` is the prefix of a lease's index keys. ``_pack(lease, True)`` sorts after them all.
 _pack = Struct(">q?").pack
 _KEY = itemgetter(1)
 
 
 class LeasedKeyIndex:
+    """The keys that are attached to each lease, in key order."""
+
     def __init__(self) -> None:
-        # The number of keys of each lease that has any.
+        # The number of keys per lease. Leases without keys are omitted.
         self.counts: dict[int, int] = {}
         # The keys, ordered by lease and then by key.
         self._keys = OrderedRows()
 
     def iter_keys(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
-        """Returns the lease's keys from ``start`` to before ``end`` (None: no end).
+        """Iterate over the lease's keys with ``start <= key < end``. An ``end`` of None is unbounded.
 
         The index must not change during the iteration.
         """
         if lease not in self.counts:
             return iter(())
         prefix = _pack(lease, False)
-        after = _pack(lease, True) if end is None else prefix + end
-        return map(_KEY, self._keys.iter_ascending(prefix + start, after))
+        index_end = _pack(lease, True) if end is None else prefix + end
+        return map(_KEY, self._keys.iter_ascending(prefix + start, index_end))
 
     def add(self, lease: int, key: bytes) -> None:
         self._keys.add(_pack(lease, False) + key, key)
         self.counts[lease] = self.counts.get(lease, 0) + 1
 
     def remove(self, lease: int, key: bytes) -> int:
-        """Detaches ``key`` from ``lease``. Returns how many keys the lease has left."""
+        """Detach ``key`` from ``lease``, and return the lease's remaining number of keys."""
         self._keys.remove(_pack(lease, False) + key)
-        left = self.counts[lease] = self.counts[lease] - 1
-        if not left:
+        remaining = self.counts[lease] = self.counts[lease] - 1
+        if not remaining:
             del self.counts[lease]
-        return left
+        return remaining
 
     def create_draft(self) -> LeasedKeyIndex:
-        """Returns a copy for changes that readers must not see yet: see ``CopyOnWriteRows``."""
+        """Return a copy for staging changes that readers must not see yet (see ``CopyOnWriteRows``)."""
         draft = LeasedKeyIndex()
-        draft.counts, draft._keys = self.counts.copy(), CopyOnWriteRows(self._keys)
+        draft.counts = self.counts.copy()
+        draft._keys = CopyOnWriteRows(self._keys)
         return draft
 
     def publish_draft(self, draft: LeasedKeyIndex) -> None:

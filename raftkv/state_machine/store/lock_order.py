@@ -1,5 +1,6 @@
-"""The entries of each lock (``locks.py``) in the order of their creation. The store keeps it up to date, so
-that finding the holder of a lock, or the entry before a waiter's, doesn't depend on the number of waiters.
+"""An index of each lock's entries (see ``locks.py``) in creation order, maintained by the store.
+
+It allows finding a lock's holder, or a waiter's predecessor, without scanning all waiters.
 """
 
 from __future__ import annotations
@@ -16,19 +17,20 @@ _pack = Struct(">Q").pack
 
 
 class LockOrderIndex:
-    """An index of lock entries. A ``prefix`` is the start of a lock's keys, up to the NUL after its name."""
+    """An index of lock entries. A ``prefix`` identifies a lock: see ``LockId.prefix``."""
 
     def __init__(self) -> None:
         # The keys, ordered by prefix, create revision and key.
         self._keys = OrderedRows()
-        # The size of the entries of each prefix.
+        # The total size of each lock's entries, by prefix.
         self._size_bytes: dict[bytes, int] = {}
 
     def on_row_replaced(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Records that the row of a reserved key was replaced.
+        """Update the index after the row of a reserved key was replaced.
 
-        A row is None if there is none, or if it has no lease and so isn't a lock entry.
+        ``old`` and ``new`` are None if that row doesn't exist, or has no lease and so isn't a lock entry.
         """
+        # The prefix ends with the NUL after the lock's name.
         prefix = key[: key.find(b"\0", 1) + 1]
         size_bytes = self._size_bytes.pop(prefix, 0)
         if old is not None:
@@ -41,9 +43,10 @@ class LockOrderIndex:
             self._size_bytes[prefix] = size_bytes
 
     def create_draft(self) -> LockOrderIndex:
-        """Returns a copy for changes that readers must not see yet: see ``CopyOnWriteRows``."""
+        """Return a copy for staging changes that readers must not see yet (see ``CopyOnWriteRows``)."""
         draft = LockOrderIndex()
-        draft._keys, draft._size_bytes = CopyOnWriteRows(self._keys), self._size_bytes.copy()
+        draft._keys = CopyOnWriteRows(self._keys)
+        draft._size_bytes = self._size_bytes.copy()
         return draft
 
     def publish_draft(self, draft: LockOrderIndex) -> None:
@@ -54,15 +57,18 @@ class LockOrderIndex:
         return self._keys.count(prefix, prefix + b"\xff")
 
     def size_bytes(self, prefix: bytes) -> int:
-        """Returns the size of the keys and rows of a lock's entries."""
+        """Return the total size of the keys and rows of a lock's entries."""
         return self._size_bytes.get(prefix, 0)
 
     def keys_since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
-        """The keys that were created at ``revision`` or later, in order. Nothing may change meanwhile."""
+        """Iterate over a lock's keys that were created at or after ``revision``, oldest first.
+
+        The index must not change during the iteration.
+        """
         return _iter_keys_with_prefix(prefix, self._keys.iter_ascending(prefix + _pack(revision)))
 
     def keys_before(self, prefix: bytes, revision: int) -> Iterator[bytes]:
-        """The keys that were created before ``revision``, the last one first."""
+        """Iterate over a lock's keys that were created before ``revision``, newest first."""
         return _iter_keys_with_prefix(prefix, self._keys.iter_descending(prefix + _pack(revision)))
 
 

@@ -1,17 +1,16 @@
-"""Locks, elections and services, stored as keys that are attached to a lease: each is an *entry* that
-ends when its lease does.
+"""How locks, elections and services are represented in the store.
 
-They have reserved keys (``row.py``), which key-value requests can't access: ``kind NAME 00 SUFFIX``.
-A name has no NUL, so the entries of different names never mix.
+Each holder, waiter or service instance is an *entry*: a key that is attached to a lease, and is deleted with
+it. Entries use reserved keys (``row.py``), which key-value requests can't access, of the form
+``kind NAME NUL SUFFIX``. Names can't contain NUL, so the entries of different names never interleave.
 
-The entries of a lock are ordered by creation: the one with the smallest ``create_revision`` holds the lock,
-and that revision is its fencing token. The others wait. An election is such a lock, too. The entries of a
-service are its instances.
+A lock's entries are ordered by creation. The entry with the smallest ``create_revision`` holds the lock, and
+that revision is its fencing token. The other entries wait. An election works the same way.
 
-Several entries may hold a lock together: those of a semaphore up to its limit, and those of readers. Their
-keys end with ``/LIMIT``, so an entry never changes its limit. An entry holds the lock when all entries before
-it hold it, are of its kind, and are fewer than its limit. So the entries of a semaphore may have different
-limits. Entries are only added at the end, so an entry holds the lock until it ends.
+Semaphores and read locks allow several holders, up to a *limit*. Their keys end with ``/LIMIT``, so an
+entry's limit never changes. An entry holds the lock if all earlier entries hold it, have the same mode
+(semaphore or reader), and number fewer than this entry's limit. This rule lets the entries of one semaphore
+have different limits. New entries are only appended, so a holder keeps the lock until its entry is deleted.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ LOCK = b"\x00lock/"
 ELECTION = b"\x00election/"
 SERVICE = b"\x00service/"
 
-# A waiter watches as many entries as its limit, so the limits are small. A plain lock or a writer has
-# EXCLUSIVE instead of a limit, a semaphore has at most MAX_LIMIT, and readers have SHARED.
+# An entry's limit also encodes its mode: EXCLUSIVE for a plain lock or a writer, 1 to MAX_LIMIT for a
+# semaphore, and SHARED for a reader. Limits are small because a waiter watches as many entries as its limit.
 EXCLUSIVE = 0
 MAX_LIMIT = 100
 SHARED = 250
@@ -37,7 +36,7 @@ SHARED = 250
 
 @dataclass(frozen=True, slots=True)
 class LockId:
-    """Names a lock, an election or a service, and the keys of its entries. ``kind`` is a constant above."""
+    """Identifies a lock, an election or a service. ``kind`` is ``LOCK``, ``ELECTION`` or ``SERVICE``."""
 
     kind: bytes
     name: bytes
@@ -48,7 +47,7 @@ class LockId:
 
     @property
     def range_end(self) -> bytes:
-        """The first key after all of its entries."""
+        """The exclusive upper bound of this lock's entry keys."""
         return self.kind + self.name + b"\x01"
 
     def entry_key(self, suffix: bytes, limit: int = EXCLUSIVE) -> bytes:
@@ -72,7 +71,7 @@ class LockEntry:
 
 
 def parse_holder_limit(key: bytes) -> int:
-    """The limit in the key of an entry of a lock or election."""
+    """Return the limit encoded in the key of a lock or election entry, or ``EXCLUSIVE`` if it has none."""
     return int(key.rpartition(b"\0")[2].partition(b"/")[2] or EXCLUSIVE)
 
 
@@ -81,44 +80,46 @@ def is_semaphore(limit: int) -> bool:
 
 
 def find_blockers(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
-    """Returns some of the ``earlier`` entries that block an entry with this ``limit`` while all of them
-    exist.
+    """Return a subset of the ``earlier`` entries that is enough to block an entry with this ``limit``.
 
-    The list is empty if that entry holds the lock.
+    The entry can't acquire the lock as long as all of the returned entries exist. An empty list means that it
+    holds the lock.
     """
-    found: list[LockEntry] = []
+    predecessors: list[LockEntry] = []
     for entry in earlier:
         if not _is_same_lock_mode(entry.limit, limit):
             return [entry]
-        found.append(entry)
-        if len(found) >= limit:
-            return found
-    # An entry with a smaller limit may still wait, and is served first.
-    found.sort(key=lambda each: each.token)
-    holders = count_holders(found)
-    return found[: holders + 1] if holders < len(found) else []
+        predecessors.append(entry)
+        if len(predecessors) >= limit:
+            return predecessors
+    # This entry's limit isn't reached, but an earlier entry with a smaller limit may still be waiting, and
+    # must be served first.
+    predecessors.sort(key=lambda entry: entry.token)
+    holder_count = count_holders(predecessors)
+    return predecessors[: holder_count + 1] if holder_count < len(predecessors) else []
 
 
 def count_holders(entries: Iterable[LockEntry]) -> int:
-    """How many of a lock's entries, which are given in order, hold it."""
+    """Return how many of a lock's entries hold it. ``entries`` must be in creation order."""
     count = 0
-    previous = EXCLUSIVE
+    previous_limit = EXCLUSIVE
     for entry in entries:
         limit = entry.limit
-        if count and (count >= limit or not _is_same_lock_mode(limit, previous)):
+        if count and (count >= limit or not _is_same_lock_mode(limit, previous_limit)):
             break
-        count = count + 1
-        previous = limit
+        count += 1
+        previous_limit = limit
     return count
 
 
-def _is_same_lock_mode(limit: int, other: int) -> bool:
-    return limit == other or (is_semaphore(limit) and is_semaphore(other))
+def _is_same_lock_mode(limit: int, other_limit: int) -> bool:
+    return limit == other_limit or (is_semaphore(limit) and is_semaphore(other_limit))
 
 
 class LockQueue:
-    """The entries of a lock as they are now, in the order of their creation. There may be thousands, and
-    only iterating visits them all.
+    """A live view of a lock's entries, in creation order.
+
+    There may be thousands of entries, so no operation except iteration visits them all.
     """
 
     def __init__(self, store: Store, lock: LockId) -> None:
@@ -129,7 +130,7 @@ class LockQueue:
         return self._store.lock_order.count(self._prefix)
 
     def __iter__(self) -> Iterator[LockEntry]:
-        """Iterates over the entries in order. The store must not change meanwhile."""
+        """Iterate over the entries, oldest first. The store must not change during the iteration."""
         return filter(None, map(self.get, self._store.lock_order.keys_since(self._prefix, 0)))
 
     @property
@@ -147,33 +148,37 @@ class LockQueue:
         return LockEntry(key, item.lease, item.create_revision, item.mod_revision, item.value)
 
     def entries_before(self, entry: LockEntry) -> Iterator[LockEntry]:
-        """The earlier entries, the last one first."""
+        """Iterate over the entries that were created before ``entry``, newest first."""
         # No two entries have the same token: only a transaction can create several keys at one revision, and
         # it can't access reserved keys.
         return filter(None, map(self.get, self._store.lock_order.keys_before(self._prefix, entry.token)))
 
     def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
-        """Returns the first entry that has this ``lease`` or this ``token``."""
+        """Return the oldest entry that has this ``lease`` or this ``token``, or None."""
         keys = list(self._store.leased_keys.iter_keys(lease, self._prefix, prefix_end(self._prefix)))
         if 0 < token <= MAX_REVISION:
             keys += islice(self._store.lock_order.keys_since(self._prefix, token), 1)
-        found = [
-            each for each in map(self.get, keys) if each and (each.lease == lease or each.token == token)
+        matches = [
+            entry for entry in map(self.get, keys) if entry and (entry.lease == lease or entry.token == token)
         ]
-        return min(found, key=lambda each: each.token, default=None)
+        return min(matches, key=lambda entry: entry.token, default=None)
 
 
 def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
-    """Returns the range of keys that decides the permissions and the shard of a range.
+    """Return the key range that determines the permissions and the shard for the given range.
 
-    That is the range itself, except for reserved keys: the keys of a lock stand for the key that has the
-    lock's name. Returns None for keys that aren't clients' data.
+    For ordinary keys, that is the range itself. A lock's reserved keys are treated like the ordinary key with
+    the lock's name. Return None for keys that aren't client data.
     """
     if start >= FIRST_KEY:
         return start, end
     for kind in (LOCK, ELECTION, SERVICE):
-        if not start.startswith(kind) or end is None or end > (kind_end := prefix_end(kind) or b""):
+        if not start.startswith(kind) or end is None:
             continue
+        kind_end = prefix_end(kind) or b""
+        if end > kind_end:
+            continue
+        # A range over all names of one kind is treated like a range over all keys.
         if (start, end) == (kind, kind_end):
             return FIRST_KEY, None
         name, separator, _ = start[len(kind) :].partition(b"\0")
@@ -183,11 +188,11 @@ def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes |
 
 
 def shard_of_row(key: bytes) -> int | None:
-    """Returns the shard of a row of the store. A lock entry belongs to the shard of the lock's name.
+    """Return the shard of a stored key. A lock entry belongs to the shard of the lock's name.
 
-    Returns None for a row that isn't clients' data, and so never moves.
+    Return None for a row that isn't client data, and therefore never moves.
     """
     if key[:1] != b"\0":
         return shard_of_key(key)
-    governing = effective_key_range(key, key + b"\0")
-    return None if governing is None else shard_of_key(to_client_key(governing[0]))
+    key_range = effective_key_range(key, key + b"\0")
+    return None if key_range is None else shard_of_key(to_client_key(key_range[0]))

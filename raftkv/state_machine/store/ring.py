@@ -1,12 +1,13 @@
-"""Placement: which shard a key belongs to, and which group owns each shard.
+"""Placement: mapping keys to shards, and assigning shards to groups.
 
-A ring of 2^32 points is divided into 256 equal arcs, the *shards*. A key is at the point of its tag's CRC-32.
-That takes only integer arithmetic, so clients in all languages compute the same shard
+A hash ring of 2^32 points is divided into 256 equal arcs, the *shards*. A key's position on the ring is the
+CRC-32 of its hash tag. This needs only integer arithmetic, so clients in all languages compute the same shard
 (``docs/reference/shard-vectors.json`` has examples).
 
-Consistent hashing (Karger et al., 1997, https://doi.org/10.1145/258533.258660) promises that only the shards
-of a changed group move. Here, a table of owners keeps that promise: ``balance_shards`` changes as few of them as
-possible, and is more even than points chosen by hashes.
+Consistent hashing (Karger et al., 1997, https://doi.org/10.1145/258533.258660) guarantees that when a group
+joins or leaves, only the shards that it gains or loses move. Here, an explicit owner table provides that
+guarantee: ``balance_shards`` reassigns as few shards as possible, and distributes them more evenly than
+hashing the groups onto the ring would.
 """
 
 from __future__ import annotations
@@ -16,47 +17,49 @@ from collections import Counter
 from collections.abc import Sequence
 
 SHARDS = 256
-# Every request looks for this byte, and looking for b"{" would take eight times as long.
+# Every request searches its key for this byte. Searching for an int is eight times as fast as for b"{".
 _OPENING_BRACE = ord("{")
 
 
 def extract_hash_tag(key: bytes) -> bytes:
-    """The part between the first ``{`` and the next ``}``; the whole key if there is none, or it is empty.
-    Keys with the same tag are in the same shard.
+    """Return the key's hash tag. Keys with the same tag are in the same shard.
 
-    The rule of Redis Cluster: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/
+    The tag is the part between the first ``{`` and the next ``}``, or the whole key if that part is missing
+    or empty. This is the rule of Redis Cluster:
+    https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/
     """
     _, _, rest = key.partition(b"{")
-    tag, closed, _ = rest.partition(b"}")
-    return tag if tag and closed else key
+    tag, closing_brace, _ = rest.partition(b"}")
+    return tag if tag and closing_brace else key
 
 
 def shard_of_key(key: bytes, shards: int = SHARDS) -> int:
-    """Returns the number of the key's shard, from 0, on a ring that is divided into ``shards`` arcs."""
+    """Return the key's zero-based shard number, on a ring that is divided into ``shards`` arcs."""
     tag = extract_hash_tag(key) if _OPENING_BRACE in key else key
     return zlib.crc32(tag) * shards >> 32
 
 
 def balance_shards(owners: Sequence[str], groups: Sequence[str]) -> list[str]:
-    """Returns the new owner of each shard.
+    """Distribute the shards evenly among ``groups``, and return the new owner of each shard.
 
-    The groups' shares differ by at most one shard, and no other even division moves fewer shards.
+    The groups' shard counts differ by at most one, and no other even distribution moves fewer shards.
 
-    ``owners`` has the former owner of each shard. A shard has no owner if that is "" or not in ``groups``.
-    Without groups, no shard gets an owner. The order of ``groups`` doesn't matter.
+    ``owners`` holds each shard's current owner. A shard counts as unowned if its owner is "" or not in
+    ``groups``. If ``groups`` is empty, every new owner is "". The order of ``groups`` doesn't matter.
     """
-    held = Counter(owners)
-    # If the shares can't be equal, the largest groups keep one more shard.
-    ranked = sorted(set(groups), key=lambda group: (-held[group], group))
+    shard_counts = Counter(owners)
+    # If the shards don't divide evenly, the groups that currently own the most get one extra shard.
+    ranked = sorted(set(groups), key=lambda group: (-shard_counts[group], group))
     if not ranked:
         return [""] * len(owners)
-    share, more = divmod(len(owners), len(ranked))
-    room = {group: share + (rank < more) for rank, group in enumerate(ranked)}
-    placed = []
+    share, remainder = divmod(len(owners), len(ranked))
+    free_slots = {group: share + 1 if rank < remainder else share for rank, group in enumerate(ranked)}
+    # Leave each shard with its owner while that group has free slots, and then hand out the other shards.
+    retained_owners = []
     for owner in owners:
-        stays = room.get(owner, 0) > 0
-        placed.append(owner if stays else "")
+        stays = free_slots.get(owner, 0) > 0
+        retained_owners.append(owner if stays else "")
         if stays:
-            room[owner] -= 1
-    free = (group for group in sorted(room) for _ in range(room[group]))
-    return [owner or next(free) for owner in placed]
+            free_slots[owner] -= 1
+    recipients = (group for group in sorted(free_slots) for _ in range(free_slots[group]))
+    return [owner or next(recipients) for owner in retained_owners]

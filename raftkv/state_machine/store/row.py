@@ -1,8 +1,8 @@
-"""A key's state as one bytes object, in memory and in snapshots.
+"""The row format: a key's value and metadata packed into one bytes object, in memory and in snapshots.
 
-The garbage collector doesn't visit bytes. A million tuples would cost a quarter of a second in each full
-collection, and 100 bytes more per key. The layout is used in snapshots: never change it without a new
-feature level.
+Rows are bytes because the garbage collector doesn't visit bytes. A million tuples would add a quarter of a
+second to each full collection, and 100 bytes per key. Snapshots store this layout, so never change it without
+a new feature level.
 
 =====  ====================  =======================================================
 bytes  field
@@ -10,16 +10,16 @@ bytes  field
 8      create_revision       little-endian, like all numbers
 8      mod_revision
 8      version
-4      length of the type    0: none; else 1 + the content type's length; and two flags
+4      length and flags      1 + the content type's length, or 0 if none; bits 30 and 31 are flags
 8      lease                 signed; only if bit 31 is set
 4      sub-revision          only if bit 30 is set: see ``pack_row``
 ..     content type          UTF-8
 ..     value                 the rest
 =====  ====================  =======================================================
 
-Rows have two key spaces (decision 10). Those before ``FIRST_KEY`` are *reserved* for accounts, locks,
-elections, services and shards. Clients' keys fill all the rest. The APIs translate with ``to_stored_key`` and
-``to_client_key``, and everything below them uses stored keys.
+There are two key spaces (decision 10). Keys below ``FIRST_KEY`` are *reserved* for accounts, locks,
+elections, services and shards. Client keys are mapped onto the rest. The APIs translate with
+``to_stored_key`` and ``to_client_key``, and all lower layers use the *stored* form of keys.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from typing import NamedTuple
 FIRST_KEY = b"\x00\xff"
 # The prefix of users, roles and tokens.
 ACCOUNTS_PREFIX = b"\x00auth/"
-# This revision is never reached. Snapshots with larger revisions are rejected.
+# An upper bound that revisions never reach. Snapshots with larger revisions are rejected.
 MAX_REVISION = (1 << 63) - 1
 
 _HEADER = Struct("<QQQI")
@@ -46,7 +46,7 @@ _LEASED_FLAG = _HAS_LEASE >> 24
 _SUB_REVISION = Struct("<I")
 _HAS_SUB_REVISION = 1 << 30
 
-# Calling the class of a named tuple would take twice as long.
+# Creates a named tuple twice as fast as calling its class.
 new_tuple = tuple.__new__
 pack_header = _HEADER.pack
 _unpack_lease: Callable[[bytes, int], tuple[int]] = _LEASE.unpack_from
@@ -54,17 +54,17 @@ unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_fro
 
 
 def to_stored_key(key: bytes) -> bytes:
-    """Where a client's key is stored: never at a reserved key. Only a key that begins with NUL changes.
+    """Map a client key to its stored form, which is never reserved. Only a leading NUL is escaped.
 
-    Order and prefixes are preserved, so it translates the bounds of ranges, too. b"" is the first key.
+    The mapping preserves order and prefixes, so it also works for range bounds. b"" maps to ``FIRST_KEY``.
     """
     return key if key and key[0] else FIRST_KEY + key[1:]
 
 
 def to_client_key(key: bytes) -> bytes:
-    """The reverse of ``to_stored_key``. Raises ValueError for a reserved key, so that no response shows one.
+    """Invert ``to_stored_key``. Raises ValueError for a reserved key, so that no response can expose it.
 
-    Loops over many keys save the call with ``key if key[0] else to_client_key(key)``.
+    Loops over many keys avoid the call with ``key if key[0] else to_client_key(key)``.
     """
     if key < FIRST_KEY:
         raise ValueError("a reserved key can't be shown to a client")
@@ -72,12 +72,12 @@ def to_client_key(key: bytes) -> bytes:
 
 
 def format_stored_key(key: bytes) -> str:
-    """Returns a stored key as text, for a message."""
+    """Format a stored key as text, for use in a message."""
     return (key if key < FIRST_KEY else to_client_key(key)).decode("utf-8", "backslashreplace")
 
 
 class Item(NamedTuple):
-    """A key's current state. 0 < create_revision <= mod_revision; version counts puts from 1."""
+    """A decoded row. 0 < create_revision <= mod_revision, and ``version`` counts puts, starting at 1."""
 
     value: bytes
     create_revision: int
@@ -97,22 +97,22 @@ def pack_row(  # noqa: PLR0917 - the columns of a row, in order
     lease: int = 0,
     sub_revision: int = 0,
 ) -> bytes:
-    """Encodes a row.
+    """Encode a row.
 
     ``sub_revision`` is the number of earlier changes in the row's revision. Only etcd's checksum needs it
     (``database/etcd/versions.py``).
     """
     if content_type is None and not lease and not sub_revision:
         return pack_header(create_revision, mod_revision, version, 0) + value
-    optional = b"" if content_type is None else content_type.encode()
-    size = 0 if content_type is None else len(optional) + 1
+    optional_fields = b"" if content_type is None else content_type.encode()
+    length_field = 0 if content_type is None else len(optional_fields) + 1
     if sub_revision:
-        optional = _SUB_REVISION.pack(sub_revision) + optional
-        size = size | _HAS_SUB_REVISION
+        optional_fields = _SUB_REVISION.pack(sub_revision) + optional_fields
+        length_field |= _HAS_SUB_REVISION
     if lease:
-        optional = _LEASE.pack(lease) + optional
-        size = size | _HAS_LEASE
-    return pack_header(create_revision, mod_revision, version, size) + optional + value
+        optional_fields = _LEASE.pack(lease) + optional_fields
+        length_field |= _HAS_LEASE
+    return pack_header(create_revision, mod_revision, version, length_field) + optional_fields + value
 
 
 def unpack_mod_revision(row: bytes) -> int:
@@ -120,33 +120,37 @@ def unpack_mod_revision(row: bytes) -> int:
 
 
 def unpack_item(row: bytes) -> Item:
-    create_revision, mod_revision, version, size = unpack_header(row)
-    if not size:
+    create_revision, mod_revision, version, length_field = unpack_header(row)
+    if not length_field:
         return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
-    lease, start, size = _unpack_optional_fields(row, size)
-    if not size:
+    lease, start, length_field = _unpack_optional_fields(row, length_field)
+    if not length_field:
         return new_tuple(Item, (row[start:], create_revision, mod_revision, version, None, lease))
-    value_at = start + size - 1
-    content_type = row[start:value_at].decode()
-    return new_tuple(Item, (row[value_at:], create_revision, mod_revision, version, content_type, lease))
+    value_start = start + length_field - 1
+    content_type = row[start:value_start].decode()
+    return new_tuple(Item, (row[value_start:], create_revision, mod_revision, version, content_type, lease))
 
 
 def value_offset(row: bytes) -> int:
-    """Where the value begins. The bytes before it are the same row with an empty value."""
+    """Return the offset of the value. The bytes before it form the same row with an empty value."""
     return value_offset_from_header(unpack_header(row)[3])
 
 
 @lru_cache(maxsize=256)
-def value_offset_from_header(size: int) -> int:
-    """Returns ``value_offset`` for the header's last field. The cache works because few values are in use."""
-    optional_bytes = _LEASE.size * bool(size & _HAS_LEASE) + _SUB_REVISION.size * bool(
-        size & _HAS_SUB_REVISION
-    )
-    return _HEADER_BYTES + optional_bytes + max(0, size % _HAS_SUB_REVISION - 1)
+def value_offset_from_header(length_field: int) -> int:
+    """Compute ``value_offset`` from the header's last field. Few distinct values occur, so it is cached."""
+    offset = _HEADER_BYTES
+    if length_field & _HAS_LEASE:
+        offset += _LEASE.size
+    if length_field & _HAS_SUB_REVISION:
+        offset += _SUB_REVISION.size
+    # The modulo strips both flags.
+    content_type_bytes = max(0, length_field % _HAS_SUB_REVISION - 1)
+    return offset + content_type_bytes
 
 
 def without_value(item: Item) -> Item:
-    """Returns ``item`` with an empty value, for a range that returns only keys."""
+    """Return ``item`` with an empty value, for a keys-only range."""
     return new_tuple(Item, (b"", *item[1:]))
 
 
@@ -155,54 +159,57 @@ def has_lease(row: bytes) -> bool:
 
 
 def unpack_lease_id(row: bytes) -> int:
-    """Returns the lease that the key is attached to, or 0 if there is none."""
+    """Return the id of the lease that the key is attached to, or 0 if there is none."""
     return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_OFFSET] & _LEASED_FLAG else 0
 
 
-def _unpack_optional_fields(row: bytes, size: int) -> tuple[int, int, int]:
-    """Returns the lease, the start of the content type, and the length field without its flags."""
+def _unpack_optional_fields(row: bytes, length_field: int) -> tuple[int, int, int]:
+    """Return the lease id, the offset of the content type, and the length field without its flags."""
     lease = 0
     start = _HEADER_BYTES
-    if size & _HAS_LEASE:
+    if length_field & _HAS_LEASE:
         lease = _LEASE.unpack_from(row, start)[0]
-        start = start + _LEASE.size
-    if size & _HAS_SUB_REVISION:
+        start += _LEASE.size
+    if length_field & _HAS_SUB_REVISION:
         start += _SUB_REVISION.size
-    return lease, start, size % _HAS_SUB_REVISION
+    return lease, start, length_field % _HAS_SUB_REVISION
 
 
 def unpack_revisions(row: bytes) -> tuple[int, int]:
-    """Returns the row's mod_revision, and its sub-revision, which is 0 if it has none."""
-    _, mod_revision, _, size = unpack_header(row)
-    if not size & _HAS_SUB_REVISION:
+    """Return the row's (mod_revision, sub-revision). The sub-revision is 0 if the row has none."""
+    _, mod_revision, _, length_field = unpack_header(row)
+    if not length_field & _HAS_SUB_REVISION:
         return mod_revision, 0
-    return mod_revision, _SUB_REVISION.unpack_from(row, _HEADER_BYTES + (size >> 31) * _LEASE.size)[0]
+    offset = _HEADER_BYTES + _LEASE.size if length_field & _HAS_LEASE else _HEADER_BYTES
+    return mod_revision, _SUB_REVISION.unpack_from(row, offset)[0]
 
 
 def check_row(row: bytes, revision: int) -> None:
-    """Raises ValueError unless ``row`` is valid in a store at ``revision``."""
+    """Raise ValueError unless ``row`` is valid in a store at ``revision``."""
     if len(row) < _HEADER_BYTES:
         raise ValueError("a row is too short")
-    create_revision, mod_revision, version, size = unpack_header(row)
+    create_revision, mod_revision, version, length_field = unpack_header(row)
     if not 0 < create_revision <= mod_revision <= revision:
         raise ValueError("a row's revisions are out of order")
-    # The version can be one higher than usual, because a key may be claimed as it is created.
+    # Allow one extra version, because a key may be claimed in the revision that creates it.
     if not 0 < version <= mod_revision - create_revision + 2:
         raise ValueError("a row's version contradicts its revisions")
-    if not size or (size == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size):
-        # Nearly all rows have neither a lease nor a content type.
+    if not length_field or (
+        length_field == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size
+    ):
+        # Fast path: nearly all rows have neither a lease nor a content type.
         return
-    has_lease = size & _HAS_LEASE
+    has_lease = length_field & _HAS_LEASE
     if has_lease and len(row) < _HEADER_BYTES + _LEASE.size:
         raise ValueError("a row is too short for its lease")
-    lease, start, size = _unpack_optional_fields(row, size)
+    lease, start, length_field = _unpack_optional_fields(row, length_field)
     if has_lease and not lease:
         raise ValueError("a row has an invalid lease")
     if len(row) < start:
         raise ValueError("a row is too short for its sub-revision")
-    if size:
-        encoded = row[start : start + size - 1]
-        if len(encoded) != size - 1:
+    if length_field:
+        encoded = row[start : start + length_field - 1]
+        if len(encoded) != length_field - 1:
             raise ValueError("a row ends within its content type")
         try:
             encoded.decode()

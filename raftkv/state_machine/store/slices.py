@@ -1,7 +1,8 @@
-"""Long work in *slices* of a few milliseconds, between which the node does other things (decision 17).
+"""Splitting long-running work into *slices* of a few milliseconds, to keep the node responsive.
 
-Such work is a generator that yields at the end of each slice. Its result never depends on where the slices
-end, so nodes needn't agree on that. Whenever it yields, readers must find the store at a whole revision.
+Sliced work is a generator that yields at the end of each slice (decision 17). Its result never depends on the
+slice boundaries, so nodes don't need to agree on them. At every yield, readers must see the store at a
+complete revision.
 """
 
 from __future__ import annotations
@@ -14,21 +15,21 @@ T = TypeVar("T")
 
 Sliced = Generator[None, None, T]
 
-# This many rows are changed in one slice.
+# The number of rows that one slice changes.
 SLICE_ROWS = 500
 
 
 def run_to_completion(work: Sliced[T]) -> T:
-    """Do all slices of ``work``, and return its result."""
+    """Run all slices of ``work`` without pausing, and return its result."""
     try:
         while True:
             next(work)
-    except StopIteration as done:
-        return cast(T, done.value)
+    except StopIteration as stop:
+        return cast(T, stop.value)
 
 
 def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
-    """Lists of ``size`` items; the last one may be shorter. Python 3.11 lacks ``itertools.batched``."""
-    rest = iter(items)
-    while some := list(islice(rest, size)):
-        yield some
+    """Yield lists of ``size`` items; the last may be shorter. Python 3.11 lacks ``itertools.batched``."""
+    iterator = iter(items)
+    while batch := list(islice(iterator, size)):
+        yield batch

@@ -1,5 +1,6 @@
-"""The keys and their rows in order, the revision, and the history. It knows nothing of commands, sessions or
-logs.
+"""The in-memory key-value store, which is independent of commands, sessions and the log.
+
+Each key maps to a *row*: its value and metadata, packed into bytes (``row.py``).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from raftkv.state_machine.store.store_snapshot import StoreSnapshot
 
 __all__ = ["Item", "ItemPage", "Store", "prefix_end"]
 
-# Snapshots can be open at the same time for the node's own snapshot file and for backups.
+# Several snapshots can be open concurrently, for the node's snapshot file and for backups.
 MAX_OPEN_SNAPSHOTS = 4
 
 Row = bytes | None
@@ -40,28 +41,28 @@ NewRows = Mapping[bytes, Row]
 
 @dataclass(frozen=True, slots=True)
 class ItemPage:
-    """Some keys in order. ``more`` says whether the range has more of them."""
+    """A page of (key, item) pairs, in order. ``more`` is True if the range has further keys."""
 
     items: list[tuple[bytes, Item]]
     more: bool
 
 
 class Store:
-    """The keys with their rows, the revision, and the history.
+    """The sorted rows, the current revision, the change history, and the lease and lock indexes.
 
-    NB: every change of a row must take a new revision, except in ``import_rows``. It must also show the old row to
-    open snapshots (``_open_snapshots``) before they are read any further.
+    Every change to a row must create a new revision, except in ``import_rows``. It must also pass the old row
+    to all ``_open_snapshots`` before they are read any further.
     """
 
     def __init__(self) -> None:
         self.revision = 0
-        # The first revision of a cluster that was restored or recovered; 0 for others. Smaller ones belong to
-        # the previous cluster, which may have continued after the backup.
+        # The first revision after the cluster was restored or recovered, or 0 if it never was. Lower
+        # revisions belong to the previous cluster, which may have kept running after the backup.
         self.restored_revision = 0
         self.history = ChangeHistory(0)
-        # How often an import has added changes to a revision that watchers may have passed.
+        # Incremented when an import adds changes to a revision that watchers may already have passed.
         self.late_change_count = 0
-        # How often accounts may have changed without a new revision.
+        # Incremented when accounts may have changed without a new revision.
         self.unversioned_change_count = 0
         # The size of all keys and rows.
         self.size_bytes = 0
@@ -70,10 +71,10 @@ class Store:
         # The simulator sets a smaller number of rows per slice.
         self.slice_rows = SLICE_ROWS
         self.leased_keys = LeasedKeyIndex()
-        # The leases that have just lost their last key.
+        # The leases that have just lost their last key. The state machine processes and clears this list.
         self.emptied_leases: list[int] = []
         self.lock_order = LockOrderIndex()
-        # This callback gets the changes of whole revisions.
+        # Called with new changes, always for complete revisions.
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None
 
     def __len__(self) -> int:
@@ -89,21 +90,24 @@ class Store:
         return self._rows.find_bucket(key).get(key)
 
     def mod_revision(self, key: bytes) -> int:
-        """The key's mod_revision; 0 if it doesn't exist."""
+        """Return the key's mod_revision, or 0 if the key doesn't exist."""
         row = self._rows.find_bucket(key).get(key)
         return 0 if row is None else unpack_mod_revision(row)
 
     def get_at(self, key: bytes, revision: int) -> Item | None:
-        """The item at ``revision``, which must not be in the future. Raises ``history.CompactedError``."""
+        """Return the key's item at a current or past ``revision``. Raises ``history.CompactedError``."""
         row = self.history.row_at(key, self.get_row(key), revision)
         return None if row is None else unpack_item(row)
 
     def changes_since(self, revision: int) -> Iterator[Change]:
-        """The changes in order. The store must not change meanwhile. Raises ``history.CompactedError``."""
+        """Iterate over the changes after ``revision``, in order.
+
+        The store must not change during the iteration. Raises ``history.CompactedError``.
+        """
         return self.history.changes_since(revision)
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """The number of keys from ``start`` to before ``end`` (None: no end)."""
+        """Count the keys with ``start <= key < end``. An ``end`` of None is unbounded."""
         return self._rows.count(start, end)
 
     def read_page(
@@ -115,7 +119,7 @@ class Store:
         reverse: bool = False,
         max_bytes: int | None = None,
     ) -> ItemPage:
-        """Up to ``limit`` items with ``start <= key < end`` (None: no end), optionally in reverse order.
+        """Read up to ``limit`` items with ``start <= key < end``. An ``end`` of None is unbounded.
 
         The page ends early when its keys and values reach ``max_bytes``, but has at least one item.
         """
@@ -135,34 +139,35 @@ class Store:
     def rows(
         self, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of a range in order. The store must not change meanwhile."""
+        """Iterate over a range's (key, row) pairs in order. The store must not change meanwhile."""
         return self._rows.iter_descending(end, start) if reverse else self._rows.iter_ascending(start, end)
 
     def list_leased_keys(self, lease: int) -> list[bytes]:
-        """The keys attached to ``lease``, in order."""
+        """Return the keys attached to ``lease``, sorted."""
         return list(self.leased_keys.iter_keys(lease))
 
     def count_leased_keys(self, lease: int) -> int:
-        """The number of keys attached to ``lease``."""
         return self.leased_keys.counts.get(lease, 0)
 
     # -- writing -------------------------------------------------------------------------------------------
 
     def put(self, key: bytes, value: bytes, content_type: str | None) -> int:
-        """Set ``key`` at a new revision. Returns its new version: the number of puts since its creation."""
+        """Set ``key`` at a new revision. Return its new version: the number of puts since its creation."""
         return self.put_all([(key, value, content_type)])[0]
 
     def put_all(self, puts: Iterable[PlainWrite]) -> list[int]:
-        """Does several writes in order. Returns each put's new version, and for a deletion 1 if the key
-        existed.
+        """Apply puts and deletes in order, with a new revision for each change.
+
+        Return one number per write: for a put, the key's new version; for a delete, 1 if the key existed and
+        0 otherwise.
         """
-        # Nearly all the work of a busy node happens in this loop.
+        # Hot path: a busy node does nearly all of its work in this loop.
         rows = self._rows
         changes: list[Change] = []
         versions: list[int] = []
         revision = self.revision
         added_bytes = 0
-        removes = False
+        has_deletions = False
         for key, value, content_type in puts:
             if value is None:
                 old = rows.remove(key)
@@ -171,7 +176,7 @@ class Store:
                     revision += 1
                     added_bytes -= len(key) + len(old)
                     changes.append((revision, key, old, None))
-                    removes = True
+                    has_deletions = True
                 continue
             bucket = rows.find_bucket(key)
             old = bucket.get(key)
@@ -199,94 +204,111 @@ class Store:
         _preserve_old_rows(changes, self._open_snapshots)
         if self.leased_keys.counts:
             self._update_lease_indexes(changes)
-        (self.history.extend if removes else self.history.extend_puts)(changes)
+        if has_deletions:
+            self.history.extend(changes)
+        else:
+            self.history.extend_puts(changes)
         self.on_changes(changes)
         return versions
 
     def delete(self, key: bytes) -> bool:
-        """Delete ``key``. Takes a new revision only if it existed."""
+        """Delete ``key``, and return whether it existed. Only then is a new revision created."""
         return bool(self.put_all([(key, None, None)])[0])
 
-    def commit(self, changes: NewRows) -> None:
-        """Apply all of ``changes`` at one new revision, which is already set in their rows."""
+    def commit(self, new_rows: NewRows) -> None:
+        """Apply ``new_rows`` atomically at the next revision, which must already be their mod_revision."""
         self.revision += 1
-        made = self._apply_changes(changes)
-        _preserve_old_rows(made, self._open_snapshots)
-        self.on_changes(made)
+        applied = self._apply_changes(new_rows)
+        _preserve_old_rows(applied, self._open_snapshots)
+        self.on_changes(applied)
 
-    def commit_in_slices(self, changes: NewRows) -> Sliced[None]:
-        """Like ``commit``, for any number of changes. Meanwhile, the store may only be read.
+    def commit_in_slices(self, new_rows: NewRows) -> Sliced[None]:
+        """Commit any number of rows, in slices. No other write may happen until this finishes.
 
-        A large number of changes is made in a draft, which readers see all at once after the last slice.
+        A large commit is staged in a copy-on-write draft, which becomes visible to readers atomically after
+        the last slice.
         """
-        if len(changes) <= self.slice_rows:
-            self.commit(changes)
+        if len(new_rows) <= self.slice_rows:
+            self.commit(new_rows)
             return
         draft = self._create_draft()
-        made: list[Change] = []
-        for some in batched(changes.items(), self.slice_rows):
-            made += draft._apply_changes(dict(some))
+        applied: list[Change] = []
+        for row_batch in batched(new_rows.items(), self.slice_rows):
+            applied += draft._apply_changes(dict(row_batch))
             yield
-        shown: list[StoreSnapshot] = []
-        while snapshots := [each for each in self._open_snapshots if each not in shown]:
-            for replaced in batched(made, self.slice_rows):
-                _preserve_old_rows(replaced, snapshots)
+        # A snapshot may be opened between slices, so repeat until all open snapshots have received the old
+        # rows.
+        notified: list[StoreSnapshot] = []
+        while snapshots := [snapshot for snapshot in self._open_snapshots if snapshot not in notified]:
+            for change_batch in batched(applied, self.slice_rows):
+                _preserve_old_rows(change_batch, snapshots)
                 yield
-            shown += snapshots
+            notified += snapshots
         self._publish_draft(draft)
-        self.on_changes(made)
+        self.on_changes(applied)
 
     def _create_draft(self) -> Store:
-        """A copy-on-write copy for the changes of the next revision."""
+        """Return a copy-on-write copy of the store, for staging the next revision."""
         draft = Store()
-        draft.revision, draft.size_bytes = self.revision + 1, self.size_bytes
-        draft._rows, draft.history = CopyOnWriteRows(self._rows), self.history.create_draft()
-        draft.leased_keys, draft.lock_order = self.leased_keys.create_draft(), self.lock_order.create_draft()
+        draft.revision = self.revision + 1
+        draft.size_bytes = self.size_bytes
+        draft._rows = CopyOnWriteRows(self._rows)
+        draft.history = self.history.create_draft()
+        draft.leased_keys = self.leased_keys.create_draft()
+        draft.lock_order = self.lock_order.create_draft()
         return draft
 
     def _publish_draft(self, draft: Store) -> None:
-        self.revision, self.size_bytes = draft.revision, draft.size_bytes
+        self.revision = draft.revision
+        self.size_bytes = draft.size_bytes
         self._rows.publish_draft(draft._rows)
         self.history.publish_draft(draft.history)
         self.leased_keys.publish_draft(draft.leased_keys)
         self.lock_order.publish_draft(draft.lock_order)
         self.emptied_leases += draft.emptied_leases
 
-    def _apply_changes(self, changes: NewRows) -> list[Change]:
-        """Add ``changes`` to the current revision."""
+    def _apply_changes(self, new_rows: NewRows) -> list[Change]:
+        """Write ``new_rows`` as part of the current revision, and return the resulting changes."""
         revision = self.revision
         rows = self._rows
-        made: list[Change] = []
-        deleted = [key for key, new in changes.items() if new is None]
-        removed = iter(rows.remove_all(deleted) if deleted else ())
+        applied: list[Change] = []
+        deleted_keys = [key for key, new in new_rows.items() if new is None]
+        removed_rows = iter(rows.remove_all(deleted_keys) if deleted_keys else ())
         added_bytes = 0
-        for key, new in changes.items():
+        for key, new in new_rows.items():
             if new is None:
-                if (old := next(removed)) is None:
+                if (old := next(removed_rows)) is None:
                     continue
                 added_bytes -= len(key) + len(old)
-            elif (old := (bucket := rows.find_bucket(key)).get(key)) is None:
-                rows.add(key, new)
-                added_bytes += len(key) + len(new)
             else:
-                bucket[key] = new
-                added_bytes += len(new) - len(old)
-            made.append((revision, key, old, new))
+                bucket = rows.find_bucket(key)
+                old = bucket.get(key)
+                if old is None:
+                    rows.add(key, new)
+                    added_bytes += len(key) + len(new)
+                else:
+                    bucket[key] = new
+                    added_bytes += len(new) - len(old)
+            applied.append((revision, key, old, new))
         self.size_bytes += added_bytes
-        self._update_lease_indexes(made)
-        (self.history.extend if deleted else self.history.extend_puts)(made)
-        return made
+        self._update_lease_indexes(applied)
+        if deleted_keys:
+            self.history.extend(applied)
+        else:
+            self.history.extend_puts(applied)
+        return applied
 
     def import_rows(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
-        """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't
-        part of the history. Returns the rows that they replace.
+        """Write rows verbatim, as they were in another store, and return the rows that they replace.
+
+        A row of None removes the key. This creates no revision, and isn't recorded in the history.
         """
-        former: list[Row] = []
-        made: list[Change] = []
+        old_rows: list[Row] = []
+        changes: list[Change] = []
         for key, new in rows:
             bucket = self._rows.find_bucket(key)
             old = bucket.get(key)
-            former.append(old)
+            old_rows.append(old)
             if new is old:
                 continue
             for snapshot in self._open_snapshots:
@@ -297,28 +319,36 @@ class Store:
                 self._rows.add(key, new)
             else:
                 bucket[key] = new
-            self.size_bytes += (len(key) + len(new) if new else 0) - (len(key) + len(old) if old else 0)
-            made.append((self.revision, key, old, new))
-        self._update_lease_indexes(made)
-        return former
+            if new:
+                self.size_bytes += len(key) + len(new)
+            if old:
+                self.size_bytes -= len(key) + len(old)
+            changes.append((self.revision, key, old, new))
+        self._update_lease_indexes(changes)
+        return old_rows
 
     def _update_lease_indexes(self, changes: Iterable[Change]) -> None:
         for _, key, old, new in changes:
-            before = 0 if old is None else unpack_lease_id(old)
-            lease = 0 if new is None else unpack_lease_id(new)
-            if not (before or lease):
+            old_lease = 0 if old is None else unpack_lease_id(old)
+            new_lease = 0 if new is None else unpack_lease_id(new)
+            if not (old_lease or new_lease):
                 continue
             if key < FIRST_KEY:
-                self.lock_order.on_row_replaced(key, old if before else None, new if lease else None)
-            if before and before != lease and not self.leased_keys.remove(before, key):
-                self.emptied_leases.append(before)
-            if lease and before != lease:
-                self.leased_keys.add(lease, key)
+                self.lock_order.on_row_replaced(key, old if old_lease else None, new if new_lease else None)
+            if old_lease and old_lease != new_lease:
+                remaining_keys = self.leased_keys.remove(old_lease, key)
+                if not remaining_keys:
+                    self.emptied_leases.append(old_lease)
+            if new_lease and old_lease != new_lease:
+                self.leased_keys.add(new_lease, key)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
     def snapshot(self) -> StoreSnapshot:
-        """A copy-on-write snapshot, to be released after use. Raises RuntimeError if too many are open."""
+        """Open a copy-on-write snapshot, which the caller must pass to ``release_snapshot`` after use.
+
+        Raises RuntimeError if too many snapshots are open.
+        """
         if len(self._open_snapshots) == MAX_OPEN_SNAPSHOTS:
             raise RuntimeError(
                 f"there are {MAX_OPEN_SNAPSHOTS} open snapshots of the store already; release one first"
@@ -328,24 +358,28 @@ class Store:
         return snapshot
 
     def release_snapshot(self, snapshot: StoreSnapshot) -> None:
-        """End the use of ``snapshot``. Can be called repeatedly."""
+        """Stop retaining rows for ``snapshot``. Safe to call more than once."""
         if snapshot in self._open_snapshots:
             self._open_snapshots.remove(snapshot)
 
     def replace_contents(self, other: Store) -> OrderedRows:
-        """Take over the content of ``other``. Returns the previous rows, which open snapshots still use."""
-        former = self._rows
-        self.revision, self.history, self.size_bytes = other.revision, other.history, other.size_bytes
+        """Adopt the contents of ``other``. Return the previous rows, which open snapshots keep using."""
+        old_rows = self._rows
+        self.revision = other.revision
+        self.history = other.history
+        self.size_bytes = other.size_bytes
         self.restored_revision = other.restored_revision
-        self._rows, self.leased_keys, self.lock_order = other._rows, other.leased_keys, other.lock_order
+        self._rows = other._rows
+        self.leased_keys = other.leased_keys
+        self.lock_order = other.lock_order
         self._open_snapshots = []
-        # Discard the emptied leases of a command that was only applied in part.
+        # Discard any emptied leases left over from a partially applied command.
         self.emptied_leases = []
         self.unversioned_change_count += 1
-        return former
+        return old_rows
 
     def extend(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
-        """Add rows after all others, when reading a snapshot. This takes no new revision."""
+        """Append sorted rows after all existing keys, when loading a snapshot. This creates no revision."""
         self._rows.extend(keys, rows)
         self.size_bytes += sum(map(len, keys)) + sum(map(len, rows))
         leased = compress(zip(keys, rows, strict=True), map(has_lease, rows))
@@ -361,6 +395,6 @@ def _preserve_old_rows(changes: list[Change], snapshots: list[StoreSnapshot]) ->
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The first key after all keys with ``prefix``; None if there is none (empty or all 0xff)."""
+    """Return the first key after all keys with ``prefix``, or None if ``prefix`` is empty or all 0xff."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None

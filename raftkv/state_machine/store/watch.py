@@ -1,13 +1,15 @@
-"""Watches: the watchers of keys, and how far each has read the history.
+"""Watches: notifying watchers of key changes, and tracking how far each has read the change history.
 
-- A watcher has no queue, but a position: the revision up to which it knows all changes. When it is woken, it
-  pulls later changes from the history. So a slow watcher costs no memory. It gets an error if the changes
-  that it needs next are already discarded.
-- A watcher that is up to date shares the hub's position. So a write costs nothing for watchers of other keys.
-- A pull always returns all changes of a revision together. A large revision may take several pulls to gather.
-- Checking for changes, pulling and waking are done in small pieces, so that other tasks can run in between.
+- A watcher has no event queue, only a *position*: the revision up to which it has seen all changes. When
+  woken, it pulls later changes from the store's history, so a slow watcher uses no extra memory. If the
+  changes that it needs have been compacted, the pull fails.
+- Up-to-date watchers share the position of the ``WatchHub``, so a write costs nothing for watchers of other
+  keys.
+- A pull never splits a revision. Collecting the changes of a large revision may take several pulls.
+- Polling, pulling and waking all work in small batches, so that other tasks can run in between.
 
-Pure: the caller decides when to check, and schedules the callbacks.
+A ``Change`` is the tuple (revision, key, old row, new row). The module is sans-I/O: the caller decides when
+to poll, and schedules the callbacks.
 """
 
 from __future__ import annotations
@@ -25,21 +27,24 @@ from raftkv.state_machine.store.store import Store
 
 __all__ = ["Change", "ChangeBatch", "CompactedError", "WatchHub", "Watcher"]
 
-# ``WatchHub.poll_changes`` examines at most this many changes one by one, which takes about a millisecond.
+# Maximum number of changes that ``WatchHub.poll_changes`` examines individually (about a millisecond).
 _MAX_EXAMINED = 2_000
-# ``WatchHub.poll_changes`` looks up each changed key once for each length of watched prefixes. It makes at most this many
-# lookups, which takes some milliseconds.
+# Maximum number of lookups in ``WatchHub.poll_changes`` (a few milliseconds). Each changed key needs one
+# lookup per distinct length of watched prefix.
 _MAX_COMPARISONS = 20_000
-# A pull scans about this many changes.
+# Approximate number of changes scanned per pull.
 _SCANNED_PER_PULL = 2_000
-# A pull returns this size of keys and rows, plus the rest of the last revision.
+# Once a pull has collected this many bytes of keys and rows, it stops at the end of the current revision.
 _MAX_PULL_BYTES = 64 << 10
-# This many watchers are woken at a time.
+# Number of watchers woken before yielding to other tasks.
 _WAKE_BATCH_SIZE = 32
 
 
 class ChangeBatch(NamedTuple):
-    """Changes of complete revisions, in order. ``more`` says that there may already be further changes."""
+    """The changes of one or more whole revisions, in order, or no changes at all.
+
+    ``more`` is true if another pull may return further changes right away.
+    """
 
     changes: list[Change]
     more: bool
@@ -47,28 +52,28 @@ class ChangeBatch(NamedTuple):
 
 @dataclass(slots=True)
 class _LargeRevision:
-    """A revision with so many changes that watchers search it in parts.
+    """A revision with so many changes that watchers search it in chunks.
 
-    The smallest and largest key of each part are computed once, for all watchers. The keys of a large
-    deletion are in order, so most watchers can skip most parts without looking at their changes.
+    Each chunk's smallest and largest key are computed once and shared by all watchers. Because the keys of a
+    large deletion are sorted, most watchers can skip most chunks without scanning them.
     """
 
     revision: int
     changes: list[Change]
-    # The smallest and the largest key of each part, by the index at which the part starts.
+    # Maps a chunk's offset in ``changes`` to its (smallest key, largest key).
     bounds: dict[int, tuple[bytes, bytes]] = field(default_factory=dict)
 
     def search(self, start: bytes, end: bytes | None) -> Iterator[list[Change]]:
-        """Yields the changes within a range of keys. Each step looks at the changes of one part."""
-        for at in range(0, len(self.changes), _SCANNED_PER_PULL):
-            if at not in self.bounds:
-                keys = [change[1] for change in self.changes[at : at + _SCANNED_PER_PULL]]
-                self.bounds[at] = min(keys), max(keys)
+        """Yield lists of the changes to keys in [start, end), scanning at most one chunk per step."""
+        for offset in range(0, len(self.changes), _SCANNED_PER_PULL):
+            if offset not in self.bounds:
+                keys = [change[1] for change in self.changes[offset : offset + _SCANNED_PER_PULL]]
+                self.bounds[offset] = min(keys), max(keys)
                 yield []
-            low, high = self.bounds[at]
+            low, high = self.bounds[offset]
             if high >= start and (end is None or low < end):
-                part = self.changes[at : at + _SCANNED_PER_PULL]
-                yield [each for each in part if each[1] >= start and (end is None or each[1] < end)]
+                chunk = self.changes[offset : offset + _SCANNED_PER_PULL]
+                yield [change for change in chunk if change[1] >= start and (end is None or change[1] < end)]
 
 
 class _RevisionScan(NamedTuple):
@@ -80,7 +85,7 @@ class _RevisionScan(NamedTuple):
 
 
 class Watcher:
-    """Watches the keys from ``start`` to before ``end`` (None: no end). Created by a hub."""
+    """A watch on the keys in [start, end), created by a ``WatchHub``. An ``end`` of None means unbounded."""
 
     __slots__ = (
         "_hub",
@@ -101,16 +106,16 @@ class Watcher:
         self.start = start
         self.end = end
         self.wake = wake
-        # The hub's group of all watchers of the same keys.
+        # All of the hub's watchers of the same key, prefix or range, as an ordered set.
         self.group: dict[Watcher, None] = {}
         self._hub = hub
         self._late_change_count = hub.store.late_change_count
-        # The watcher's position, or None if it is up to date.
+        # None while the watcher is up to date, and so shares the hub's position.
         self._position = after
         self._scan: _RevisionScan | None = None
-        # Whether the watcher is waiting to be woken.
+        # Whether the watcher is in the hub's wake queue.
         self.is_queued = False
-        # Whether the watcher was woken, and has not pulled yet.
+        # Whether the watcher has been woken but hasn't pulled yet.
         self.is_notified = False
 
     @property
@@ -124,18 +129,19 @@ class Watcher:
         return self._scan is None and self.position < self._hub.store.history.compacted
 
     def mark_changed(self, first: int, last: int) -> bool:
-        """Notes that the watched keys may have changed from the revision ``first`` to ``last``.
+        """Record that the watched keys may have changed in revisions ``first`` through ``last``.
 
-        Returns whether the watcher must be woken.
+        Return whether the watcher needs to be woken.
         """
         if self._position is None:
             self._position = first - 1
         return last > self._position and not (self.is_queued or self.is_notified)
 
     def pull(self, until: int = MAX_REVISION) -> ChangeBatch:
-        """Returns the next changes, up to the revision ``until``, and advances the position.
+        """Return the next changes, up to revision ``until``, and advance the position.
 
-        Raises ``CompactedError`` if some changes are already discarded, or if the watcher may have missed some.
+        Raises ``CompactedError`` if the changes have been compacted, or if the watcher may have missed
+        changes because an import added them to a past revision.
         """
         self._hub.poll_changes()
         self.is_notified = False
@@ -145,7 +151,9 @@ class Watcher:
             return ChangeBatch([], more=False)
         if self._scan is not None:
             return ChangeBatch(self._continue_scan(self._scan, until), more=True)
-        large = 0 if self._hub.cached_large_revision is None else self._hub.cached_large_revision.revision
+        large_revision = (
+            0 if self._hub.cached_large_revision is None else self._hub.cached_large_revision.revision
+        )
         changes: list[Change] = []
         size_bytes = 0
         revision = self._position
@@ -158,10 +166,12 @@ class Watcher:
                     self._position = revision
                     return ChangeBatch(changes, more=True)
                 revision = change[0]
-            if revision == large or scanned == 2 * _SCANNED_PER_PULL:
+            if revision == large_revision or scanned == 2 * _SCANNED_PER_PULL:
                 steps = self._hub.get_large_revision(revision).search(self.start, self.end)
-                self._position, self._scan = revision - 1, _RevisionScan(revision, steps, [])
-                return ChangeBatch([each for each in changes if each[0] < revision], more=True)
+                # Leave this large revision to later pulls, which search it in chunks.
+                self._position = revision - 1
+                self._scan = _RevisionScan(revision, steps, [])
+                return ChangeBatch([match for match in changes if match[0] < revision], more=True)
             key = change[1]
             row = change[3]
             if key >= self.start and (self.end is None or key < self.end):
@@ -171,20 +181,18 @@ class Watcher:
             self._position = None
         return ChangeBatch(changes, more=False)
 
-    def _continue_scan(self, gathering: _RevisionScan, until: int) -> list[Change]:
-        """Searches the next part of a large revision. Only the final step returns the changes that were
-        found.
-        """
-        if gathering.revision > until:
+    def _continue_scan(self, scan: _RevisionScan, until: int) -> list[Change]:
+        """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
+        if scan.revision > until:
             return []
-        if (part := next(gathering.steps, None)) is not None:
-            gathering.matches.extend(part)
+        if (matches := next(scan.steps, None)) is not None:
+            scan.matches.extend(matches)
             return []
-        self.seek(gathering.revision)
-        return gathering.matches
+        self.seek(scan.revision)
+        return scan.matches
 
     def seek(self, revision: int) -> None:
-        """Sets the position to ``revision``, because the changes up to there were found elsewhere."""
+        """Move the position to ``revision``, after the changes up to it were obtained some other way."""
         self.is_notified = False
         self._position = revision
         self._scan = None
@@ -199,7 +207,7 @@ class Watcher:
 
 @dataclass(slots=True)
 class _KeySubscription:
-    """The key that was given to ``WatchHub.subscribe_key``, and the callback that is called when that key changes."""
+    """The key and callback registered with ``WatchHub.subscribe_key``."""
 
     key: bytes = b""
     # The revision at which the key was last changed.
@@ -208,31 +216,31 @@ class _KeySubscription:
 
 
 class WatchHub:
-    """The watchers of one store. Call ``poll_changes`` whenever the store may have changed.
+    """The registry of a store's watchers. Call ``poll_changes`` whenever the store may have changed.
 
-    ``call_soon`` must call its argument soon, after other tasks had a chance to run.
+    ``call_soon`` must schedule a callback to run after other tasks have had a chance to run.
     """
 
     def __init__(self, store: Store, call_soon: Callable[[Callable[[], None]], object]) -> None:
         self.store = store
         self._call_soon = call_soon
-        # All changes up to this revision have been checked.
+        # The revision up to which changes have been polled.
         self.revision = store.revision
         self._subscription = _KeySubscription()
         self._late_change_count = store.late_change_count
         self._unversioned_change_count = store.unversioned_change_count
-        # The last large revision that was searched, until it is compacted.
+        # The most recently searched large revision, cached until it is compacted.
         self.cached_large_revision: _LargeRevision | None = None
         self.heartbeat_count = 0
-        # ``lock_watcher_count`` counts the watchers of requests that wait for locks. The limit on watches excludes
-        # them, because such requests have a limit of their own.
+        # The number of watchers that belong to requests waiting for locks. They don't count toward the watch
+        # limit, because lock requests have a separate limit.
         self.lock_watcher_count = 0
         self.is_closed = False
-        # This is called for each new watcher.
+        # Hook that is called whenever a watcher is added.
         self.on_watch: Callable[[], None] = lambda: None
         self._watchers: dict[Watcher, None] = {}
         self._keys: dict[bytes, dict[Watcher, None]] = {}
-        # The watched prefixes, grouped by their length.
+        # Maps prefix length -> prefix -> watchers.
         self._prefixes: dict[int, dict[bytes, dict[Watcher, None]]] = {}
         self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}
         self._wake_queue: deque[Watcher] = deque()
@@ -244,23 +252,24 @@ class WatchHub:
     # -- watchers ------------------------------------------------------------------------------------------
 
     def watch_key(self, key: bytes, after: int | None, wake: Callable[[], None]) -> Watcher:
-        """Watch one key. ``wake`` is called when there may be something to pull: changes after the revision
-        ``after`` (None: from now on), a heartbeat (``send_heartbeat``), or the end of the hub. It isn't called again
-        before the next pull.
+        """Watch one key for changes after revision ``after``, or from now on if that is None.
+
+        ``wake`` is called when there may be changes to pull, on a heartbeat (``send_heartbeat``), and when
+        the hub closes. It isn't called again until the watcher has pulled.
         """
         return self._add_watcher(self._keys.setdefault(key, {}), key, key + b"\0", after, wake)
 
     def watch_prefix(
         self, prefix: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
-        """Like ``watch_key``, for all keys with ``prefix``; ``end`` is its ``store.prefix_end``."""
+        """Watch all keys with ``prefix``, like ``watch_key``. ``end`` must be ``prefix_end(prefix)``."""
         group = self._prefixes.setdefault(len(prefix), {}).setdefault(prefix, {})
         return self._add_watcher(group, prefix, end, after, wake)
 
     def watch_range(
         self, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
-        """Like ``watch_key``, for a range. Each different range costs a binary search in every ``poll_changes``."""
+        """Watch a key range, like ``watch_key``. Each distinct range adds a binary search to every poll."""
         return self._add_watcher(self._ranges.setdefault((start, end), {}), start, end, after, wake)
 
     def _add_watcher(
@@ -281,7 +290,8 @@ class WatchHub:
         return watcher
 
     def remove(self, watcher: Watcher) -> None:
-        """Stop waking ``watcher``. Can be called repeatedly."""
+        """Unregister ``watcher``, so that it is no longer woken. Idempotent."""
+        # The stored values are all None, so getting the default back means that it was already removed.
         if self._watchers.pop(watcher, watcher) is watcher:
             return
         del watcher.group[watcher]
@@ -301,17 +311,21 @@ class WatchHub:
         else:
             del self._ranges[start, watcher.end]
 
-    def subscribe_key(self, key: bytes, then: Callable[[], None]) -> None:
-        """Call ``then`` when ``key`` has changed, before any watcher is woken. Only one key can be noted.
+    def subscribe_key(self, key: bytes, callback: Callable[[], None]) -> None:
+        """Call ``callback`` whenever ``key`` changes, before any watcher is woken.
 
-        Unlike a watcher, this costs nothing for each change of other keys, but a little for each ``poll_changes``.
+        There is only one subscription, so this replaces the previous one. Unlike a watcher, a subscription
+        has a small fixed cost per ``poll_changes``, and no cost per change to other keys.
         """
-        self._subscription = _KeySubscription(key, self.store.mod_revision(key), then)
+        self._subscription = _KeySubscription(key, self.store.mod_revision(key), callback)
 
     # -- changes -------------------------------------------------------------------------------------------
 
     def changes_since(self, revision: int) -> Iterator[Change]:
-        """The changes after ``revision``, which may be in the future. Otherwise like ``ChangeHistory.changes_since``."""
+        """Return the changes after ``revision``.
+
+        Unlike ``ChangeHistory.changes_since``, this accepts a future revision.
+        """
         history = self.store.history
         return iter(()) if revision >= self.store.revision else history.changes_since(revision)
 
@@ -322,7 +336,7 @@ class WatchHub:
 
     def poll_changes(self) -> None:
         """Wake the watchers whose keys have changed since the last call."""
-        # This runs in every turn of a node, so it must be cheap.
+        # This runs in every driver turn, so it must be cheap.
         revision = self.store.revision
         if self._late_change_count != self.store.late_change_count:
             self._late_change_count = self.store.late_change_count
@@ -338,42 +352,47 @@ class WatchHub:
             self._subscription.callback()
         if revision == self.revision:
             return
-        after, self.revision = self.revision, revision
-        noted = self._subscription
-        if noted.revision != (changed_at := self.store.mod_revision(noted.key)):
-            noted.revision = changed_at
-            noted.callback()
+        previous_revision = self.revision
+        self.revision = revision
+        subscription = self._subscription
+        if subscription.revision != (changed_at := self.store.mod_revision(subscription.key)):
+            subscription.revision = changed_at
+            subscription.callback()
         if not self._watchers:
             return
         try:
-            changes = self.changes_since(after)
+            changes = self.changes_since(previous_revision)
         except CompactedError:
-            # It is no longer known which keys have changed.
-            self._notify_group(self._watchers, after + 1, revision)
+            # The history no longer shows which keys changed, so notify every watcher.
+            self._notify_group(self._watchers, previous_revision + 1, revision)
             return
-        most = min(_MAX_EXAMINED, max(1, _MAX_COMPARISONS // (1 + len(self._prefixes))))
-        seen = list(islice(changes, most + 1))
-        # With too many changes, such as after installing a snapshot, all watchers are woken.
-        if len(seen) > most:
-            self._notify_group(self._watchers, seen[0][0], revision)
+        limit = min(_MAX_EXAMINED, max(1, _MAX_COMPARISONS // (1 + len(self._prefixes))))
+        examined = list(islice(changes, limit + 1))
+        # If there are too many changes to examine, as after installing a snapshot, notify every watcher.
+        if len(examined) > limit:
+            self._notify_group(self._watchers, examined[0][0], revision)
             return
-        # Touch each group only once: it may have thousands of watchers, and thousands of changes. One watcher
-        # stands for each group, with the revisions of the group's first and last change.
+        # Notify each group only once, because it may have thousands of watchers and thousands of changes.
+        # Groups aren't hashable, so each is represented by its first watcher, which maps to the revisions of
+        # the group's first and last change.
         touched: dict[Watcher, tuple[int, int]] = {}
-        for changed_at, key, _, _ in seen:
+        for changed_at, key, _, _ in examined:
             # Skip empty groups: a new group is still empty during ``_add_watcher``.
             for group in filter(None, self._iter_matching_groups(key)):
-                known = touched.get(one := next(iter(group)))
-                touched[one] = changed_at if known is None else known[0], changed_at
-        for one, (first, last) in touched.items():
-            self._notify_group(one.group, first, last)
-        keys = sorted([key for _, key, _, _ in seen]) if self._ranges else []
+                representative = next(iter(group))
+                revisions = touched.get(representative)
+                first = changed_at if revisions is None else revisions[0]
+                touched[representative] = first, changed_at
+        for representative, (first, last) in touched.items():
+            self._notify_group(representative.group, first, last)
+        keys = sorted([key for _, key, _, _ in examined]) if self._ranges else []
         for (start, end), group in self._ranges.items():
-            if (at := bisect_left(keys, start)) < len(keys) and (end is None or keys[at] < end):
-                self._notify_group(group, seen[0][0], revision)
+            index = bisect_left(keys, start)
+            if index < len(keys) and (end is None or keys[index] < end):
+                self._notify_group(group, examined[0][0], revision)
 
     def _iter_matching_groups(self, key: bytes) -> Iterator[dict[Watcher, None]]:
-        """Yields the groups that watch ``key`` itself or a prefix of it, but not the groups of ranges."""
+        """Yield the groups that watch ``key`` or a prefix of it. Range watches aren't included."""
         if (group := self._keys.get(key)) is not None:
             yield group
         for length, groups in self._prefixes.items():
@@ -381,9 +400,7 @@ class WatchHub:
                 yield group
 
     def _notify_group(self, group: dict[Watcher, None], first: int, last: int) -> None:
-        """Tells the group's watchers that their keys may have changed from the revision ``first`` to
-        ``last``.
-        """
+        """Notify a group that its keys may have changed in revisions ``first`` through ``last``."""
         for watcher in group:
             if watcher.mark_changed(first, last):
                 self._schedule_wake(watcher)
@@ -395,7 +412,7 @@ class WatchHub:
             self._schedule_wake(watcher)
 
     def close(self) -> None:
-        """Wake all current and future watchers: they must continue on another node."""
+        """Close the hub and wake all current and future watchers, which must resume on another node."""
         self.is_closed = True
         self.send_heartbeat()
 

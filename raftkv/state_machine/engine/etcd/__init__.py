@@ -1,3 +1,4 @@
-"""What the state machine does only for etcd's API (docs/guide/etcd.md). The keys, leases and revisions are
-the same as for every other client.
+"""State machine support for the etcd-compatible API (docs/guide/etcd.md).
+
+etcd clients share the same keys, leases and revisions with all other clients.
 """

@@ -1,4 +1,4 @@
-"""Executes the commands of etcd's API."""
+"""Execution of etcd API commands on the state machine."""
 
 from __future__ import annotations
 
@@ -30,19 +30,21 @@ SHARDED_STORE_MESSAGE = (
 )
 
 
-def execute(state: MachineState, command: EtcdCommand, work: WorkBudget) -> Sliced[Result]:
-    """Executes ``command``. If it raises ``TxnFailed`` or ``BudgetExceeded``, nothing has changed."""
+def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sliced[Result]:
+    """Execute ``command``. If this raises ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged."""
     store = state.store
     etcd = state.etcd
     if state.shards is not None:
         return RejectedResult(RejectionCode.CROSS_SHARD, SHARDED_STORE_MESSAGE, store.revision)
-    txn = EtcdTxnExecutor(store, state.leases, state.time_ms, work, state.user)
+    txn = EtcdTxnExecutor(store, state.leases, state.time_ms, budget, state.user)
     match command:
         case EtcdTxn() | EtcdPut() | EtcdDelete() | EtcdRange():
-            result = yield from txn.execute_resolved((yield from txn.resolve_branches(command)))
+            resolved = yield from txn.resolve_branches(command)
+            result = yield from txn.execute_resolved(resolved)
             yield from txn.commit()
             return result
         case EtcdStart():
+            # In etcd, an empty store is at revision 1.
             store.revision = max(1, store.revision)
         case EtcdGrant():
             if not command.lease:
@@ -52,8 +54,8 @@ def execute(state: MachineState, command: EtcdCommand, work: WorkBudget) -> Slic
             if not command.alarm:
                 raise malformed_error("0 isn't a type of alarm")
             alarm = command.member, command.alarm
-            others = [each for each in etcd.alarms if each != alarm]
-            etcd.alarms = [*others, alarm][-MAX_ALARMS:] if command.is_raised else others
+            other_alarms = [active_alarm for active_alarm in etcd.alarms if active_alarm != alarm]
+            etcd.alarms = [*other_alarms, alarm][-MAX_ALARMS:] if command.is_raised else other_alarms
         case EtcdLogin():
             etcd.logins[command.token_digest] = EtcdLoginSession(
                 command.user, command.password_digest, state.time_ms
@@ -61,7 +63,7 @@ def execute(state: MachineState, command: EtcdCommand, work: WorkBudget) -> Slic
             if len(etcd.logins) > MAX_LOGINS:
                 etcd.logins.popitem(last=False)
         case EtcdImport():
-            return importing.execute(state, command, work)
+            return importing.execute(state, command, budget)
         case _:
             assert_never(command)
     return EmptyResult(store.revision)

@@ -1,8 +1,10 @@
-"""Fills an empty store with etcd's keys, history and leases, at etcd's own revisions.
+"""Importing etcd's keys, history and leases into an empty store, preserving etcd's revisions.
 
-An import has a random id, and consists of numbered parts. So a part can be sent again, and one of an earlier
-attempt changes nothing. Until it is finished, the store accepts no other writes, and no lease expires. Only
-users, roles and tokens can change, so that credentials can be revoked. That takes no revision.
+An import has a random id and consists of numbered parts, so resending a part is safe, and a part from an
+earlier attempt has no effect.
+
+Until the import finishes, the store rejects other writes, and no lease expires. The exception is changes to
+users, roles and tokens, which are allowed so that credentials can be revoked. They don't create a revision.
 """
 
 from __future__ import annotations
@@ -37,41 +39,48 @@ from raftkv.state_machine.store.lease import (
 )
 from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id, unpack_mod_revision
 
-# This stands in for a lease that old rows refer to, but that etcd no longer has.
+# A placeholder for a lease that old rows refer to, but that no longer exists in etcd.
 _EXPIRED_LEASE = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_implicit=False)
-# One ``BeginImport`` removes at most this many keys or leases of an earlier attempt.
+# The maximum number of keys or leases from an earlier attempt that one ``BeginImport`` removes.
 _CLEAR_BATCH_SIZE = 2_000
 
 
-def execute(state: MachineState, command: EtcdImport, work: WorkBudget) -> Result:
-    """Executes a part of an import. If it raises ``TxnFailed`` or ``BudgetExceeded``, nothing has changed."""
-    current = state.etcd.last_import
+def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Result:
+    """Apply one part of an import. On ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged."""
+    progress = state.etcd.last_import
     store = state.store
     import_id = command.id
-    number = command.number
+    part_number = command.number
     part = command.part
-    is_last = isinstance(part, FinishImport)
-    if import_id == ANY_IMPORT and is_last:
-        if current.phase in (ImportPhase.NONE, ImportPhase.LOADING):
+    is_finish = isinstance(part, FinishImport)
+    if import_id == ANY_IMPORT and is_finish:
+        if progress.phase in (ImportPhase.NONE, ImportPhase.LOADING):
             raise _rejection_error(
-                state, current.rejection_message if current.is_running else "there is no import"
+                state, progress.rejection_message if progress.is_running else "there is no import"
             )
-        import_id = current.id
-        number = current.last_part_number + current.is_running
-    if import_id == current.id and (is_last or current.is_running) and number <= current.last_part_number:
-        # This part was already applied, and has been sent again.
+        # Treat the command as the next part of a running import, or as a retry if the import has finished.
+        import_id = progress.id
+        part_number = progress.last_part_number
+        if progress.is_running:
+            part_number += 1
+    if (
+        import_id == progress.id
+        and (is_finish or progress.is_running)
+        and part_number <= progress.last_part_number
+    ):
+        # A retry of a part that was already applied.
         return EtcdResult(store.revision)
     if isinstance(part, BeginImport):
-        return _begin_import(state, import_id, number)
-    if (import_id, number) != (current.id, current.last_part_number + 1) or not current.is_running:
+        return _begin_import(state, import_id, part_number)
+    if (import_id, part_number) != (progress.id, progress.last_part_number + 1) or not progress.is_running:
         raise _rejection_error(state, "this import has ended, or another one has replaced it")
     history = store.history
     match part:
         case ImportLeases():
-            work.spend(2 * ROW_VISIT_COST * len(part.leases))
+            budget.spend(2 * ROW_VISIT_COST * len(part.leases))
             _add_leases(state, dict(part.leases))
         case ImportChanges():
-            work.spend(ROW_VISIT_COST * len(part.changes))
+            budget.spend(ROW_VISIT_COST * len(part.changes))
             _add_changes(state, part.changes)
         case CompactImport():
             store.revision = max(store.revision, part.revision)
@@ -79,53 +88,67 @@ def execute(state: MachineState, command: EtcdImport, work: WorkBudget) -> Resul
             # The changes of that revision may not have arrived yet.
             history.last_compacted_changes = None
         case FollowImport():
-            current.phase = ImportPhase.FOLLOWING
+            progress.phase = ImportPhase.FOLLOWING
         case FinishImport():
-            if current.phase != ImportPhase.FOLLOWING:
+            if progress.phase != ImportPhase.FOLLOWING:
                 raise malformed_error("the import is incomplete")
-            current.phase = ImportPhase.FINISHED
+            progress.phase = ImportPhase.FINISHED
         case _:
             assert_never(part)
-    current.last_part_number, current.time_ms = number, state.time_ms
-    current.revision, current.changes, current.size_bytes = store.revision, len(history), history.size_bytes
+    progress.last_part_number = part_number
+    progress.time_ms = state.time_ms
+    progress.revision = store.revision
+    progress.changes = len(history)
+    progress.size_bytes = history.size_bytes
     state.timeline.start_history_at(store.revision)
     apply_import_state(state)
     return EtcdResult(store.revision)
 
 
 def apply_import_state(state: MachineState) -> None:
-    """Tell the history and the leases about the import, also after a snapshot was installed."""
-    current = state.etcd.last_import
-    if state.shards is None and not current.is_running and state.leases.is_paused(NO_SHARD):
-        # The import has finished, or a backup from during the import was restored.
+    """Bring the leases and the history's retention in line with the import's state.
+
+    This also runs after a snapshot is installed.
+    """
+    progress = state.etcd.last_import
+    if state.shards is None and not progress.is_running and state.leases.is_paused(NO_SHARD):
+        # The import has finished, or a backup taken during the import was restored.
         state.leases.resume(NO_SHARD, state.time_ms)
     state.store.history.extra_retention = ExtraRetention(
-        current.revision, current.changes, current.size_bytes
+        progress.revision, progress.changes, progress.size_bytes
     )
 
 
-def _begin_import(state: MachineState, import_id: int, number: int) -> Result:
+def _begin_import(state: MachineState, import_id: int, part_number: int) -> Result:
+    """Start an import, after clearing any data that an interrupted import left behind.
+
+    Each call clears one batch, keys before leases. The sender repeats the part while the result has ``more``
+    set.
+    """
     store = state.store
     leases = state.leases
     keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEAR_BATCH_SIZE)]
-    has_more = bool(keys or len(leases))
-    if (has_more and not state.etcd.last_import.is_running) or store.restored_revision:
+    has_data = bool(keys or len(leases))
+    if (has_data and not state.etcd.last_import.is_running) or store.restored_revision:
         raise _rejection_error(
             state, "this cluster is in use: import into a new one, without keys and leases"
         )
     store.import_rows([(key, None) for key in keys])
-    for lease, _ in [] if keys else leases.list_page(MIN_ID - 1, _CLEAR_BATCH_SIZE):
-        leases.remove(lease)
+    if not keys:
+        for lease, _ in leases.list_page(MIN_ID - 1, _CLEAR_BATCH_SIZE):
+            leases.remove(lease)
     store.revision = max(1, store.revision)
-    store.history = ChangeHistory(store.revision if has_more else 0, store.history.checksum)
+    store.history = ChangeHistory(store.revision if has_data else 0, store.history.checksum)
     store.history.time_ms = state.time_ms
-    state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, -1 if has_more else number)
+    # Part number -1 keeps the repeated ``BeginImport`` from being skipped as a retry.
+    state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, -1 if has_data else part_number)
     state.timeline.start_history_at(store.revision)
     apply_import_state(state)
-    return EtcdResult(store.revision, more=has_more)
+    return EtcdResult(store.revision, more=has_data)
 
 
 def _add_leases(state: MachineState, ttls_ms: dict[int, int]) -> None:
+    """Add paused leases, given their TTLs by id. The minimum TTL marks a lease that has expired in etcd."""
     leases = state.leases
     if 0 in ttls_ms:
         raise malformed_error("0 isn't the id of a lease")
@@ -138,28 +161,30 @@ def _add_leases(state: MachineState, ttls_ms: dict[int, int]) -> None:
 
 
 def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
+    """Validate (revision, key, row) changes, and add them to the store and its history."""
     store = state.store
     leases = state.leases
     history = state.store.history
-    last = history.last_revision if len(history) else 0
+    last_revision = history.last_revision if len(history) else 0
     try:
         for revision, key, row in changes:
-            if revision < last or key < FIRST_KEY:
+            if revision < last_revision or key < FIRST_KEY:
                 raise ValueError("it is out of order, or its key is reserved")
-            last = revision
+            last_revision = revision
             if row is not None:
                 check_row(row, revision)
                 if unpack_mod_revision(row) != revision:
                     raise ValueError("its row has another revision")
     except ValueError as error:
         raise malformed_error(f"not a change: {error}") from None
-    store.late_change_count += bool(changes and changes[0][0] <= store.revision)
-    store.revision = max(store.revision, last)
-    former = store.import_rows([(key, row) for _, key, row in changes])
+    if changes and changes[0][0] <= store.revision:
+        store.late_change_count += 1
+    store.revision = max(store.revision, last_revision)
+    old_rows = store.import_rows([(key, row) for _, key, row in changes])
     history.import_changes(
         [
             (revision, key, old, new)
-            for (revision, key, new), old in zip(changes, former, strict=True)
+            for (revision, key, new), old in zip(changes, old_rows, strict=True)
             if revision > history.compacted and (old or new)
         ]
     )
@@ -170,6 +195,7 @@ def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes 
 
 
 def _remove_expired_leases(state: MachineState) -> None:
+    """Remove the ``_EXPIRED_LEASE`` placeholders that no key refers to anymore."""
     store = state.store
     leases = state.leases
     for lease in store.emptied_leases:

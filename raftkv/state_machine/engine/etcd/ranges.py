@@ -1,5 +1,7 @@
-"""etcd's range queries: filters, order and limit. Rows are added page by page, so that a large range can be
-read in small steps. No value is copied before it is needed.
+"""Filtering, sorting and limiting the results of etcd range queries.
+
+Rows are collected page by page, so that a large range can be read incrementally. Values aren't copied until
+they are needed.
 """
 
 from __future__ import annotations
@@ -17,18 +19,18 @@ from raftkv.state_machine.store.row import MAX_REVISION, Item, unpack_header, un
 KeyItem = tuple[bytes, Item]
 KeyRow = tuple[bytes, bytes]
 
-# The limits of a page, which takes about a millisecond to encode.
+# Page size limits. A full page takes about a millisecond to encode.
 PAGE_ROWS = 200
 _PAGE_BYTES = 256 << 10
-# The positions of these numbers in a row's header.
+# The index of each sort field in an unpacked row header.
 _HEADER_POSITIONS = {SortTarget.CREATE: 0, SortTarget.MOD: 1, SortTarget.VERSION: 2}
-# Values are ranked by their first bytes. The rest is only compared if those are equal.
+# Values are sorted by a prefix of this length. Full values are compared only to break ties.
 _SORT_PREFIX_BYTES = 128
 
 
 @dataclass(frozen=True, slots=True)
 class RowPage:
-    """Keys with their rows, in two tuples: a tuple for each key would slow the garbage collector down."""
+    """A page of keys and rows, in parallel tuples because a tuple per key would slow garbage collection."""
 
     keys: tuple[bytes, ...]
     rows: tuple[bytes, ...]
@@ -40,7 +42,7 @@ class RowPage:
 
 
 def paginate_rows(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
-    """Divides ``rows`` into pages that are quickly sorted and encoded."""
+    """Split ``rows`` into pages that are small enough to sort and encode quickly."""
     page: list[KeyRow] = []
     size_bytes = 0
     for pair in rows:
@@ -57,8 +59,8 @@ def paginate_rows(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
 class RangeCollector:
     """Collects the result of a range query.
 
-    While rows are ``rows_needed``, ``add`` the next rows in the order of their keys, or backwards if
-    ``is_reversed``.
+    While ``rows_needed`` is nonzero, pass the next rows to ``add`` in key order, or in descending key order
+    if ``is_reversed``. Then iterate over the collector or its ``pages``.
     """
 
     def __init__(self, query: EtcdRange) -> None:
@@ -66,21 +68,21 @@ class RangeCollector:
         self._needs_sort = query.sort_by != SortTarget.KEY
         self._sign = -1 if query.order == SortOrder.DESCEND else 1
         self._has_filters = query.has_filters
-        # Each page is sorted.
+        # Each page is sorted individually.
         self._pages: list[RowPage] = []
-        # A heap of (rank, page, row). ``heapq.merge`` isn't used, because it would compare all first rows in
-        # one step.
+        # A heap of (sort key, page index, row index) for merging the pages. It is built incrementally,
+        # whereas ``heapq.merge`` would compare the first rows of all pages in a single step.
         self._merge_heap: list[tuple[Any, int, int]] = []
         self._match_count = 0
         self.is_reversed = self._sign < 0 and not self._needs_sort
 
     @property
     def rows_needed(self) -> int:
-        """How many more rows may change the result."""
+        """The number of further rows that could affect the result, or ``MAX_REVISION`` if unlimited."""
         query = self._query
         if query.count_only:
             return 0
-        # NB: without an order, etcd 3.4 and 3.5 sort only the first ``limit + 1`` keys, and so does this.
+        # Match etcd 3.4 and 3.5, which sort only the first ``limit + 1`` keys if no sort order is given.
         sorts_all = self._needs_sort and (query.order != SortOrder.NONE or self._has_filters)
         if query.limit <= 0 or sorts_all or (self._has_filters and not self.has_more):
             return MAX_REVISION
@@ -88,26 +90,26 @@ class RangeCollector:
 
     @property
     def has_more(self) -> bool:
-        """Whether the limit cuts keys off."""
+        """Whether more keys match than the limit allows."""
         return 0 < self._query.limit < self._match_count
 
     def add(self, rows: Iterable[KeyRow]) -> RowPage:
-        """Adds the next rows of the range. Returns the rows that are kept."""
+        """Add the next rows of the range. Return the rows that pass the filters and the limit."""
         query = self._query
-        kept = list(filter(self._matches_filters, rows) if self._has_filters else rows)
-        self._match_count += len(kept)
-        if self._needs_sort and kept:
-            kept.sort(key=lambda pair: self._sort_key(pair[1]))
-            heappush(self._merge_heap, (self._sort_key(kept[0][1]), len(self._pages), 0))
+        matches = list(filter(self._matches_filters, rows) if self._has_filters else rows)
+        self._match_count += len(matches)
+        if self._needs_sort and matches:
+            matches.sort(key=lambda pair: self._sort_key(pair[1]))
+            heappush(self._merge_heap, (self._sort_key(matches[0][1]), len(self._pages), 0))
         if query.limit > 0:
-            del kept[query.limit :]
-        page = self._build_page(kept)
-        if kept:
+            del matches[query.limit :]
+        page = self._build_page(matches)
+        if matches:
             self._pages.append(page)
         return page
 
     def page_size_bytes(self, page: RowPage) -> int:
-        """Returns the size of the page's keys, and of the values that are returned or sorted."""
+        """Return the size of the page's keys, plus its values if they are returned or used for sorting."""
         rows = () if page.keys_only and self._query.sort_by != SortTarget.VALUE else page.rows
         return sum(map(len, page.keys + rows)) - sum(map(value_offset, rows))
 
@@ -116,55 +118,60 @@ class RangeCollector:
         return RowPage(keys, rows, self._query.keys_only)
 
     def _matches_filters(self, pair: KeyRow) -> bool:
-        query, (created, modified, _, _) = self._query, unpack_header(pair[1])
-        is_modified = query.min_mod <= modified <= (query.max_mod or MAX_REVISION)
-        return is_modified and query.min_create <= created <= (query.max_create or MAX_REVISION)
+        query = self._query
+        create_revision, mod_revision, _, _ = unpack_header(pair[1])
+        if not query.min_mod <= mod_revision <= (query.max_mod or MAX_REVISION):
+            return False
+        return query.min_create <= create_revision <= (query.max_create or MAX_REVISION)
 
     def _sort_key(self, row: bytes) -> Any:
-        """Returns the sort key of a row. Rows of a lower rank come first."""
+        """Return a row's sort key. Lower keys always come first, because a descending order negates them."""
         if self._query.sort_by != SortTarget.VALUE:
             return self._sign * unpack_header(row)[_HEADER_POSITIONS[self._query.sort_by]]
-        at = value_offset(row)
-        head = row[at : at + _SORT_PREFIX_BYTES]
-        rank = int.from_bytes(head.ljust(_SORT_PREFIX_BYTES, b"\0")) << 8 | len(head)
-        return self._sign * rank, _VALUE_SORT_KEYS[self._sign](row) if len(
-            head
-        ) == _SORT_PREFIX_BYTES else None
+        offset = value_offset(row)
+        prefix = row[offset : offset + _SORT_PREFIX_BYTES]
+        # Encode the prefix as an integer, so that it can be negated. Its length distinguishes trailing NULs
+        # from padding.
+        rank = int.from_bytes(prefix.ljust(_SORT_PREFIX_BYTES, b"\0")) << 8 | len(prefix)
+        tie_breaker = _VALUE_SORT_KEYS[self._sign](row) if len(prefix) == _SORT_PREFIX_BYTES else None
+        return self._sign * rank, tie_breaker
 
     def __len__(self) -> int:
         return self._query.limit if self.has_more else self._match_count
 
     def __contains__(self, pair: object) -> bool:
-        return any(pair == each for each in self)
+        return any(pair == key_item for key_item in self)
 
     def __iter__(self) -> Iterator[KeyItem]:
         return chain.from_iterable(self.pages())
 
     def pages(self) -> Iterator[RowPage]:
-        """Yields the result in order. No page is empty."""
-        left = len(self)
+        """Yield the result in order, as non-empty pages."""
+        remaining = len(self)
         if self._needs_sort:
-            yield from map(self._build_page, paginate_rows(islice(self._merge_pages(), left)))
+            yield from map(self._build_page, paginate_rows(islice(self._merge_pages(), remaining)))
             return
         for page in self._pages:
-            if left > 0:
-                yield RowPage(page.keys[:left], page.rows[:left], page.keys_only)
-            left -= len(page.keys)
+            if remaining > 0:
+                yield RowPage(page.keys[:remaining], page.rows[:remaining], page.keys_only)
+            remaining -= len(page.keys)
 
     def _merge_pages(self) -> Iterator[KeyRow]:
-        heads = self._merge_heap.copy()
-        while heads:
-            _, number, at = heappop(heads)
-            page = self._pages[number]
-            yield page.keys[at], page.rows[at]
-            if at + 1 < len(page.rows):
-                heappush(heads, (self._sort_key(page.rows[at + 1]), number, at + 1))
+        heap = self._merge_heap.copy()
+        while heap:
+            _, page_index, row_index = heappop(heap)
+            page = self._pages[page_index]
+            yield page.keys[row_index], page.rows[row_index]
+            if row_index + 1 < len(page.rows):
+                heappush(heap, (self._sort_key(page.rows[row_index + 1]), page_index, row_index + 1))
 
 
-def _compare_values(sign: int, row: bytes, other: bytes) -> int:
+def _compare_values(sign: int, row: bytes, other_row: bytes) -> int:
     value = row[value_offset(row) :]
-    others = other[value_offset(other) :]
-    return 0 if value == others else -sign if value < others else sign
+    other_value = other_row[value_offset(other_row) :]
+    if value == other_value:
+        return 0
+    return -sign if value < other_value else sign
 
 
 _VALUE_SORT_KEYS = {sign: cmp_to_key(partial(_compare_values, sign)) for sign in (1, -1)}

@@ -1,9 +1,9 @@
-"""Operations on keys by etcd's rules. They differ from ``state_machine.engine.txn`` in these ways:
+"""Transactions with etcd's semantics, which differ from ``state_machine.engine.txn`` in these ways:
 
-- All comparisons, nested ones too, see the store as it was before the first write.
+- All comparisons, including nested ones, see the store as it was before the first write.
 - A range can be filtered, sorted, counted, and read at an earlier revision.
-- A write can return what it replaces, and a put can keep the key's value or lease.
-- A row records its position within its revision, on which etcd's checksum depends.
+- A write can return the previous items, and a put can preserve the key's value or lease.
+- A row records its sub-revision (its position within the revision), because etcd's checksum depends on it.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from raftkv.state_machine.store.range_reader import CATCH_UP_CHANGES, RangeReade
 from raftkv.state_machine.store.row import unpack_item
 from raftkv.state_machine.store.slices import Sliced
 
-# A result up to this size is copied. A larger result refers to the store's rows, so it needs no limit.
+# Results up to this size are copied. Larger results reference the store's rows, and so need no size limit.
 _MAX_COPIED_BYTES = 4 << 10
 _ALL_KEYS = EtcdRange(b"", None)
 
 
 class ResolvedBranch(NamedTuple):
-    """A transaction whose comparisons are decided."""
+    """The branch of a transaction that its comparisons selected."""
 
     succeeded: bool
     operations: Sequence[ResolvedOperation]
@@ -48,22 +48,25 @@ ResolvedOperation = EtcdPut | EtcdDelete | EtcdRange | ResolvedBranch
 
 
 class EtcdTxnExecutor(TxnExecutor):
-    """A transaction by etcd's rules. Call ``execute_resolved`` with the result of ``resolve_branches``, and then ``commit``."""
+    """Executes one transaction with etcd's semantics.
+
+    Call ``resolve_branches``, pass its result to ``execute_resolved``, and then call ``commit``.
+    """
 
     def resolve_branches(
         self, operation: EtcdOperation, *, is_nested: bool = False
     ) -> Sliced[ResolvedOperation]:
-        """Decides all comparisons of ``operation``, and returns the branches that they choose."""
+        """Evaluate all comparisons in ``operation``, and replace each transaction by its selected branch."""
         match operation:
             case EtcdTxn():
                 self._budget.spend(OPERATION_COST * len(operation.compares))
                 succeeded = yield from self._evaluate_compares(operation.compares)
-                chosen = operation.then if succeeded else operation.otherwise
-                self._budget.spend(OPERATION_COST * len(chosen))
-                decided = []
-                for each in chosen:
-                    decided.append((yield from self.resolve_branches(each, is_nested=True)))
-                return ResolvedBranch(succeeded, decided)
+                branch = operation.then if succeeded else operation.otherwise
+                self._budget.spend(OPERATION_COST * len(branch))
+                resolved = []
+                for nested_operation in branch:
+                    resolved.append((yield from self.resolve_branches(nested_operation, is_nested=True)))
+                return ResolvedBranch(succeeded, resolved)
             case EtcdPut():
                 key = operation.key
                 value = operation.value
@@ -81,28 +84,31 @@ class EtcdTxnExecutor(TxnExecutor):
             case _:
                 assert_never(operation)
 
-    def execute_resolved(self, chosen: ResolvedOperation) -> Sliced[EtcdResult | TxnResult]:
-        match chosen:
+    def execute_resolved(self, operation: ResolvedOperation) -> Sliced[EtcdResult | TxnResult]:
+        match operation:
             case EtcdPut():
                 return (
-                    yield from self._put_key(chosen.key, chosen.value, chosen.lease, chosen.with_previous)
+                    yield from self._put_key(
+                        operation.key, operation.value, operation.lease, operation.with_previous
+                    )
                 )
             case EtcdDelete():
-                return (yield from self._delete(chosen.start, chosen.end, chosen.with_previous))
+                return (yield from self._delete(operation.start, operation.end, operation.with_previous))
             case EtcdRange():
-                return (yield from self._query_range(chosen))
+                return (yield from self._query_range(operation))
             case ResolvedBranch():
                 results = []
-                for each in chosen.operations:
-                    results.append((yield from self.execute_resolved(each)))
+                for nested_operation in operation.operations:
+                    results.append((yield from self.execute_resolved(nested_operation)))
                     yield from self._budget.maybe_yield()
-                return TxnResult(chosen.succeeded, tuple(results), self.revision)
+                return TxnResult(operation.succeeded, tuple(results), self.revision)
             case _:
-                assert_never(chosen)
+                assert_never(operation)
 
     def _put_key(
         self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool
     ) -> Sliced[EtcdResult]:
+        """Write a key. If ``value`` or ``lease`` is None, preserve the key's current value or lease."""
         previous = (yield from self._collect_previous_items(self._get_key_rows(key))) if with_previous else ()
         content_type = None
         if value is None or lease is None:
@@ -111,7 +117,7 @@ class EtcdTxnExecutor(TxnExecutor):
             item = unpack_item(row)
             lease = item.lease if lease is None else lease
             if value is None:
-                # The kept value counts as read, because every node copies it.
+                # The preserved value counts as a read, because every node copies it.
                 self._charge_read_bytes(len(item.value))
                 value = item.value
                 content_type = item.content_type
@@ -128,7 +134,8 @@ class EtcdTxnExecutor(TxnExecutor):
     def _delete(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
         if end == start + b"\0":
             self._budget.spend(CHANGE_COST)
-            self._overlay.remove(rows := self._get_key_rows(start))
+            rows = self._get_key_rows(start)
+            self._overlay.remove(rows)
         else:
             self._budget.spend(RANGE_COST)
             rows, _ = yield from self._delete_range(start, end)
@@ -142,32 +149,33 @@ class EtcdTxnExecutor(TxnExecutor):
         return self._collect_items(RangeCollector(_ALL_KEYS), paginate_rows(rows.items()))
 
     def _query_range(self, query: EtcdRange) -> Sliced[EtcdResult]:
-        selection = RangeCollector(query)
+        collector = RangeCollector(query)
         start = query.start
         end = query.end
         self._budget.spend(OPERATION_COST if end == start + b"\0" else OPERATION_COST + RANGE_COST)
         if query.revision > 0:
             reader = yield from self._open_reader_at_revision(query)
             count = reader.count()
-            pages = _iter_pages(reader, reverse=selection.is_reversed)
+            pages = _iter_pages(reader, reverse=collector.is_reversed)
         elif end == start + b"\0":
-            count = len(rows := self._get_key_rows(start))
+            rows = self._get_key_rows(start)
+            count = len(rows)
             pages = paginate_rows(rows.items())
         else:
-            pages = self._iter_pages(start, end, reverse=selection.is_reversed)
+            pages = self._iter_pages(start, end, reverse=collector.is_reversed)
             count = yield from self._overlay.count(start, end)
-        items = yield from self._collect_items(selection, pages)
-        return EtcdResult(self.revision, items, count, selection.has_more)
+        items = yield from self._collect_items(collector, pages)
+        return EtcdResult(self.revision, items, count, collector.has_more)
 
-    def _collect_items(self, selection: RangeCollector, pages: Iterator[ScanPage]) -> Sliced[KeyItemPairs]:
+    def _collect_items(self, collector: RangeCollector, pages: Iterator[ScanPage]) -> Sliced[KeyItemPairs]:
         size_bytes = 0
-        while (wanted := selection.rows_needed) and (page := next(pages, None)) is not None:
-            for rows in paginate_rows(page[:wanted]):
-                page_bytes = selection.page_size_bytes(selection.add(rows))
+        while (rows_needed := collector.rows_needed) and (page := next(pages, None)) is not None:
+            for rows in paginate_rows(page[:rows_needed]):
+                page_bytes = collector.page_size_bytes(collector.add(rows))
                 self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(page_bytes))
                 size_bytes += page_bytes
             yield from self._budget.maybe_yield(SCAN_ROWS)
-        return tuple(selection) if size_bytes <= _MAX_COPIED_BYTES else selection
+        return tuple(collector) if size_bytes <= _MAX_COPIED_BYTES else collector
 
     def _open_reader_at_revision(self, query: EtcdRange) -> Sliced[RangeReader]:
         if query.revision > self._store.revision:
@@ -176,19 +184,19 @@ class EtcdTxnExecutor(TxnExecutor):
         is_ready = False
         while not is_ready:
             self._budget.spend(overlay_cost(CATCH_UP_CHANGES))
-            known = reader.changed_key_count
+            previous_count = reader.changed_key_count
             try:
                 is_ready = reader.catch_up()
             except CompactedError as error:
                 raise TxnFailed(self._reject(RejectionCode.COMPACTED, str(error))) from None
-            self._budget.spend(ROW_FETCH_COST * (reader.changed_key_count - known))
+            self._budget.spend(ROW_FETCH_COST * (reader.changed_key_count - previous_count))
             yield from self._budget.maybe_yield()
         return reader
 
 
 def _iter_pages(reader: RangeReader, *, reverse: bool) -> Iterator[ScanPage]:
-    page, rest = reader.read_rows(SCAN_ROWS, None, reverse=reverse)
+    page, next_bound = reader.read_rows(SCAN_ROWS, None, reverse=reverse)
     yield page
-    while rest is not None:
-        page, rest = reader.read_rows(SCAN_ROWS, rest, reverse=reverse)
+    while next_bound is not None:
+        page, next_bound = reader.read_rows(SCAN_ROWS, next_bound, reverse=reverse)
         yield page

@@ -1,1 +1,1 @@
-"""The state machine's part of sharding: the table of owners, joining a store, and moving shards."""
+"""State machine support for sharding: the shard owner table, group membership, and shard moves."""

@@ -1,11 +1,15 @@
-"""Reads the content of shards in the group that they leave, in pieces that ``moves`` can import.
+"""The source side of a shard move: reading shards in chunks that ``moves`` imports into the target group.
 
-First all rows are read, while the group still serves them and they change. Then the changes since are read,
-until few are left. Each row is sent as it is when it is read, and a later piece has it again if it changes.
-When the shards are frozen, the *rest* follows: the state that isn't stored in rows.
+A copy has three phases:
 
-A piece becomes an entry of the target's log, so it ends at ``CHUNK_BYTES``, whatever it contains. Only its
-last row or result can exceed that, and has already fitted into an entry before.
+- ``read_rows`` scans all rows, while the source still serves the shards and accepts writes.
+- ``read_changes`` catches up with the changes made since, until few remain. Each row is sent in its current
+  state, and is sent again in a later chunk if it changes.
+- Once the shards are frozen, ``read_metadata_page`` reads the *metadata*: the state that isn't stored in
+  rows, namely leases and the stored results of idempotency keys.
+
+Each chunk becomes an entry in the target's log, so every kind of chunk ends once it reaches ``CHUNK_BYTES``.
+Only its last row or result can exceed that limit, and that item has fit into a log entry before.
 """
 
 from __future__ import annotations
@@ -23,22 +27,24 @@ from raftkv.state_machine.store.locks import shard_of_row
 from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, unpack_mod_revision
 
 CHUNK_BYTES = 256 << 10
-# A piece visits at most this many rows or changes, which takes about a millisecond.
+# The maximum number of rows or changes scanned for one chunk, which takes about a millisecond.
 _MAX_VISITED = 2_000
-# One sweep deletes rows up to this size. Freeing them takes a millisecond or two.
+# The maximum total size of the rows that one sweep deletes. Freeing them takes a millisecond or two.
 _MAX_SWEEP_BYTES = 16 << 20
-# The size of a page of the rest. Each page sorts all idempotency keys, so there should be few pages.
+# The size of a metadata page. Pages are large because reading each one sorts all idempotency keys.
 _PAGE_BYTES = 4 << 20
-# A lease or an idempotency key counts as this size, besides its result, because it takes time, too.
+# The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
 _ITEM_BYTES = 200
+# The metadata sections, in reading order. A metadata cursor starts with one of these numbers.
 _LEASES, _IDEMPOTENCY_KEYS, _CLIENTS = range(3)
 
 
 class ShardChunk(NamedTuple):
-    """Some rows of the moving shards, and the leases of these rows, both by shard.
+    """A chunk of rows from the moving shards, and the leases of those rows, both grouped by shard.
 
-    ``revision`` and ``time_ms`` are the store's when the rows were read. ``then`` says where the next piece
-    begins. ``is_last`` means that there is nothing more to read for now.
+    ``revision`` and ``time_ms`` are the source's revision and cluster time when the rows were read.
+    ``next_cursor`` is the start of the next chunk. ``is_last`` means that there is nothing more to read for
+    now.
     """
 
     rows: dict[int, list[MovedRow]]
@@ -52,9 +58,9 @@ class ShardChunk(NamedTuple):
 class ShardMetadataPage(NamedTuple):
     """A page of the shards' state that isn't stored in rows.
 
-    Each of ``chunks`` has a shard, and its leases, idempotency keys and clients as ``moves`` imports them.
-    ``then`` says where the next page begins, and is None on the last page. ``frozen`` has, for each shard,
-    the revision and the cluster time at which it was frozen.
+    Each element of ``chunks`` is (shard, leases, idempotency keys, clients), in the format that ``moves``
+    imports. ``next_cursor`` is the start of the next page, or None on the last page. ``frozen`` maps each
+    shard to the revision and the cluster time at which it was frozen.
     """
 
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]]
@@ -64,44 +70,47 @@ class ShardMetadataPage(NamedTuple):
 
 
 class ShardNotFrozenError(Exception):
-    """A shard's last changes can't be copied yet."""
+    """A shard isn't frozen for this move, so its final state can't be copied yet."""
 
 
 class ShardPinnedError(Exception):
-    """A shard can't move, because of a key that is attached to a lease which is older than the shards."""
+    """A shard can't move, because one of its keys is attached to a lease that predates sharding."""
 
 
-def read_rows(state: MachineState, shards: Collection[int], after: bytes) -> ShardChunk:
-    """Reads a piece of the shards' rows from the key ``after`` on.
+def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> ShardChunk:
+    """Read a chunk of the shards' rows, beginning at the key ``start``.
 
-    Even an empty piece may not be the last.
+    An empty chunk doesn't imply the end of the scan: check ``is_last``.
     """
-    found: list[tuple[bytes, bytes | None]] = []
+    rows: list[tuple[bytes, bytes | None]] = []
     size_bytes = 0
-    for visited, (key, row) in enumerate(state.store.rows(after, None)):
+    for visited, (key, row) in enumerate(state.store.rows(start, None)):
         if visited == _MAX_VISITED or size_bytes >= CHUNK_BYTES:
-            return _build_chunk(state, found, key, is_last=False)
+            return _build_chunk(state, rows, key, is_last=False)
         if shard_of_row(key) in shards:
-            found.append((key, row))
+            rows.append((key, row))
             size_bytes += len(key) + len(row)
-    return _build_chunk(state, found, None, is_last=True)
+    return _build_chunk(state, rows, None, is_last=True)
 
 
-def read_changes(state: MachineState, shards: Collection[int], since: Sequence[int]) -> ShardChunk:
-    """Reads a piece of the keys that have changed, with their current rows. Raises ``CompactedError``.
+def read_changes(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardChunk:
+    """Read a chunk of the keys that changed after ``cursor``, with their current rows.
 
-    ``since`` is a revision, and the number of changes of the next revision that are already copied: one
-    revision may be too large for a piece.
+    ``cursor`` holds the last fully copied revision, and the number of changes already copied from the next
+    revision, because a single revision may not fit into a chunk. Raises ``CompactedError``.
     """
     changed: dict[bytes, bytes | None] = {}
-    (complete, done), size_bytes = since, 0
-    for visited, (revision, key, _, _) in enumerate(state.store.history.changes_since(complete, done)):
-        if revision != complete + 1:
-            complete = revision - 1
-            done = 0
+    copied_revision, offset = cursor
+    size_bytes = 0
+    for visited, (revision, key, _, _) in enumerate(
+        state.store.history.changes_since(copied_revision, offset)
+    ):
+        if revision != copied_revision + 1:
+            copied_revision = revision - 1
+            offset = 0
         if visited == _MAX_VISITED or size_bytes >= CHUNK_BYTES:
-            return _build_chunk(state, changed.items(), (complete, done), is_last=False)
-        done += 1
+            return _build_chunk(state, changed.items(), (copied_revision, offset), is_last=False)
+        offset += 1
         if key not in changed and shard_of_row(key) in shards:
             row = state.store.get_row(key)
             # A row that has changed again is sent with its later change.
@@ -112,113 +121,134 @@ def read_changes(state: MachineState, shards: Collection[int], since: Sequence[i
 
 
 def read_leftover_keys(
-    state: MachineState, shards: Collection[int], after: bytes
+    state: MachineState, shards: Collection[int], start: bytes
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
-    """Returns the leftover keys of shards that have left this group, by shard, and the key to continue at."""
-    found: dict[int, list[bytes]] = {}
+    """Read a batch of keys to sweep, from shards that have left this group.
+
+    Return the keys grouped by shard, and the ``start`` for the next call, or None if the scan is complete.
+    """
+    keys_by_shard: dict[int, list[bytes]] = {}
     keys_bytes = rows_bytes = 0
-    for visited, (key, row) in enumerate(state.store.rows(after, None), 1):
+    for visited, (key, row) in enumerate(state.store.rows(start, None), 1):
         if (shard := shard_of_row(key)) in shards:
             assert shard is not None
-            found.setdefault(shard, []).append(key)
-            keys_bytes = keys_bytes + len(key)
-            rows_bytes = rows_bytes + len(row)
+            keys_by_shard.setdefault(shard, []).append(key)
+            keys_bytes += len(key)
+            rows_bytes += len(row)
         if visited == MAX_SWEEP_ITEMS or keys_bytes >= CHUNK_BYTES or rows_bytes >= _MAX_SWEEP_BYTES:
-            return found, key + b"\0"
-    return found, None
+            return keys_by_shard, key + b"\0"
+    return keys_by_shard, None
 
 
 def read_metadata_page(
-    state: MachineState, shards: Mapping[int, int], copied_ms: int, after: Sequence[Any] = ()
+    state: MachineState, shards: Mapping[int, int], copy_started_ms: int, cursor: Sequence[Any] = ()
 ) -> ShardMetadataPage:
-    """Reads a page of the state that isn't stored in rows, or may be outdated in the copied pieces.
+    """Read a page of metadata: the state that is missing from the row chunks, or may be outdated in them.
 
-    ``shards`` maps each shard to the epoch of its move. ``copied_ms`` is the time when the first rows were
-    read. ``after`` is the ``then`` of the previous page. Raises ``ShardNotFrozenError`` if anything may still change.
+    ``shards`` maps each shard to the epoch of its move. ``copy_started_ms`` is the cluster time at which the
+    first rows were read. ``cursor`` is the previous page's ``next_cursor``. Raises ``ShardNotFrozenError`` if
+    any of the shards can still change.
     """
     assert state.shards is not None
-    held = {shard: state.shards.local_shards[shard] for shard in shards}
-    if any((each.stage, each.epoch) != (ShardStage.FROZEN, shards[shard]) for shard, each in held.items()):
+    local_shards = {shard: state.shards.local_shards[shard] for shard in shards}
+    if any(
+        (local.stage, local.epoch) != (ShardStage.FROZEN, shards[shard])
+        for shard, local in local_shards.items()
+    ):
         raise ShardNotFrozenError("the source still serves it, or takes part in another move")
-    frozen = {shard: (each.frozen_revision, each.frozen_ms) for shard, each in held.items()}
-    pieces: list[tuple[int, list[Any], list[Any], list[Any]]] = []
-    # For each shard, the lists of its last piece.
-    filling: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
-    room_bytes = dict.fromkeys(shards, 0)
+    frozen = {shard: (local.frozen_revision, local.frozen_ms) for shard, local in local_shards.items()}
+    chunks: list[tuple[int, list[Any], list[Any], list[Any]]] = []
+    # The chunk that is being filled for each shard, as one list per metadata section.
+    open_chunks: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
+    free_bytes = dict.fromkeys(shards, 0)
     page_bytes = 0
-    for place, shard, values, size_bytes in _iter_metadata(state, list(shards), copied_ms, tuple(after)):
+    for position, shard, values, size_bytes in _iter_metadata(
+        state, list(shards), copy_started_ms, tuple(cursor)
+    ):
         if page_bytes >= _PAGE_BYTES:
-            return ShardMetadataPage(pieces, place, frozen, state.leases.next_id)
-        if room_bytes[shard] <= 0:
-            filling[shard], room_bytes[shard] = ([], [], []), CHUNK_BYTES
-            pieces.append((shard, *filling[shard]))
-        filling[shard][place[0]].append(values)
-        room_bytes[shard] -= _ITEM_BYTES + size_bytes
+            return ShardMetadataPage(chunks, position, frozen, state.leases.next_id)
+        if free_bytes[shard] <= 0:
+            open_chunks[shard] = ([], [], [])
+            free_bytes[shard] = CHUNK_BYTES
+            chunks.append((shard, *open_chunks[shard]))
+        section = position[0]
+        open_chunks[shard][section].append(values)
+        free_bytes[shard] -= _ITEM_BYTES + size_bytes
         page_bytes += _ITEM_BYTES + size_bytes
-    return ShardMetadataPage(pieces, None, frozen, state.leases.next_id)
+    return ShardMetadataPage(chunks, None, frozen, state.leases.next_id)
 
 
 def _iter_metadata(
-    state: MachineState, shards: Sequence[int], copied_ms: int, start: tuple[Any, ...]
+    state: MachineState, shards: Sequence[int], copy_started_ms: int, start: tuple[Any, ...]
 ) -> Iterator[tuple[tuple[Any, ...], int, Sequence[Any], int]]:
-    """Yields the items from the position ``start`` on, each with its position, shard, values and size.
+    """Yield (position, shard, values, size in bytes) for each metadata item, from the position ``start``.
 
-    Positions are in the same order on all nodes, whatever other shards do meanwhile.
+    Positions have the same order on all nodes, regardless of concurrent changes in other shards.
     """
-    wanted = dict.fromkeys(shards)
+    moving_shards = dict.fromkeys(shards)
     for shard in sorted(shard for shard in shards if (_LEASES, shard) >= start[:2]):
         for lease in state.leases.list_by_shard(shard):
-            if (place := (_LEASES, shard, lease)) >= start:
-                _, ttl_ms, expires_ms, _ = values = _export_lease(state, lease)
+            if (position := (_LEASES, shard, lease)) >= start:
+                values = _export_lease(state, lease)
+                _, ttl_ms, expires_ms, _ = values
                 # A renewal changes no row, so a lease that was renewed during the copy must be sent again.
-                is_renewed = expires_ms - ttl_ms >= copied_ms
+                is_renewed = expires_ms - ttl_ms >= copy_started_ms
                 if is_renewed or not state.store.count_leased_keys(lease):
-                    yield place, shard, values, 0
+                    yield position, shard, values, 0
     results = [
-        (name, first, stored)
-        for name, stored in state.idempotency_keys.export_rows()
-        if (first := stored.first_matching_shard(wanted)) is not None and (_IDEMPOTENCY_KEYS, name) >= start
+        (scoped_key, first_shard, stored)
+        for scoped_key, stored in state.idempotency_keys.export_rows()
+        if (first_shard := stored.first_matching_shard(moving_shards)) is not None
+        and (_IDEMPOTENCY_KEYS, scoped_key) >= start
     ]
-    for name, shard, (time_ms, fingerprint, result) in sorted(results):
+    for scoped_key, shard, (time_ms, fingerprint, result) in sorted(results):
         if (age_ms := state.time_ms - time_ms) < RETENTION_MS:
             yield (
-                (_IDEMPOTENCY_KEYS, name),
+                (_IDEMPOTENCY_KEYS, scoped_key),
                 shard,
-                (name, age_ms, fingerprint, result),
-                len(name) + len(result),
+                (scoped_key, age_ms, fingerprint, result),
+                len(scoped_key) + len(result),
             )
     for row in sorted(
         row for row in state.numbered_keys.export_rows() if (_CLIENTS, row.client) >= start[:2]
     ):
-        # A client doesn't belong to one shard. It is sent even without results, because its entry tells which
-        # of its writes are settled.
-        kept = sorted(each for each in row.results if each[1].first_matching_shard(wanted) is not None)
-        for at, seq in enumerate([seq for seq, _ in kept] or [0]):
-            if (_CLIENTS, row.client, seq) >= start or not kept:
-                packed = pack_client(row._replace(results=tuple(kept[at : at + 1])))
+        # A client doesn't belong to a particular shard. Its entry is sent even if it has no results, because
+        # its low watermark tells the target which writes are settled.
+        client_results = sorted(
+            (seq, stored)
+            for seq, stored in row.results
+            if stored.first_matching_shard(moving_shards) is not None
+        )
+        for index, seq in enumerate([seq for seq, _ in client_results] or [0]):
+            if (_CLIENTS, row.client, seq) >= start or not client_results:
+                packed = pack_client(row._replace(results=tuple(client_results[index : index + 1])))
                 yield (_CLIENTS, row.client, seq), shards[0], packed, len(packed[-1])
 
 
 def _build_chunk(
-    state: MachineState, found: Iterable[tuple[bytes, bytes | None]], then: Any, *, is_last: bool
+    state: MachineState, key_rows: Iterable[tuple[bytes, bytes | None]], next_cursor: Any, *, is_last: bool
 ) -> ShardChunk:
-    rows: dict[int, list[MovedRow]] = {}
-    used: dict[int, set[int]] = {}
-    first = _first_sharded_lease_id(state)
-    for key, row in found:
+    """Group rows by shard, and add their leases. Raises ``ShardPinnedError`` if a lease can't move."""
+    rows_by_shard: dict[int, list[MovedRow]] = {}
+    lease_ids_by_shard: dict[int, set[int]] = {}
+    first_sharded_id = _first_sharded_lease_id(state)
+    for key, row in key_rows:
         shard = shard_of_row(key)
         assert shard is not None
-        rows.setdefault(shard, []).append((key, row))
+        rows_by_shard.setdefault(shard, []).append((key, row))
         if row is not None and (lease := unpack_lease_id(row)):
-            if lease < first:
+            if lease < first_sharded_id:
                 raise ShardPinnedError(
                     f"{format_stored_key(key)!r} is attached to lease {lease}, which is older than the shards"
                 )
-            used.setdefault(shard, set()).add(lease)
-    leased = {
-        shard: [_export_lease(state, lease) for lease in sorted(leases)] for shard, leases in used.items()
+            lease_ids_by_shard.setdefault(shard, set()).add(lease)
+    leases_by_shard = {
+        shard: [_export_lease(state, lease) for lease in sorted(leases)]
+        for shard, leases in lease_ids_by_shard.items()
     }
-    return ShardChunk(rows, leased, state.store.revision, state.time_ms, then, is_last)
+    return ShardChunk(
+        rows_by_shard, leases_by_shard, state.store.revision, state.time_ms, next_cursor, is_last
+    )
 
 
 def _first_sharded_lease_id(state: MachineState) -> int:
@@ -227,7 +257,7 @@ def _first_sharded_lease_id(state: MachineState) -> int:
 
 
 def _export_lease(state: MachineState, lease: int) -> MovedLease:
-    """Returns a lease's id, TTL, expiry and origin. The expiry is as if its shard had never been frozen."""
+    """Return a lease's id, TTL, expiry time and origin, as if its shard had never been frozen."""
     row = state.leases.get(lease)
     assert row is not None
     assert state.shards is not None

@@ -1,8 +1,11 @@
-"""Executes the steps of moves (``shards``) on the state machine: what is copied, and what is left behind.
+"""Execution of the steps that move a shard from a source group to a target group.
 
-A shard's rows keep their revisions, so entity tags and fencing tokens stay valid. The target's revision rises
-to the source's, so a key's revision never decreases. Leases stand still while they can't be renewed, and
-continue in the target with the time that they had left. Idempotency keys keep their age.
+``state_machine/engine/shards.py`` describes the protocol. A move preserves these properties:
+
+- Rows keep their revisions, so entity tags and fencing tokens stay valid.
+- The target's revision is raised to at least the source's, so a key's revision never decreases.
+- Leases are paused while they can't be renewed, and resume in the target with their remaining time.
+- Idempotency keys keep their age.
 """
 
 from __future__ import annotations
@@ -31,15 +34,15 @@ _CHUNKS_PER_COPY = 1 << 32
 
 
 def execute(state: MachineState, home: str, step: ShardingStep) -> Result:
-    """Execute a step that ``home`` has sent.
+    """Execute a sharding step sent by the home cluster ``home``, and store the updated shard state.
 
-    A step that is no longer possible is rejected with WRONG_STEP.
+    A step that is no longer valid is rejected with WRONG_STEP.
     """
     result: Result
     try:
         if isinstance(step, steps.GroupStep):
-            why = group_membership.execute(state, home, step)
-            result = _reject_step(state, why) if why else EmptyResult(state.store.revision)
+            reason = group_membership.execute(state, home, step)
+            result = _reject_step(state, reason) if reason else EmptyResult(state.store.revision)
         elif state.shards is not None and state.shards.accepts_steps_from(home):
             result = _execute_move_step(state, state.shards, step)
         else:
@@ -52,13 +55,13 @@ def execute(state: MachineState, home: str, step: ShardingStep) -> Result:
     return result
 
 
-def chunk_number(copy: int, count: int) -> int:
-    """Returns the number of the ``count``-th piece of a copy, counting from 1.
+def chunk_number(copy_id: int, position: int) -> int:
+    """Return the number that identifies the chunk at ``position`` (starting at 1) in a copy of a shard.
 
-    ``copy``, which is below 2**30, distinguishes the piece from those of other movers. Their pieces have rows
-    from other moments, and must not be mixed with these.
+    ``copy_id``, which is below 2**30, distinguishes the copies made by different movers. Their chunks must
+    not be mixed, because their rows were read at different times.
     """
-    return copy * _CHUNKS_PER_COPY + count
+    return copy_id * _CHUNKS_PER_COPY + position
 
 
 def load_shard_state(state: MachineState) -> None:
@@ -78,25 +81,27 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
         return _sweep_leftovers(state, shards, step)
     shard = step.shard
     epoch = step.epoch
-    held = shards.local_shards[step.shard]
-    if isinstance(step, steps.Activate) and step.pieces != held.last_chunk:
+    local = shards.local_shards[step.shard]
+    if isinstance(step, steps.Activate) and step.pieces != local.last_chunk:
         return _reject_step(
-            state, f"shard {shard} has piece {held.last_chunk} as its last, not {step.pieces}"
+            state, f"shard {shard} has piece {local.last_chunk} as its last, not {step.pieces}"
         )
-    after = apply_move_step(held, type(step), epoch)
-    if after is None:
+    updated = apply_move_step(local, type(step), epoch)
+    if updated is None:
         return _reject_step(
-            state, f"shard {shard} is {held.stage.name} in move {held.epoch}: no {step.op} in {epoch}"
+            state, f"shard {shard} is {local.stage.name} in move {local.epoch}: no {step.op} in {epoch}"
         )
     match step:
         case steps.Activate():
             state.store.revision = max(state.store.revision, step.frozen_at)
             state.leases.next_id = max(state.leases.next_id, step.next_lease)
-            after = after._replace(departure_revision=step.frozen_at, arrival_revision=state.store.revision)
+            updated = updated._replace(
+                departure_revision=step.frozen_at, arrival_revision=state.store.revision
+            )
             # The leases' expiry times are still in the source's cluster time.
             state.leases.resume(shard, state.time_ms - step.frozen_ms)
         case steps.Freeze():
-            after = after._replace(frozen_revision=state.store.revision, frozen_ms=state.time_ms)
+            updated = updated._replace(frozen_revision=state.store.revision, frozen_ms=state.time_ms)
             state.leases.pause(shard, state.time_ms)
         case steps.Thaw():
             state.leases.resume(shard, state.time_ms)
@@ -104,57 +109,65 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
             pass
         case _:
             assert_never(step)
-    shards.set_shard(shard, after)
+    shards.set_shard(shard, updated)
     return EmptyResult(state.store.revision)
 
 
-def _import_chunk(state: MachineState, shards: GroupShardState, piece: steps.Import) -> Result:
-    shard = piece.shard
-    number = piece.number
-    held = shards.local_shards[piece.shard]
-    is_next = number == held.last_chunk + 1 if held.last_chunk else number % _CHUNKS_PER_COPY == 1
-    if held.stage is not ShardStage.STAGING or held.epoch != piece.epoch or held.has_rows or not is_next:
-        return _reject_step(state, f"shard {shard} doesn't expect piece {number} of move {piece.epoch}")
-    _check_chunk(shards, piece)
-    renewed = [_with_local_time(unpack_client(row), state.time_ms) for row in piece.clients]
-    stored = [
-        (name, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
-        for name, age_ms, fingerprint, result in piece.results
+def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Import) -> Result:
+    """Store a chunk in the target group. All chunks must come from the same copy, and arrive in order."""
+    shard = chunk.shard
+    number = chunk.number
+    local = shards.local_shards[chunk.shard]
+    is_first = number % _CHUNKS_PER_COPY == 1
+    is_next = (number == local.last_chunk + 1) if local.last_chunk else is_first
+    if local.stage is not ShardStage.STAGING or local.epoch != chunk.epoch or local.has_rows or not is_next:
+        return _reject_step(state, f"shard {shard} doesn't expect piece {number} of move {chunk.epoch}")
+    _check_chunk(shards, chunk)
+    clients = [_with_local_time(unpack_client(row), state.time_ms) for row in chunk.clients]
+    stored_results = [
+        (scoped_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
+        for scoped_key, age_ms, fingerprint, result in chunk.results
     ]
-    # All rows have arrived. Drop the leases without keys, which may have ended in the source meanwhile.
-    if piece.rows is None:
+    # ``rows`` is None once all rows have arrived. Drop the leases without keys, because they may have expired
+    # or been revoked in the source during the copy.
+    if chunk.rows is None:
         for lease in state.leases.list_without_keys(shard, state.store.leased_keys.counts):
             state.leases.remove(lease)
-    state.store.revision = max(state.store.revision, piece.revision)
-    for lease, ttl_ms, expires_ms, origin in piece.leases:
+    state.store.revision = max(state.store.revision, chunk.revision)
+    for lease, ttl_ms, expires_ms, origin in chunk.leases:
         state.leases.add(lease, Lease.from_origin(ttl_ms, PAUSED_MS + expires_ms, origin))
-    state.store.import_rows(piece.rows or ())
-    for name, result in stored:
-        state.idempotency_keys.merge(name, result)
-    for client in renewed:
+    state.store.import_rows(chunk.rows or ())
+    for scoped_key, result in stored_results:
+        state.idempotency_keys.merge(scoped_key, result)
+    for client in clients:
         state.numbered_keys.merge(client)
-    shards.set_shard(shard, held._replace(last_chunk=number))
+    shards.set_shard(shard, local._replace(last_chunk=number))
     return EmptyResult(state.store.revision)
 
 
-def _check_chunk(shards: GroupShardState, piece: steps.Import) -> None:
-    """Raises ValueError if the piece has wrong rows or leases: nodes couldn't read a snapshot with them."""
-    leased = {lease for lease, _, _, _ in piece.leases}
-    if any(shards.shard_of_lease(lease) != piece.shard for lease in leased):
+def _check_chunk(shards: GroupShardState, chunk: steps.Import) -> None:
+    """Raise ValueError if the chunk has invalid rows or leases, which would make snapshots unreadable."""
+    lease_ids = {lease for lease, _, _, _ in chunk.leases}
+    if any(shards.shard_of_lease(lease) != chunk.shard for lease in lease_ids):
         raise ValueError("a lease of another shard")
-    for key, row in piece.rows or ():
-        if shard_of_row(key) != piece.shard:
+    for key, row in chunk.rows or ():
+        if shard_of_row(key) != chunk.shard:
             raise ValueError("a key of another shard")
         if row is not None:
-            check_row(row, piece.revision)
-            if (lease := unpack_lease_id(row)) and lease not in leased:
+            check_row(row, chunk.revision)
+            if (lease := unpack_lease_id(row)) and lease not in lease_ids:
                 raise ValueError("a key without its lease")
 
 
 def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.Sweep) -> Result:
+    """Delete a batch of a shard's leftover rows, or of its leftover leases if the step lists no keys."""
     shard = step.shard
-    held = shards.local_shards[step.shard]
-    if held.stage in (ShardStage.SERVING, ShardStage.FROZEN) or held.epoch != step.epoch or not held.has_rows:
+    local = shards.local_shards[step.shard]
+    if (
+        local.stage in (ShardStage.SERVING, ShardStage.FROZEN)
+        or local.epoch != step.epoch
+        or not local.has_rows
+    ):
         return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_row(key) != shard for key in step.keys):
         raise ValueError("a key of another shard")
@@ -167,16 +180,16 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     leases = state.leases.list_without_keys(shard, state.store.leased_keys.counts)
     for lease in leases[: steps.MAX_SWEEP_ITEMS]:
         state.leases.remove(lease)
-    # If there were more leases, this step must be repeated.
+    # If leases remain, ``has_rows`` stays set, so that this step is repeated.
     if len(leases) <= steps.MAX_SWEEP_ITEMS:
-        shards.set_shard(shard, held._replace(has_rows=False, last_chunk=0))
+        shards.set_shard(shard, local._replace(has_rows=False, last_chunk=0))
     return EmptyResult(state.store.revision)
 
 
 def _with_local_time(row: ClientRow, time_ms: int) -> ClientRow:
-    """Returns ``row`` with this cluster's time instead of the source's."""
-    outcomes = tuple((seq, outcome._replace(time_ms=time_ms)) for seq, outcome in row.results)
-    return row._replace(last_used_ms=time_ms, results=outcomes)
+    """Return ``row`` with the source's timestamps replaced by this group's cluster time."""
+    results = tuple((seq, stored._replace(time_ms=time_ms)) for seq, stored in row.results)
+    return row._replace(last_used_ms=time_ms, results=results)
 
 
 def _reject_step(state: MachineState, detail: str) -> RejectedResult:

@@ -1,7 +1,11 @@
-"""The table of owners, which the home cluster keeps, and what the next step of a move is.
+"""The shard owner table, which the home cluster maintains, and the logic that plans each step of a move.
 
-Movers are stateless. A mover reads the table and what both groups have, takes the next step, and looks again.
-Two movers at once do no harm.
+A *mover* drives a shard from its source group to a target group. Movers are stateless: a mover reads the
+table and the shard's state in both groups, performs the ``next_action``, and repeats. It is safe to run two
+movers concurrently.
+
+Each move of a shard has a higher *epoch* than the last. ``state_machine/engine/shards.py`` describes the
+steps.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from raftkv.state_machine.store.ring import SHARDS
 # The home cluster stores its table under this key, and the other groups store their copies.
 TABLE_KEY = b"\x00shards/table"
 
-# This is the epoch of a shard that has never moved.
+# The epoch of a shard that has never moved.
 FIRST_EPOCH = 1
 
 
@@ -30,31 +34,32 @@ class ShardOwner(NamedTuple):
     epoch: int = FIRST_EPOCH
     # The group that the shard is moving to, or "" if it isn't moving.
     target: str = ""
-    # Whether the move is being undone.
+    # Whether the move is being aborted.
     is_aborting: bool = False
     # A group that may still have rows of the shard.
     former_group: str = ""
     # The group that the shard should move to next, or "" if it stays.
     desired_group: str = ""
-    # Why the last move was refused, in a few words for the operator, or "" if it wasn't.
+    # A short explanation for the operator of why the last move was rejected, or "" if it wasn't.
     rejection_reason: str = ""
 
 
 class GroupIdentity(NamedTuple):
-    """The ids by which groups know each other (decision 48). A cluster without shards has only an
-    incarnation.
+    """The ids by which groups identify each other (decision 48).
+
+    An unsharded cluster has only an incarnation.
     """
 
     store: str
     group: str
-    # The incarnation is the group's cluster id.
+    # The group's cluster id.
     incarnation: str
 
     def __str__(self) -> str:
         return "/".join(self)
 
     def matches(self, cluster: GroupIdentity) -> bool:
-        """Whether a request for this identity is meant for ``cluster``.
+        """Return whether a request addressed to this identity is meant for ``cluster``.
 
         An identity without an incarnation matches every incarnation of this group in this store.
         """
@@ -64,13 +69,13 @@ class GroupIdentity(NamedTuple):
 
     @staticmethod
     def parse(text: str) -> GroupIdentity:
-        """The reverse of ``str``. Raises ValueError."""
+        """Parse the output of ``str(identity)``. Raises ValueError if ``text`` is malformed."""
         store, group, incarnation = text.split("/")
         return GroupIdentity(store, group, incarnation)
 
 
 class GroupEntry(NamedTuple):
-    """A group in the table."""
+    """A group's entry in the owner table."""
 
     id: str
     # The group's current incarnation.
@@ -82,11 +87,11 @@ class GroupEntry(NamedTuple):
 
 
 class ShardOwnerTable(NamedTuple):
-    """The table of a store's groups and of the shards' owners. ``home`` names the group that keeps it."""
+    """A sharded store's groups, and the owner of each shard. ``home`` is the home cluster's group name."""
 
     home: str
     groups: Mapping[str, GroupEntry]
-    # There is one owner for each shard.
+    # Indexed by shard.
     owners: Sequence[ShardOwner]
     store_id: str = ""
     # See ``GroupMembership.first_lease``.
@@ -95,19 +100,19 @@ class ShardOwnerTable(NamedTuple):
     fenced: Sequence[str] = ()
     # The home cluster's revision at which the table was stored. The home cluster itself stores 0 here.
     version: int = 0
-    # In a copy of the table, this is the version of the users, roles and tokens that came with it.
+    # In another group's copy of the table: the version of the users, roles and tokens copied along with it.
     accounts_version: int = 0
-    # The last three fields say when a group last left with its history, and aren't stored if none has. The
-    # first is the wall time, which is only shown to users.
+    # The last three fields record when history was last lost because a group left the store. They aren't
+    # encoded if that never happened. ``lost_ms`` is the wall time, which is only for display.
     lost_ms: int = 0
-    # The home cluster's revision at that moment.
+    # The home cluster's revision at that time.
     lost_revision: int = 0
-    # ``lost_history_ms`` is the same moment as ``lost_ms``, in the home cluster's history time.
+    # The home cluster's history time at that time.
     lost_history_ms: int = 0
 
     @property
     def home_incarnation(self) -> str:
-        """The incarnation of the home cluster that has written this table."""
+        """The incarnation of the home cluster that wrote this table."""
         return self.groups[self.home].cluster_id
 
     def group_identity(self, name: str) -> GroupIdentity:
@@ -115,45 +120,47 @@ class ShardOwnerTable(NamedTuple):
         return GroupIdentity(self.store_id, group.id, group.cluster_id)
 
     def find_group_name(self, incarnation: str) -> str | None:
-        """The name of the group whose current incarnation this is."""
+        """Return the name of the group whose current incarnation is ``incarnation``, or None."""
         return next((name for name, group in self.groups.items() if group.cluster_id == incarnation), None)
 
     def encode(self) -> bytes:
+        """Serialize the table. Owners refer to groups by their index in the group list."""
         names = list(self.groups)
-        number = {name: at for at, name in enumerate(names)} | {"": None}
+        indexes = {name: index for index, name in enumerate(names)} | {"": None}
         owners = [
-            (number[a], epoch, number[b], gives_up, number[c], number[d], refusal)
-            for a, epoch, b, gives_up, c, d, refusal in self.owners
+            (indexes[group], epoch, indexes[target], is_aborting, indexes[former], indexes[desired], reason)
+            for group, epoch, target, is_aborting, former, desired, reason in self.owners
         ]
         groups = [(name, *self.groups[name]) for name in names]
-        return bytes(msgpack.packb((self.home, groups, owners, *self[3 : None if self.lost_ms else -3])))
+        other_fields = self[3:] if self.lost_ms else self[3:-3]
+        return bytes(msgpack.packb((self.home, groups, owners, *other_fields)))
 
     @staticmethod
     def decode(data: bytes) -> ShardOwnerTable:
-        home, groups, owners, *rest = msgpack.unpackb(data, use_list=False)
-        names: dict[int | None, str] = {at: name for at, (name, *_) in enumerate(groups)} | {None: ""}
+        home, groups, owners, *other_fields = msgpack.unpackb(data, use_list=False)
+        names: dict[int | None, str] = {index: name for index, (name, *_) in enumerate(groups)} | {None: ""}
         return ShardOwnerTable(
             home,
             {name: GroupEntry(*fields) for name, *fields in groups},
             [
-                ShardOwner(names[a], epoch, names[b], gives_up, names[c], names[d], refusal)
-                for a, epoch, b, gives_up, c, d, refusal in owners
+                ShardOwner(
+                    names[group], epoch, names[target], is_aborting, names[former], names[desired], reason
+                )
+                for group, epoch, target, is_aborting, former, desired, reason in owners
             ],
-            *rest,
+            *other_fields,
         )
 
     def involved_groups(self) -> set[str]:
-        """The names of the groups that own a shard, or take part in a move."""
+        """Return the names of the groups that own a shard or take part in a move."""
         return {
             name
-            for each in self.owners
-            for name in (each.group, each.target, each.former_group, each.desired_group)
+            for owner in self.owners
+            for name in (owner.group, owner.target, owner.former_group, owner.desired_group)
         }
 
     def with_group_urls(self, incarnation: str, urls: Sequence[str]) -> ShardOwnerTable:
-        """Returns the table with these addresses of a group. It is unchanged without ``urls`` or such a
-        group.
-        """
+        """Return the table with a group's URLs replaced, unless ``urls`` is empty or the group is unknown."""
         name = self.find_group_name(incarnation)
         if name is None or not urls:
             return self
@@ -164,111 +171,121 @@ class ShardOwnerTable(NamedTuple):
 
 
 class SendStepAction(NamedTuple):
-    """Send ``step`` of the owner's epoch to ``group``."""
+    """An instruction for the mover to send ``step`` to ``group``, with the epoch from the ``ShardOwner``."""
 
     group: str
     step: type[steps.OfMove]
 
 
-def next_action(owner: ShardOwner, held: Callable[[str], LocalShard]) -> SendStepAction | ShardOwner | None:
-    """Returns what to do next for a shard: a step to send, a new owner for the table, or None if all is done.
+def next_action(
+    owner: ShardOwner, get_local_shard: Callable[[str], LocalShard]
+) -> SendStepAction | ShardOwner | None:
+    """Return a shard's next action: a step to send, a new owner to store in the table, or None if done.
 
-    ``held`` returns what a group has of the shard now. Before ``Freeze`` and ``Activate``, the caller must
-    copy what the target lacks.
+    ``get_local_shard`` returns the shard's current state in the named group. Before sending ``Freeze`` or
+    ``Activate``, the caller must copy any data that the target is missing.
     """
-    group, epoch, target, gives_up, former, *_ = owner
+    source, epoch, target, is_aborting, former_group, *_ = owner
     if not target:
-        return _next_cleanup_action(owner, held(former)) if former else None
-    there = held(target)
-    here = held(group)
-    if there.epoch == epoch and there.stage is ShardStage.SERVING:
-        return ShardOwner(target, epoch, former_group=group, desired_group=owner.desired_group)
-    if there.epoch == epoch and there.stage is ShardStage.REFUSED:
-        has_thawed = here.stage is ShardStage.SERVING and here.epoch == epoch
-        stays = ShardOwner(
-            group,
+        return _next_cleanup_action(owner, get_local_shard(former_group)) if former_group else None
+    in_target = get_local_shard(target)
+    in_source = get_local_shard(source)
+    if in_target.epoch == epoch and in_target.stage is ShardStage.SERVING:
+        return ShardOwner(target, epoch, former_group=source, desired_group=owner.desired_group)
+    if in_target.epoch == epoch and in_target.stage is ShardStage.REFUSED:
+        has_thawed = in_source.stage is ShardStage.SERVING and in_source.epoch == epoch
+        reverted_owner = ShardOwner(
+            source,
             epoch,
             former_group=target,
             desired_group=owner.desired_group,
             rejection_reason=owner.rejection_reason,
         )
-        return stays if has_thawed else SendStepAction(group, steps.Thaw)
-    if gives_up:
+        return reverted_owner if has_thawed else SendStepAction(source, steps.Thaw)
+    if is_aborting:
         return SendStepAction(target, steps.Refuse)
-    if there.epoch != epoch:
+    if in_target.epoch != epoch:
         return SendStepAction(target, steps.Prepare)
-    if there.has_rows:
+    if in_target.has_rows:
         return SendStepAction(target, steps.Sweep)
-    is_frozen = here.stage is ShardStage.FROZEN and here.epoch == epoch
-    return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(group, steps.Freeze)
+    is_frozen = in_source.stage is ShardStage.FROZEN and in_source.epoch == epoch
+    return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(source, steps.Freeze)
 
 
-def _next_cleanup_action(owner: ShardOwner, left: LocalShard) -> SendStepAction | ShardOwner:
-    if left.stage is ShardStage.FROZEN and left.epoch <= owner.epoch:
+def _next_cleanup_action(owner: ShardOwner, leftover: LocalShard) -> SendStepAction | ShardOwner:
+    """Return the next action for removing the shard's leftover data from ``owner.former_group``."""
+    if leftover.stage is ShardStage.FROZEN and leftover.epoch <= owner.epoch:
         return SendStepAction(owner.former_group, steps.Drop)
     # A home cluster that has since been replaced may have left a copy unfinished.
-    if left.stage is ShardStage.STAGING and left.epoch <= owner.epoch:
+    if leftover.stage is ShardStage.STAGING and leftover.epoch <= owner.epoch:
         return SendStepAction(owner.former_group, steps.Refuse)
-    if left.has_rows and left.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
+    if leftover.has_rows and leftover.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
         return SendStepAction(owner.former_group, steps.Sweep)
     return owner._replace(former_group="")
 
 
-def has_leftover_data(owner: ShardOwner, held: LocalShard) -> bool:
-    """Whether a group that doesn't own a shard has a part of it that must be deleted, as after a restore."""
-    match held.stage:
+def has_leftover_data(owner: ShardOwner, local: LocalShard) -> bool:
+    """Return whether a non-owner group has leftover shard data to delete, for example after a restore."""
+    match local.stage:
         case ShardStage.FROZEN | ShardStage.STAGING:
-            return held.epoch <= owner.epoch
+            return local.epoch <= owner.epoch
         case _:
-            return held.has_rows and held.stage is not ShardStage.SERVING
+            return local.has_rows and local.stage is not ShardStage.SERVING
 
 
-def plan_confirmation(owner: ShardOwner, name: str, held: LocalShard) -> tuple[ShardStage, ShardOwner]:
-    """Returns the shard's stage in the group ``name`` once that is confirmed, and the shard's owner.
+def plan_confirmation(owner: ShardOwner, group: str, local: LocalShard) -> tuple[ShardStage, ShardOwner]:
+    """Return the stage that a shard gets when ``group`` is confirmed, and the shard's updated owner.
 
-    The owner must be stored before the group is confirmed. ``held`` is what the group has now, such as from a
-    backup.
+    The caller must store the owner before confirming the group. ``local`` is the shard's current state in
+    that group, which may come from a backup.
     """
     if not owner.target:
-        return ShardStage.SERVING if name == owner.group else ShardStage.REFUSED, owner
-    # Give the move up, because the copy would mix the source's states from before and after.
-    if name == owner.group:
+        stage = ShardStage.SERVING if group == owner.group else ShardStage.REFUSED
+        return stage, owner
+    # If the group is the move's source, abort the move. Otherwise, the copy would mix the source's states
+    # from before and after the confirmation.
+    if group == owner.group:
         return ShardStage.FROZEN, owner._replace(is_aborting=True)
-    was_activated = held.stage is ShardStage.SERVING and held.epoch == owner.epoch
-    return ShardStage.SERVING if name == owner.target and was_activated else ShardStage.REFUSED, owner
+    was_activated = local.stage is ShardStage.SERVING and local.epoch == owner.epoch
+    stage = ShardStage.SERVING if group == owner.target and was_activated else ShardStage.REFUSED
+    return stage, owner
 
 
 def recover_owner(
-    owner: ShardOwner, home: str, held: Mapping[str, LocalShard], live: Collection[str]
+    owner: ShardOwner, home: str, state_by_group: Mapping[str, LocalShard], live_groups: Collection[str]
 ) -> ShardOwner:
-    """Returns the owner of a shard after a restore of the home cluster, judged by what all groups have of it.
+    """Determine a shard's owner from its state in every group, after the home cluster was restored.
 
-    ``live`` names the groups that weren't restored. If one of them serves the shard, it keeps the shard.
-    Other groups may have the shard from before it moved: the last group to have it is its owner.
+    ``live_groups`` are the groups that weren't restored. A live group that serves the shard keeps it. Other
+    groups may have a copy from before the shard moved, so otherwise the group that had it most recently
+    becomes the owner.
     """
-    epoch = max(owner.epoch, *(each.epoch for each in held.values()))
-    having = {
+    epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
+    # Rank the groups that have a complete copy by (live and serving, epoch, serving).
+    groups_by_rank = {
         (
-            name in live and each.stage is ShardStage.SERVING,
-            each.epoch,
-            each.stage is ShardStage.SERVING,
+            name in live_groups and local.stage is ShardStage.SERVING,
+            local.epoch,
+            local.stage is ShardStage.SERVING,
         ): name
-        for name, each in held.items()
-        if each.is_complete
+        for name, local in state_by_group.items()
+        if local.is_complete
     }
-    if not having:
-        return ShardOwner(owner.group if owner.group in held and owner.group not in live else home, epoch)
-    last = having[max(having)]
-    # Give the move up, so that the shard is thawed as after any refused move.
-    if last in live and held[last].stage is ShardStage.FROZEN:
-        return ShardOwner(last, held[last].epoch, home, is_aborting=True)
-    # Keep the highest epoch: a group only takes part in moves that are later than its last move.
-    return ShardOwner(last, epoch)
+    if not groups_by_rank:
+        return ShardOwner(
+            owner.group if owner.group in state_by_group and owner.group not in live_groups else home, epoch
+        )
+    best_group = groups_by_rank[max(groups_by_rank)]
+    # Record an aborting move, so that the shard is thawed in the same way as after any rejected move.
+    if best_group in live_groups and state_by_group[best_group].stage is ShardStage.FROZEN:
+        return ShardOwner(best_group, state_by_group[best_group].epoch, home, is_aborting=True)
+    # Keep the highest epoch, because a group only accepts moves with a higher epoch than its last move.
+    return ShardOwner(best_group, epoch)
 
 
 def start_move(owner: ShardOwner) -> ShardOwner:
-    """Returns ``owner`` with the move to the wanted group begun, or unchanged if that can't begin now."""
-    group, epoch, target, _, former, wanted, _ = owner
-    if target or former or wanted in ("", group):
+    """Return ``owner`` with a move to its desired group started, or unchanged if no move can start now."""
+    group, epoch, target, _, former_group, desired_group, _ = owner
+    if target or former_group or desired_group in ("", group):
         return owner
-    return ShardOwner(group, epoch + 1, wanted, desired_group=wanted)
+    return ShardOwner(group, epoch + 1, desired_group, desired_group=desired_group)

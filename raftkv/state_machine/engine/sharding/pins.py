@@ -1,4 +1,8 @@
-"""Finds the keys that pin their shards in the home cluster, because their leases predate the sharding."""
+"""Finding the keys that pin their shards to the home cluster.
+
+A key *pins* its shard, which prevents it from moving, if the key is attached to a lease that predates
+sharding.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +25,10 @@ class PinnedShard(NamedTuple):
     pins: list[tuple[str, str, int, int]]
 
 
-def collect_pins(state: MachineState, shards: dict[int, PinnedShard]) -> Iterator[None]:
-    """Fill ``shards``, in the order of the leases' ids. In an unsharded store, every lease counts.
+def collect_pins(state: MachineState, pinned_shards: dict[int, PinnedShard]) -> Iterator[None]:
+    """Add all pins to ``pinned_shards``, in lease id order. In an unsharded store, every lease is included.
 
-    Yields wherever the caller may pause. The state may change meanwhile.
+    The generator yields wherever the caller may suspend the scan. The state may change while it is suspended.
     """
     for lease_id, _ in state.leases.rows():
         if state.shards is not None and lease_id >= state.shards.first_lease:
@@ -34,14 +38,15 @@ def collect_pins(state: MachineState, shards: dict[int, PinnedShard]) -> Iterato
             continue
         for key in state.store.list_leased_keys(lease_id):
             if (shard := shard_of_row(key)) is not None:
-                count, pins = shards.get(shard, (0, []))
+                count, pins = pinned_shards.get(shard, (0, []))
                 if count < MAX_LISTED_PINS:
                     pins.append((*_describe_key(key), lease_id, lease.ttl_ms))
-                shards[shard] = PinnedShard(count + 1, pins)
+                pinned_shards[shard] = PinnedShard(count + 1, pins)
             yield
 
 
 def _describe_key(key: bytes) -> tuple[str, str]:
+    """Return a key's kind (such as "lock" or "key") and its truncated name, for display."""
     for prefix, kind in _KINDS_BY_PREFIX.items():
         if key.startswith(prefix):
             name = key.removeprefix(prefix).partition(b"\0")[0]
