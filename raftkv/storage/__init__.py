@@ -1,9 +1,15 @@
-"""The node's durable state: a segmented write-ahead log with group commit, snapshots, and recovery.
+"""A node's durable state: a segmented write-ahead log (WAL) with group commit, snapshots, and recovery.
 
-A reading order: ``record`` (the format of records), ``segment`` (a file of the log), ``scan`` (distinguishes
-torn from damaged ends), ``recovery`` (from files to state), ``wal`` (writing), ``disk`` (the thread that
-writes and syncs); then ``snapshot`` and ``snapshot_files``, and ``startup`` (picks a snapshot and the log after
-it). ``scrub`` finds damage, ``salvage`` reads around it, and ``repair`` replaces the log. All disk access
-goes through ``files.FileSystem``, so that a simulator can put a faulty disk below the real code.
-docs/internals/wal.md describes the format and its reasons.
+Suggested reading order:
+
+- The WAL: ``record`` (record format), ``segment`` (log files), ``scan`` (telling torn writes from
+  corruption), ``recovery`` (reading), ``wal`` (writing) and ``disk`` (the writer thread).
+- Snapshots: ``snapshot`` (format), ``snapshot_files`` (file management) and ``startup`` (choosing a snapshot
+  and the log that continues it).
+- Corruption: ``scrub`` detects it, ``salvage`` reads the intact records around it, and ``repair`` replaces
+  the log.
+
+All disk access goes through ``files.FileSystem``, so that the simulator can run the real code on a faulty
+disk. Errors are raised as ``FatalNodeError`` with a process exit code; ``segment.py`` defines the codes.
+``docs/internals/wal.md`` describes the format and its rationale.
 """

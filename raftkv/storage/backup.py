@@ -1,5 +1,7 @@
-"""Reads and checks backup files. A backup has the format of a snapshot, under any file name, and is used only
-after it was read to its end.
+"""Reading and verifying backup files.
+
+A backup uses the snapshot file format, but may have any file name. It is used only after the whole file has
+been verified.
 """
 
 from __future__ import annotations
@@ -18,19 +20,20 @@ from raftkv.storage.segment import EXIT_CORRUPT, FileOwner, newer_format_error
 from raftkv.storage.snapshot import MAGIC, CorruptSnapshotError, SnapshotReader
 
 _COMPRESSION_MAGICS = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
+# The magic number of bbolt, the database format of etcd snapshots.
 _BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 
 
 class CorruptBackupError(FatalNodeError):
-    """The file is not a complete backup; ``what`` is wrong at byte ``offset``."""
+    """The backup file is corrupt or incomplete at byte ``offset``."""
 
-    def __init__(self, path: Path, offset: int, what: str) -> None:
-        super().__init__(f"{path}: damaged at byte {offset}: {what}. Take another backup", EXIT_CORRUPT)
+    def __init__(self, path: Path, offset: int, problem: str) -> None:
+        super().__init__(f"{path}: damaged at byte {offset}: {problem}. Take another backup", EXIT_CORRUPT)
         self.offset = offset
 
 
 class NotABackupError(FatalNodeError):
-    """The file has another format. ``head`` has its first bytes, from which a hint is derived."""
+    """The file is not in the backup format. Its first bytes, ``head``, are used to suggest a fix."""
 
     def __init__(self, path: Path, head: bytes) -> None:
         hint = ""
@@ -47,7 +50,7 @@ class BackupSummary:
 
     # The node that the backup was taken from, and its cluster.
     source: FileOwner
-    # ``cluster_ids`` has the id of the source's cluster, and its predecessors (``consensus/lineage.py``).
+    # The ids of the source cluster and its predecessors (``consensus/lineage.py``).
     cluster_ids: tuple[str, ...]
     # The last entry that the backup covers.
     meta: SnapshotMeta
@@ -57,13 +60,17 @@ class BackupSummary:
 
 
 def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) -> BackupSummary:
-    """Read and close ``file``, and pass each chunk to ``feed``. A ValueError from ``feed`` counts as damage.
-    ``path`` is only used in messages. Raises ``CorruptBackupError``, ``NotABackupError``, or ``FatalNodeError`` with exit code
-    74 if the disk fails, 78 for a newer format.
+    """Verify a backup, passing each chunk to ``feed``, and return its summary.
+
+    ``file`` is read to the end and closed; ``path`` is used only in messages. A ValueError from ``feed`` is
+    reported as corruption.
+
+    Raises ``CorruptBackupError``, ``NotABackupError``, or ``FatalNodeError`` with exit code 74 if the disk
+    fails or 78 for a newer format.
     """
-    hashed = _HashingReader(file)
+    hashing_file = _HashingReader(file)
     try:
-        with SnapshotReader(hashed, path) as reader:
+        with SnapshotReader(hashing_file, path) as reader:
             if not reader.meta.index:
                 raise CorruptBackupError(path, 0, "it contains no data")
             offset = reader.offset
@@ -75,30 +82,33 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
                 except ValueError as error:
                     raise CorruptBackupError(path, offset, str(error)) from error
                 offset = reader.offset
-            ids = decode_membership(reader.extra).cluster_ids if reader.extra else ()
-            cluster_ids = ids or (reader.owner.cluster_id,)
-            return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashed.digest)
+            lineage = decode_membership(reader.extra).cluster_ids if reader.extra else ()
+            cluster_ids = lineage or (reader.owner.cluster_id,)
+            return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashing_file.digest)
     except CorruptSnapshotError as error:
-        # One wrong byte in the magic number may be a flipped bit. More mean another format.
-        if sum(one != other for one, other in zip(hashed.head, MAGIC, strict=False)) > 1:
-            raise NotABackupError(path, hashed.head) from error
+        # One wrong byte in the magic number may be a bit flip; more than one indicates a different format.
+        if sum(actual != expected for actual, expected in zip(hashing_file.head, MAGIC, strict=False)) > 1:
+            raise NotABackupError(path, hashing_file.head) from error
         raise CorruptBackupError(path, error.offset, error.problem) from error
 
 
 def read_backup_chunks(path: Path, file: ReadableFile, digest: str) -> Iterator[bytes]:
-    """The chunks of a checked backup. Raises ``CorruptBackupError`` if ``file`` no longer has this ``digest``."""
-    hashed = _HashingReader(file)
+    """Yield the chunks of a backup that ``check_backup`` has verified.
+
+    Raises ``CorruptBackupError`` if the file no longer matches ``digest``.
+    """
+    hashing_file = _HashingReader(file)
     try:
-        with SnapshotReader(hashed, path) as reader:
+        with SnapshotReader(hashing_file, path) as reader:
             yield from reader
     except CorruptSnapshotError as error:
         raise CorruptBackupError(path, error.offset, error.problem) from error
-    if hashed.digest != digest:
+    if hashing_file.digest != digest:
         raise CorruptBackupError(path, 0, "the file was changed while it was read")
 
 
 class _HashingReader:
-    """A file that computes the hash of its data while it is read."""
+    """A file wrapper that computes the SHA-256 of all data read through it."""
 
     def __init__(self, file: ReadableFile) -> None:
         self._file = file

@@ -1,12 +1,13 @@
-"""The data directory of a node that doesn't belong to a cluster yet, and how it joins one.
+"""Setting up a data directory: creating the node's identity, and its log once it joins a cluster.
 
-At first the directory only has the node identity file, and, if it was restored from a backup, *starting
-data*: a snapshot in ``restored/``. There is no log, because the node has promised nothing yet.
+Until the node belongs to a cluster, it has cast no votes and acknowledged no entries, so it has no log. Its
+directory holds only the identity file and, if it was restored from a backup, *seed data*: a snapshot in
+``restored/`` (``NodeIdentity.starting_data``).
 
-- ``initialize_log`` first creates the log, and then writes the cluster's id to the identity file. A log next to an
-  identity without a cluster is left over from a crash in between, and is created again.
-- The log looks like that of a node that has installed the starting data.
-- A restore writes the identity file last. If it is missing, ``restored/`` is incomplete.
+- ``initialize_log`` creates the log before it writes the cluster id to the identity file. A crash between the
+  two steps leaves a log next to an identity without a cluster id, and that log is recreated.
+- The new log looks as if the node had installed the seed data as a snapshot.
+- A restore writes the identity file last, so ``restored/`` is incomplete if that file is missing.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ from raftkv.storage.wal import SEGMENT_BYTES, Wal
 
 SEED_DATA_NAME = "restored"
 
-# These names don't count when checking for an empty directory.
+# A directory that contains only these names counts as empty.
 _IGNORED_NAMES = frozenset({LOCK_NAME, "lost+found"})
 _NO_CLUSTER = "0" * 16
 
@@ -73,15 +74,17 @@ class InitialClusterState:
     # The peer addresses of the initial members.
     contacts: Mapping[NodeId, str]
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
-    """The first entries of the log, after any starting data; empty if the other members will send them."""
-    # The revision of the starting data is raised to this number.
+    """The (kind, data) of the first log entries after any seed data; empty if peers will send them."""
+    # The seed data's revision is raised to at least this value.
     min_revision: int = 0
 
 
 def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId) -> NodeIdentity:
-    """The identity of ``directory``, which the caller must have locked. Creates a new one, durably, if there
-    is none. Raises ``FatalNodeError``: 65 for damage or an incomplete restore, 73 or 74 if the disk fails, 78 if
-    the directory belongs to another node or was written by a release without this file.
+    """Return the identity stored in ``directory``, creating one durably if there is none.
+
+    The caller must hold the directory's lock. Raises ``FatalNodeError`` with exit code 65 for corruption or
+    an incomplete restore, 73 or 74 if the disk fails, or 78 if the directory belongs to another node or was
+    written by a release that had no identity file.
     """
     identity = read_checked_identity(files, directory, node_id)
     if identity is None:
@@ -94,21 +97,23 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
             f"{node_id!r}; give each node its own --data-dir",
             EXIT_CONFIG,
         )
-    data = None if identity is None else identity.starting_data
-    identity = NodeIdentity(node_id, random_id(files), starting_data=data)
+    seed_data = None if identity is None else identity.starting_data
+    identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
     write_identity(files, directory, identity)
     return identity
 
 
 def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -> NodeIdentity | None:
-    """Like ``read_identity``, but a file that is missing or has no cluster is damage if a member has run in
-    ``directory``. Otherwise ``initialize_log`` would replace that member's log.
+    """Read the identity file like ``read_identity``, and cross-check it with the manifest.
+
+    If a member has run in ``directory``, a missing identity file or cluster id is reported as corruption.
+    Without this check, ``initialize_log`` would overwrite that member's log.
     """
     identity = read_identity(files, directory)
     if identity is not None and identity.cluster_id:
         return identity
     manifest, _ = try_read_manifest(files, directory, None)
-    # The creation of the log counts as the first start.
+    # Creating the log uses incarnation 1, so only a higher number shows that a member has run.
     if manifest is not None and manifest.incarnation > 1:
         raise FatalNodeError(
             f"{directory}: a member has used this directory, but its {IDENTITY_NAME} file is missing or an "
@@ -134,7 +139,7 @@ def _check_directory_unused(files: FileSystem, directory: Path) -> None:
 
 
 def check_directory_empty(files: FileSystem, directory: Path) -> None:
-    """Raises ``FatalNodeError`` (73) unless ``directory``, which must exist, is empty."""
+    """Raise ``FatalNodeError`` (exit code 73) unless ``directory``, which must exist, is empty."""
     names = [name for name in _list_directory(files, directory) if name not in _IGNORED_NAMES]
     if names:
         raise FatalNodeError(
@@ -154,23 +159,28 @@ def write_seed_data(
     chunks: Iterable[bytes],
     min_revision: int = 0,
 ) -> NodeIdentity:
-    """Write the starting data of an initial member to ``directory``, which must be empty and locked: the
-    snapshot ``chunks``, which end at ``last``, of a cluster that had ``cluster_ids``. Everything is durable
-    on return. Raises ``FatalNodeError`` (73, 74) if the disk fails, and any error of ``chunks``.
+    """Durably write an initial member's seed data to ``directory``, and return the new identity.
+
+    The directory must be empty and locked. ``chunks`` is a snapshot that covers the log up to ``last``, and
+    ``cluster_ids`` identifies its source cluster and that cluster's predecessors.
+
+    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails. Errors from ``chunks`` propagate.
     """
-    inner = directory / SEED_DATA_NAME
-    with translate_disk_errors(inner, "creating the directory"):
-        files.make_directory(inner)
+    seed_directory = directory / SEED_DATA_NAME
+    with translate_disk_errors(seed_directory, "creating the directory"):
+        files.make_directory(seed_directory)
     digest = hashlib.sha256(f"{last.index} {last.term} {last.time_ms}\n".encode())
 
-    def hashed() -> Iterator[bytes]:
+    def hash_chunks() -> Iterator[bytes]:
         for chunk in chunks:
             digest.update(chunk)
             yield chunk
 
-    _write_snapshot(SnapshotStore(files, inner, FileOwner(_NO_CLUSTER, node_id)), last, hashed())
-    data = ClusterSeedData(digest.hexdigest(), last, cluster_ids, min_revision)
-    identity = NodeIdentity(node_id, random_id(files), starting_data=data)
+    _write_snapshot(
+        SnapshotStore(files, seed_directory, FileOwner(_NO_CLUSTER, node_id)), last, hash_chunks()
+    )
+    seed_data = ClusterSeedData(digest.hexdigest(), last, cluster_ids, min_revision)
+    identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
     write_identity(files, directory, identity)
     return identity
 
@@ -179,31 +189,35 @@ def initialize_log(
     files: FileSystem,
     directory: Path,
     identity: NodeIdentity,
-    beginning: InitialClusterState,
+    initial_state: InitialClusterState,
     convert: Callable[[Iterable[bytes]], Iterable[bytes]] = iter,
 ) -> NodeIdentity:
-    """Make the node of this ``directory`` a member of the new cluster, and return its new identity.
-    Everything is durable on return. Starting data is copied through ``convert``, which may take long.
-    Raises ``FatalNodeError`` (73, 74) if the disk fails.
+    """Create the log, make the node a member of the new cluster, and return its new identity.
+
+    Everything is durable on return. The chunks of any seed data are copied through ``convert``, which may
+    take a long time. Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
     assert not identity.cluster_id, "a directory can't change its cluster"
     member = replace(
-        identity, cluster_id=beginning.cluster_id, contacts=dict(beginning.contacts), starting_data=None
+        identity,
+        cluster_id=initial_state.cluster_id,
+        contacts=dict(initial_state.contacts),
+        starting_data=None,
     )
     snapshots = SnapshotStore(files, directory, member.owner)
     names = _list_directory(files, directory)
-    manifest = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
-    _remove_durably(files, [*manifest, *segment_paths(directory, names), *snapshots.list_paths()])
-    data = identity.starting_data if beginning.entries else None
-    last = NO_SNAPSHOT if data is None else data.last
-    if data is not None:
+    manifest_paths = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
+    _remove_durably(files, [*manifest_paths, *segment_paths(directory, names), *snapshots.list_paths()])
+    seed_data = identity.starting_data if initial_state.entries else None
+    last = NO_SNAPSHOT if seed_data is None else seed_data.last
+    if seed_data is not None:
         restored = SnapshotStore(files, directory / SEED_DATA_NAME, None)
         with restored.open(last) as reader:
             _write_snapshot(snapshots, last, convert(reader))
     wal = Wal.resume(files, directory, member.owner, WalRecovery(), SEGMENT_BYTES)
     try:
-        if beginning.entries:
-            wal.commit([_build_initial_write(last, beginning)])
+        if initial_state.entries:
+            wal.commit([_build_initial_write(last, initial_state)])
     finally:
         wal.close_cleanly()
     write_identity(files, directory, member)
@@ -215,8 +229,9 @@ def initialize_log(
 def has_empty_log(
     files: FileSystem, directory: Path, identity: NodeIdentity, *, any_term: bool = False
 ) -> bool:
-    """Whether the node knows its cluster, but has never had an entry of it. Unless ``any_term`` is true, it
-    must not know a term either. Raises ``FatalNodeError``.
+    """Return whether the node belongs to a cluster but has never stored a log entry.
+
+    Unless ``any_term`` is true, the node must not have stored a term either. Raises ``FatalNodeError``.
     """
     names = _list_directory(files, directory)
     if len(parse_segment_names(names)) != 1 or SnapshotStore(files, directory, identity.owner).list_paths():
@@ -224,7 +239,7 @@ def has_empty_log(
     try:
         log = recover_complete_log(files, directory, identity.owner)[0].log
     except CorruptionError:
-        # The start repairs or reports the damage.
+        # Startup will repair or report the corruption.
         return False
     if log.summary.tail.index or log.lost_end is not NOTHING_LOST:
         return False
@@ -232,35 +247,37 @@ def has_empty_log(
 
 
 def leave_cluster(files: FileSystem, directory: Path, identity: NodeIdentity) -> NodeIdentity:
-    """Give a directory with an empty log a new identity without a cluster, durably, and return it. Raises
-    ``FatalNodeError`` (73, 74) if the disk fails.
+    """Durably give a directory with an empty log a new identity that has no cluster, and return it.
+
+    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
-    # NB: the manifest goes first, because next to such an identity, its count of starts would mean damage.
+    # Remove the manifest first. Next to an identity without a cluster, its incarnation number would make
+    # ``read_checked_identity`` report corruption.
     if MANIFEST_NAME in _list_directory(files, directory):
         _remove_durably(files, [directory / MANIFEST_NAME])
-    unused = NodeIdentity(identity.node_id, random_id(files))
-    write_identity(files, directory, unused)
-    return unused
+    new_identity = NodeIdentity(identity.node_id, random_id(files))
+    write_identity(files, directory, new_identity)
+    return new_identity
 
 
-def _build_initial_write(last: SnapshotMeta, beginning: InitialClusterState) -> StorageWrite:
+def _build_initial_write(last: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:
     term = Term(last.term + 1)
     entries = tuple(
         Entry(Index(last.index + number), term, kind, last.time_ms, data)
-        for number, (kind, data) in enumerate(beginning.entries, start=1)
+        for number, (kind, data) in enumerate(initial_state.entries, start=1)
     )
     return StorageWrite(HardState(term, None), entries, last if last.index else None)
 
 
 def _write_snapshot(snapshots: SnapshotStore, last: SnapshotMeta, chunks: Iterable[bytes]) -> None:
-    # The snapshot has no members: they are in the entry after it.
-    snapshot = snapshots.create_writer(last, encode_membership(NO_MEMBERS))
+    # The snapshot's membership is empty, because the log entry after the snapshot defines the members.
+    writer = snapshots.create_writer(last, encode_membership(NO_MEMBERS))
     try:
         for chunk in chunks:
-            snapshot.append(chunk)
-        snapshot.finish()
+            writer.append(chunk)
+        writer.finish()
     except BaseException:
-        snapshot.abort()
+        writer.abort()
         raise
 
 

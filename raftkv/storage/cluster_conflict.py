@@ -16,14 +16,15 @@ CONFLICT_NAME = "CLUSTER_CONFLICT"
 
 
 def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> FatalNodeError:
-    """Write the marker durably, and return the error (65) with which the node must stop.
+    """Write the marker durably, and return the error (exit code 65) with which the node must stop.
 
-    ``other_cluster`` is a description in one line. A disk failure isn't raised, but added to the error.
+    ``other_cluster`` is a one-line description. A disk error is appended to the message instead of being
+    raised.
     """
     message = _format_conflict_message(directory, other_cluster)
     try:
         with closing(files.create(directory / CONFLICT_NAME)) as file:
-            # The name is synced first, because a full disk may have no space for the text.
+            # Sync the directory entry first, because a full disk may have no space for the text.
             files.sync_directory(directory)
             file.append(f"{other_cluster}\n".encode())
             file.sync()
@@ -33,7 +34,7 @@ def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> F
 
 
 def check_no_conflict(files: FileSystem, directory: Path) -> None:
-    """Raise ``FatalNodeError``: 65 if ``directory`` has the marker, or 73 or 74 if it can't be listed."""
+    """Raise ``FatalNodeError`` if ``directory`` has the marker (exit code 65) or can't be listed (73, 74)."""
     with translate_disk_errors(directory, "listing the directory"):
         if CONFLICT_NAME not in files.list_directory(directory):
             return

@@ -1,5 +1,8 @@
-"""A node's data directory: creates and locks it before anything in it is read. Only one process can use it at
-a time. The locks on the directory and on ``LOCK`` end with the process, so a crash leaves nothing to remove.
+"""Creating and locking a node's data directory, and reserving disk space in it.
+
+The directory is locked before any file in it is read, so that only one process uses it at a time. The locks
+on the directory and on its ``LOCK`` file are released when the process exits, so a crash leaves no stale
+lock.
 """
 
 from __future__ import annotations
@@ -16,17 +19,19 @@ from raftkv.storage.segment import EXIT_UNUSABLE, disk_failure_error
 _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
 _MAX_DISK_SHARE = 32
-# The whole reserve takes at most this many bytes.
+# Maximum total size of the reserve.
 _MAX_BYTES = 32 << 20
 _RESERVE_FILES = 8
 _MIN_FILE_BYTES = 8192
-# A start may write this much besides the log.
+# Space that startup may need for files other than the log.
 _STARTUP_BYTES = 64 << 10
 
 
 class DiskSpaceReserve:
-    """Files that reserve disk space for when the disk is full: for starts, votes, deletes and the snapshot
-    after them. Usable from any thread, as it has no state in memory. Disk errors are ignored.
+    """Placeholder files that can be deleted to free space when the disk is full.
+
+    The space lets the node start, vote, delete keys, and then write a snapshot. The class is thread-safe
+    because it keeps no state in memory. Disk errors are ignored.
     """
 
     def __init__(self, files: FileSystem, directory: Path) -> None:
@@ -34,40 +39,42 @@ class DiskSpaceReserve:
         self._directory = directory
 
     def allocate(self) -> None:
-        """Create missing or incomplete files, unless the disk is short of space."""
+        """Allocate any missing or incomplete reserve files, unless the disk is low on space."""
         with suppress(OSError):
-            space = self._files.disk_usage(self._directory)
-            wanted_bytes = min(_MAX_BYTES, space.total_bytes // _MAX_DISK_SHARE)
-            piece_bytes = max(_MIN_FILE_BYTES, wanted_bytes // _RESERVE_FILES)
-            held = self._list_files()
-            if space.free_bytes > 2 * wanted_bytes:
-                for number in range(wanted_bytes // piece_bytes):
+            usage = self._files.disk_usage(self._directory)
+            reserve_bytes = min(_MAX_BYTES, usage.total_bytes // _MAX_DISK_SHARE)
+            file_bytes = max(_MIN_FILE_BYTES, reserve_bytes // _RESERVE_FILES)
+            existing_names = self._list_files()
+            if usage.free_bytes > 2 * reserve_bytes:
+                for number in range(reserve_bytes // file_bytes):
                     path = self._directory / f"RESERVE.{number}"
-                    if path.name not in held or self._files.size_bytes(path) < piece_bytes:
-                        self._files.allocate(path, piece_bytes)
+                    if path.name not in existing_names or self._files.size_bytes(path) < file_bytes:
+                        self._files.allocate(path, file_bytes)
 
     def file_sizes(self) -> list[int]:
         """Return the size of each file in bytes, beginning with the file that is released last."""
         sizes: list[int] = []
 
-        # Another thread may release files meanwhile, from the end of this list.
+        # Another thread may delete files concurrently, but only from the end of the list.
         with suppress(OSError):
             for name in self._list_files():
                 sizes.append(self._files.size_bytes(self._directory / name))
         return sizes
 
     def release(self, keep: int = 0) -> bool:
-        """Remove one file of the reserve if there are more than ``keep``, and return whether it did. Other
-        programs may take its space.
+        """Delete the last reserve file if more than ``keep`` remain, and return whether one was deleted.
+
+        Other programs may take the freed space.
         """
         with suppress(OSError):
-            for name in self._list_files()[keep:][-1:]:
-                self._files.unlink(self._directory / name)
+            releasable = self._list_files()[keep:]
+            if releasable:
+                self._files.unlink(self._directory / releasable[-1])
                 return True
         return False
 
     def ensure_startup_space(self) -> None:
-        """Ensure that there is space for the small files that a start writes."""
+        """Release a reserve file if there is too little space for the small files written at startup."""
         with suppress(OSError):
             if self._files.disk_usage(self._directory).free_bytes < _STARTUP_BYTES:
                 self.release()
@@ -80,7 +87,7 @@ LOCK_NAME = "LOCK"
 
 
 def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
-    """Create ``path`` if it doesn't exist, and lock it. Raises ``FatalNodeError`` (73)."""
+    """Create the directory ``path`` if needed, and lock it. Raises ``FatalNodeError`` (exit code 73)."""
     try:
         files.make_directory(path)
         # Fail now if the directory can't be listed. Otherwise it would look empty.
@@ -88,8 +95,8 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
         lock = files.lock(path / LOCK_NAME)
         DiskSpaceReserve(files, path).ensure_startup_space()
         return lock
-    except LockHeldError as held:
-        raise _directory_in_use_error(path, held) from None
+    except LockHeldError as error:
+        raise _directory_in_use_error(path, error) from None
     except PermissionError as error:
         raise FatalNodeError(
             f"{error.filename or path}: permission denied for user {os.geteuid()}; the data directory "
@@ -107,17 +114,18 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
 
 
 def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
-    """Renew the lock on the data directory ``path``, whose ``LOCK`` may have been deleted. Raises
-    ``FatalNodeError`` (73) if another process was faster, or ``OSError``.
+    """Renew the lock on the data directory ``path``, in case its ``LOCK`` file was deleted.
+
+    Raises ``FatalNodeError`` (exit code 73) if another process has taken the lock, or ``OSError``.
     """
     try:
         lock.renew()
-    except LockHeldError as held:
-        raise _directory_in_use_error(path, held) from None
+    except LockHeldError as error:
+        raise _directory_in_use_error(path, error) from None
 
 
-def _directory_in_use_error(path: Path, held: LockHeldError) -> FatalNodeError:
-    owner = f"process {held.owner}" if held.owner else "another process"
+def _directory_in_use_error(path: Path, error: LockHeldError) -> FatalNodeError:
+    owner = f"process {error.owner}" if error.owner else "another process"
     return FatalNodeError(
         f"{path}: this data directory is in use by {owner}; stop it first, or give this node its own "
         f"--data-dir. Deleting {LOCK_NAME} doesn't help: a lock ends with its process",

@@ -1,7 +1,8 @@
-"""Lets a start tell a log that was discarded for lack of space (decision 114) from a damaged log.
+"""The marker file that distinguishes a deliberately discarded log from a corrupt log.
 
-The empty file ``DISCARDING`` exists from before the first removal until a snapshot or a repair has replaced
-the log. Safety doesn't depend on it: without it, a start repairs the same gap, and calls it damage.
+A node may discard its log when its disk is full (decision 114). It creates the empty file ``DISCARDING``
+before deleting anything, and removes the file once a snapshot or a repair has replaced the log. Safety
+doesn't depend on the marker: without it, startup repairs the same gap, but reports it as corruption.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ DISCARDING_NAME = "DISCARDING"
 
 
 class DiscardedLogError(CorruptionError):
-    """No snapshot covers the beginning of the log, because the node has discarded it."""
+    """The node discarded the beginning of its log to free space, and no snapshot covers those entries."""
 
     advice = "Start the node without --no-repair: it then gets the data from the other members"
 
@@ -24,7 +25,10 @@ class DiscardedLogError(CorruptionError):
 
 
 class DiscardMarker:
-    """The file ``DISCARDING`` of a directory. All methods raise ``FatalNodeError`` (73, 74) if the disk fails."""
+    """A data directory's ``DISCARDING`` file.
+
+    All methods raise ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+    """
 
     def __init__(self, files: FileSystem, directory: Path) -> None:
         self._files = files
@@ -36,7 +40,7 @@ class DiscardMarker:
             return DISCARDING_NAME in self._files.list_directory(self._directory)
 
     def create(self) -> None:
-        """Create the file durably, unless there is no space even for that."""
+        """Create the marker durably. Do nothing if the disk is too full even for an empty file."""
         with translate_disk_errors(self._path, "creating a file"):
             try:
                 self._files.create(self._path).close()
@@ -51,14 +55,15 @@ class DiscardMarker:
             self._remove_durably(DISCARDING_NAME)
 
     def remove_segments(self) -> None:
-        """Remove all segments but the last, which has the term, the vote and the end of the log."""
+        """Remove all segments except the last, which holds the term, the vote and the end of the log."""
         with translate_disk_errors(self._directory, "listing the directory"):
             segments = parse_segment_names(self._files.list_directory(self._directory))
         for _, name in segments[:-1]:
             self._remove_durably(name)
 
     def _remove_durably(self, name: str) -> None:
-        # Each removal is synced separately, because a missing segment in the middle would be damage.
+        # Sync after each removal, so that a crash can't leave a gap between segments, which would look like
+        # corruption.
         with translate_disk_errors(self._directory / name, "removing a file"):
             self._files.unlink(self._directory / name)
             self._files.sync_directory(self._directory)

@@ -1,17 +1,20 @@
-"""The real disk, which the simulator replaces: the file system (``OsFileSystem``), and the thread that writes the
-log and syncs it (``WalWriterThread``).
+"""Real disk I/O: the OS file system (``OsFileSystem``) and the WAL's writer thread (``WalWriterThread``).
 
-- Group commit: all writes that wait when the thread becomes free are written and synced together. There is no
-  timer: the next group accumulates while an fsync runs.
-- Writes and removals of segments complete in order. All callbacks of a group are run by one posted call,
-  because waking the caller's event loop costs more than running them.
-- A full disk is not a failure: the thread waits for space, as if the disk hung. Meanwhile it removes segments
-  that are no longer needed, even if their removal was queued after the waiting writes.
-- It waits in the same way while the log is at its limit (``limit_size``), which leaves room for a snapshot.
-- Any other failure is final: it is posted once, nothing completes after it, and nothing is retried.
-- The queue is unlimited, because ``write`` must not block. Consensus limits what isn't on disk yet.
+The simulator replaces both classes. The writer thread works as follows:
 
-This module knows neither asyncio nor logging: commands that read and write backups import it without a node.
+- Group commit: all writes that are queued when the thread becomes free are written and synced as one batch.
+  No timer is needed, because the next batch accumulates during the fsync.
+- Writes and segment removals complete in order. A batch's callbacks are posted as a single call, because
+  waking the caller's event loop costs more than running them.
+- A full disk is not a failure. The thread waits for space, which looks like a hung disk to the caller. While
+  waiting, it removes obsolete segments, even if their removal was queued behind the blocked writes.
+- The thread also waits while the log is at its size limit (``limit_size``), which keeps space free for a
+  snapshot.
+- Any other failure is fatal. It is reported once, no operation completes after it, and nothing is retried.
+- The queue is unbounded, because ``write`` must not block. The consensus layer limits how much data can be
+  waiting for the disk.
+
+This module uses neither asyncio nor logging, because the backup commands import it without running a node.
 """
 
 from __future__ import annotations
@@ -35,44 +38,47 @@ from raftkv.storage.wal import Wal
 MAX_GROUP_BYTES = 8 << 20
 CLOSE_DEADLINE_S = 5.0
 _FULL_RETRY_S = 0.2
-# Only appends up to this size go to zeroed blocks. For larger appends, writing each block twice would cost
-# more than it saves.
+# Blocks are zero-filled in advance only for appends up to this size. For larger appends, writing each block
+# twice would cost more than it saves.
 _SMALL_APPEND_BYTES = 16 << 10
-# This many bytes are zeroed at a time, ahead of small appends.
+# Number of bytes to zero-fill at a time, ahead of small appends.
 _ZEROED_BYTES = 128 << 10
-# The page cache is dropped in steps of this size.
+# Synced data is evicted from the page cache in multiples of this size.
 _CACHED_BYTES = 1 << 20
 _Callback = Callable[[], None]
 
 
 @dataclass(slots=True)
 class DiskStatistics:
-    """Statistics since the start. Times are in seconds, and only measure fdatasync."""
+    """Statistics of the writer thread since startup. Durations are in seconds, and cover only fdatasync."""
 
     # The number of completed writes.
     writes: int = 0
-    # The number of items that wait in the queue.
+    # The number of queued operations.
     waiting: int = 0
     fsyncs: int = 0
-    # The bytes that completed writes have added to the log.
+    # Total bytes appended to the log by completed writes.
     bytes: int = 0
     last_fsync_s: float = 0.0
     # How long the fsync in progress has taken so far, or 0.
     running_fsync_s: float = 0.0
-    # How many of the latest fsyncs were all slow, and how long ago the last fsync ended.
     consecutive_slow_fsyncs: int = 0
+    # Time since the last fsync finished.
     since_fsync_s: float = 0.0
     slowest_fsync_s: float = 0.0
     total_fsync_s: float = 0.0
     failed: bool = False
     # Whether the log is waiting for disk space.
     is_full: bool = False
-    # The size of the entries' data in the batch that waits at the limit, or 0.
+    # The size of the entry data in the batch that is blocked by ``limit_size``, or 0.
     blocked_batch_bytes: int = 0
 
 
 class WalWriterThread:
-    """The node's durable state behind a queue. ``write`` and ``close`` must be called from one thread."""
+    """A background thread that appends queued writes to the WAL and syncs them.
+
+    ``write`` and ``close`` must always be called from the same thread.
+    """
 
     def __init__(
         self,
@@ -86,20 +92,23 @@ class WalWriterThread:
         on_slow_fsync: Callable[[float], object] = lambda ms: None,
         release_reserve: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Starts the disk's thread.
+        """Start the writer thread.
 
-        ``post`` (such as ``loop.call_soon_threadsafe``) runs a call on the caller's thread. ``on_failure`` is
-        posted at most once, with a ``FatalNodeError`` if the disk failed.
+        ``post`` schedules a callback on the caller's thread, like ``loop.call_soon_threadsafe``.
+        ``on_failure`` is posted at most once; if the disk failed, its argument is a ``FatalNodeError``.
 
-        Three callbacks run on the disk's thread and must be quick: ``on_fsync`` with the seconds of each
-        fsync, ``on_slow_fsync`` with the milliseconds of an fsync beyond ``slow_fsync_ms``, and
-        ``release_reserve`` when the disk is full, which returns whether it freed space.
+        Three callbacks run on the writer thread, and must be fast:
+
+        - ``on_fsync`` receives the duration of each fsync, in seconds.
+        - ``on_slow_fsync`` receives the duration of each fsync that exceeds ``slow_fsync_ms``, in
+          milliseconds.
+        - ``release_reserve`` is called when the disk is full, and returns whether it freed any space.
         """
         self._wal = wal
         self._release_reserve = release_reserve
         # Segments up to this index can be removed.
         self._removable_index = Index(0)
-        # Segments up to this index are removed although their entries aren't final.
+        # Segments up to this index are removed even though no snapshot covers them (``discard_before``).
         self._discarded_index = Index(0)
         self._max_bytes = float("inf")
         self._closing = threading.Event()
@@ -110,17 +119,19 @@ class WalWriterThread:
         self._on_fsync = on_fsync
         self._slow_fsync_ms = slow_fsync_ms
         self._on_slow_fsync = on_slow_fsync
-        # SimpleQueue is written in C: it wakes a waiting thread in under a microsecond.
+        # Each item is (write, callback), (index for ``drop_before``, callback), or None to stop the thread.
+        # SimpleQueue is implemented in C, and wakes a waiting thread in under a microsecond.
         self._queue: SimpleQueue[tuple[StorageWrite | Index, _Callback] | None] = SimpleQueue()
         self._closed = False
         self._statistics = DiskStatistics()
+        # When the fsync in progress started; infinity if there is none.
         self._syncing_since_s = float("inf")
         self._synced_s = perf_counter()
         self._thread = threading.Thread(target=self._run, name="raftkv-disk", daemon=True)
         self._thread.start()
 
     def write(self, write: StorageWrite, on_durable: _Callback) -> None:
-        """Queues ``write``, as ``replica.interfaces.Storage`` describes.
+        """Queue ``write``, and post ``on_durable`` once it is durable. See ``replica.interfaces.Storage``.
 
         After ``close`` or a failure, the write is dropped and never completes.
         """
@@ -128,34 +139,36 @@ class WalWriterThread:
             self._queue.put((write, on_durable))
 
     def drop_before(self, index: Index, then: _Callback) -> None:
-        """Remove old segments after everything queued before is durable; see ``Wal.drop_before``."""
+        """Queue the removal of old segments (``Wal.drop_before``), to run once earlier writes are durable."""
         if not (self._statistics.failed or self._closed):
             self._removable_index = max(self._removable_index, index)
             self._queue.put((index, then))
 
     def discard_before(self, index: Index) -> None:
-        """Remove the segments up to ``index``, which no snapshot covers, also ahead of waiting writes.
-        No more entries are written until ``limit_size`` is called.
+        """Remove the segments up to ``index``, even though no snapshot covers them.
+
+        The removal doesn't wait for blocked writes. No more entries are written until ``limit_size`` is
+        called.
         """
         self._max_bytes = 0
         self._discarded_index = index
         self._removable_index = max(self._removable_index, index)
 
-        # This wakes the thread if no write waits.
+        # Queue a no-op to wake the thread in case it is idle.
         self.drop_before(Index(0), lambda: None)
 
     def limit_size(self, max_bytes: float) -> None:
-        """Let writes wait while their entries' data would raise ``DiskStatistics.bytes`` above ``max_bytes``.
+        """Hold back writes whose entry data would raise ``DiskStatistics.bytes`` above ``max_bytes``.
 
-        A vote has no such data, so it only waits behind other writes.
+        A vote has no entry data, so it is delayed only by other blocked writes.
         """
         self._max_bytes = max_bytes
 
     def close(self) -> None:
-        """Complete the queued writes and stop the log (``Wal.close_cleanly``). Can be called repeatedly.
+        """Finish the queued writes and close the log (``Wal.close_cleanly``). Idempotent.
 
-        Blocks for at most ``CLOSE_DEADLINE_S``, so that a hung disk can't keep the process from stopping.
-        Writes that aren't completed by then were never acknowledged.
+        This blocks for at most ``CLOSE_DEADLINE_S``, so that a hung disk can't prevent the process from
+        exiting. Writes that are still pending at that point were never acknowledged.
         """
         if not self._closed:
             self._closed = True
@@ -177,28 +190,28 @@ class WalWriterThread:
     def _run(self) -> None:
         is_open = True
         while is_open:
-            writes, size_bytes, thens, drop, is_open = self._dequeue_batch()
-            if not thens:
+            writes, size_bytes, callbacks, drop_index, is_open = self._dequeue_batch()
+            if not callbacks:
                 continue
             try:
                 if not self._wait_until_within_limit(size_bytes):
                     break
                 self._append_and_sync(writes)
-                if drop is not None:
-                    self._wal.drop_before(drop)
+                if drop_index is not None:
+                    self._wal.drop_before(drop_index)
                     if self._discarded_index:
                         self._wal.remove_before(self._discarded_index)
             except BaseException as error:
-                # After any error, nothing may be acknowledged any more.
+                # No write may be acknowledged after an error, so the thread exits.
                 self._statistics.failed = True
                 self._post_callback(partial(self._on_failure, error))
                 return
             self._statistics.writes += len(writes)
-            self._post_callback(_combine_callbacks(thens))
+            self._post_callback(_combine_callbacks(callbacks))
         self._wal.close_cleanly()
 
     def _wait_until_within_limit(self, size_bytes: int) -> bool:
-        """Waits until the log may grow by ``size_bytes``. Returns False if the disk is closed before that."""
+        """Wait until the log may grow by ``size_bytes``. Return False if ``close`` is called first."""
         while size_bytes and self._statistics.bytes + size_bytes > self._max_bytes:
             self._statistics.is_full = True
             self._statistics.blocked_batch_bytes = size_bytes
@@ -209,73 +222,74 @@ class WalWriterThread:
         return True
 
     def _wait_for_space(self) -> bool:
-        """Tries to free space on a full disk.
+        """Free space on a full disk, or sleep briefly if there is nothing to free.
 
-        Returns whether to retry the write, which is False once closed.
+        Return whether to retry the write: False if nothing was freed and ``close`` has been called.
         """
         self._statistics.is_full = True
-        has_room = self._release_reserve() or self._wal.remove_before(self._removable_index) > 0
-        return has_room or not self._closing.wait(_FULL_RETRY_S)
+        freed_space = self._release_reserve() or self._wal.remove_before(self._removable_index) > 0
+        return freed_space or not self._closing.wait(_FULL_RETRY_S)
 
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
-        """Waits for the first item, and takes all queued writes up to the size limit or the first removal.
+        """Block until the queue has an item, then dequeue writes up to the size limit or the first removal.
 
-        Returns the writes, the size of their entries' data, the callbacks, the index of that removal or None,
-        and whether the disk is still open.
+        Return ``(writes, size_bytes, callbacks, drop_index, is_open)``. ``size_bytes`` is the total size of
+        the entry data, ``drop_index`` is the removal's index or None, and ``is_open`` is False if the thread
+        must stop after this batch.
         """
         writes: list[StorageWrite] = []
-        thens: list[_Callback] = []
+        callbacks: list[_Callback] = []
         size_bytes = 0
         queue = self._queue
         item = queue.get()
         while item is not None:
-            write, then = item
-            thens.append(then)
-            if not isinstance(write, StorageWrite):
-                return writes, size_bytes, thens, write, True
-            writes.append(write)
-            size_bytes += sum([len(entry.data) for entry in write.entries])
+            operation, callback = item
+            callbacks.append(callback)
+            if not isinstance(operation, StorageWrite):
+                return writes, size_bytes, callbacks, operation, True
+            writes.append(operation)
+            size_bytes += sum([len(entry.data) for entry in operation.entries])
             if size_bytes >= self._max_group_bytes or queue.empty():
-                return writes, size_bytes, thens, None, True
-            # This doesn't block: there is no other reader, so the queue still isn't empty.
+                return writes, size_bytes, callbacks, None, True
+            # This can't block, because the queue isn't empty and this thread is its only consumer.
             item = queue.get()
-        return writes, size_bytes, thens, None, False
+        return writes, size_bytes, callbacks, None, False
 
     def _append_and_sync(self, writes: list[StorageWrite]) -> None:
         size_bytes = self._wal.append(writes)
         self._statistics.is_full = False
         if not size_bytes:
             return
-        start = self._syncing_since_s = perf_counter()
+        started_s = self._syncing_since_s = perf_counter()
         self._wal.sync()
         self._syncing_since_s = float("inf")
         self._synced_s = perf_counter()
-        seconds = self._synced_s - start
-        is_slow = seconds * 1000 > self._slow_fsync_ms
+        duration_s = self._synced_s - started_s
+        is_slow = duration_s * 1000 > self._slow_fsync_ms
         statistics = self._statistics
         statistics.consecutive_slow_fsyncs = statistics.consecutive_slow_fsyncs + 1 if is_slow else 0
         statistics.fsyncs += 1
         statistics.bytes += size_bytes
-        statistics.last_fsync_s = seconds
-        statistics.slowest_fsync_s = max(statistics.slowest_fsync_s, seconds)
-        statistics.total_fsync_s += seconds
-        self._on_fsync(seconds)
+        statistics.last_fsync_s = duration_s
+        statistics.slowest_fsync_s = max(statistics.slowest_fsync_s, duration_s)
+        statistics.total_fsync_s += duration_s
+        self._on_fsync(duration_s)
         if is_slow:
-            self._on_slow_fsync(seconds * 1000)
+            self._on_slow_fsync(duration_s * 1000)
 
-    def _post_callback(self, call: _Callback) -> None:
+    def _post_callback(self, callback: _Callback) -> None:
         # The caller's event loop may already be closed.
         with suppress(RuntimeError):
-            self._post(call)
+            self._post(callback)
 
 
-def _combine_callbacks(thens: list[_Callback]) -> _Callback:
-    if len(thens) == 1:
-        return thens[0]
+def _combine_callbacks(callbacks: list[_Callback]) -> _Callback:
+    if len(callbacks) == 1:
+        return callbacks[0]
 
     def run() -> None:
-        for then in thens:
-            then()
+        for callback in callbacks:
+            callback()
 
     return run
 
@@ -284,21 +298,22 @@ def _fdatasync(fd: int) -> None:
     if sys.platform == "darwin":
         import fcntl  # noqa: PLC0415 - backups import this module also on Windows
 
-        # NB: on macOS, fsync doesn't flush the drive's own cache; this does.
+        # On macOS, a plain fsync doesn't flush the drive's write cache.
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
     else:
-        # This also flushes a changed size, but no timestamps.
+        # fdatasync also flushes a changed file size, but not timestamps.
         os.fdatasync(fd)
 
 
 class OsAppendFile:
-    """A file descriptor without a buffer: ``append`` passes all data to the kernel.
+    """An unbuffered ``AppendFile``: ``append`` passes all data straight to the kernel.
 
-    With ``ahead_bytes``, blocks and file size are allocated before the data is written. A sync is twice as
-    fast if it doesn't have to make them durable, too. NB: the first write to an allocated block still changes
-    metadata on ext4. So small appends go to blocks that were filled with zeros.
+    With ``ahead_bytes``, the file is extended and its blocks are preallocated ahead of the data, because a
+    sync is twice as fast when it has no such metadata to flush. On ext4, the first write to a preallocated
+    block still changes metadata, so blocks are also zero-filled ahead of small appends.
 
-    Synced data is dropped from the page cache: it is seldom read, and the next appends can reuse its memory.
+    Synced data is evicted from the page cache, because it is rarely read and later appends can reuse the
+    memory.
     """
 
     __slots__ = (
@@ -319,10 +334,11 @@ class OsAppendFile:
         self._size_bytes = 0
         # The end of the allocated space.
         self._file_bytes = 0
-        # The minimum size of the file, which ``resize`` has set.
+        # The minimum file size, as set by ``resize``.
         self._extended_bytes = 0
-        # The end of the blocks that were filled with zeros.
+        # The end of the zero-filled blocks.
         self._zeroed_bytes = 0
+        # Data before this offset has been evicted from the page cache.
         self._cached_from = 0
 
     def append(self, data: bytes) -> None:
@@ -330,7 +346,7 @@ class OsAppendFile:
         if self._ahead_bytes and end > self._file_bytes:
             self._preallocate(end + self._ahead_bytes)
         written = os.write(self._fd, data)
-        # A write may be short: Linux writes at most 2 GiB at once, or the disk is full.
+        # A write can be partial if the disk is full, or if it exceeds Linux's limit of 2 GiB per call.
         while written < len(data):
             written += os.write(self._fd, memoryview(data)[written:])
         self._size_bytes = end
@@ -353,7 +369,7 @@ class OsAppendFile:
 
     def sync(self) -> None:
         _fdatasync(self._fd)
-        # The last, incomplete part stays in the cache, because its last block is written again.
+        # Round down to keep the end of the data cached, because the next append rewrites its last block.
         end = self._size_bytes - self._size_bytes % _CACHED_BYTES
         if end > self._cached_from and hasattr(os, "posix_fadvise"):
             # This is only advice to the kernel, so errors don't matter.
@@ -365,7 +381,7 @@ class OsAppendFile:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             if self._file_bytes > self._size_bytes and not self._extended_bytes:
-                # If this fails, the zeros stay in the file.
+                # Trim the unused preallocated space. If this fails, the file just keeps its trailing zeros.
                 with suppress(OSError):
                     os.ftruncate(fd, self._size_bytes)
             os.close(fd)
@@ -375,26 +391,28 @@ class OsAppendFile:
             os.posix_fallocate(self._fd, self._size_bytes, file_bytes - self._size_bytes)
             self._file_bytes = file_bytes
         except OSError:
-            # Allocation isn't supported, or the disk is nearly full, which the write will show.
+            # Either preallocation is unsupported or the disk is nearly full. The write itself will report a
+            # full disk.
             self._ahead_bytes = 0
-            # A part of the space may have been allocated.
+            # Free any space that was allocated before the failure.
             with suppress(OSError):
                 os.ftruncate(self._fd, max(self._size_bytes, self._extended_bytes))
 
 
 class OsFileLock:
-    """A ``flock`` on a file and on its directory, which the kernel releases when the process ends.
+    """An ``flock`` on both a file and its directory, which the kernel releases when the process exits.
 
-    The lock on the directory holds even if the file is deleted. The file names the owner, and its lock
-    excludes processes of raftkv 0.1.0, and those on other machines that share the file system.
+    The directory lock holds even if the file is deleted. The file contains the owner's pid. Its lock excludes
+    raftkv 0.1.0 processes, and processes on other machines that share the file system.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # The descriptor and the file id of each locked path.
+        # Maps each locked path to its (file descriptor, file id).
         self._held: dict[Path, tuple[int, object]] = {}
         self._is_released = False
-        # ``renew`` runs in another thread than ``release``. No call that may hang is made under this mutex.
+        # ``renew`` and ``release`` run in different threads. Never make a call that may hang while holding
+        # this mutex.
         self._mutex = threading.Lock()
         try:
             self.renew()
@@ -404,14 +422,14 @@ class OsFileLock:
 
     def renew(self) -> None:
         try:
-            # The directory comes first, so that a process that is refused creates no file.
+            # Lock the directory first, so that a process that fails to get the lock creates no file.
             self._ensure_locked(self._path.parent, _lock_directory)
             self._ensure_locked(self._path, _lock_file)
         except BlockingIOError:
             raise LockHeldError(self._read_owner_pid()) from None
 
     def release(self) -> None:
-        # NB: the file stays. If it were removed, two processes could lock two files with the same name.
+        # Don't delete the file, or two processes could end up locking different files with the same name.
         with self._mutex:
             self._is_released = True
             held, self._held = self._held, {}
@@ -419,7 +437,7 @@ class OsFileLock:
             os.close(fd)
 
     def _ensure_locked(self, path: Path, lock: Callable[[int], None]) -> None:
-        """Open ``path`` and ``lock`` it, unless that is done already."""
+        """Open ``path`` and call ``lock`` on its descriptor, unless this object already holds that lock."""
         held = self._held.get(path)
         if self._is_released or (held is not None and held[1] == _file_id(path)):
             return
@@ -427,7 +445,8 @@ class OsFileLock:
         fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
             file_id = _file_id(fd)
-            # A file that was only missing for a moment is still locked, so a second lock would be refused.
+            # If the file was only briefly missing, the old descriptor still holds its lock, and locking it
+            # again would fail.
             is_held = held is not None and held[1] == file_id
             if not is_held:
                 lock(fd)
@@ -463,7 +482,7 @@ def _lock_directory(fd: int) -> None:
     except BlockingIOError:
         raise
     except OSError:
-        # Some network file systems only lock files. There, the file's lock must suffice.
+        # Some network file systems can't lock directories, so the file lock has to suffice.
         pass
 
 
@@ -479,21 +498,22 @@ def _lock_file(fd: int) -> None:
 
 
 def _file_id(file: Path | int) -> tuple[int, int] | None:
+    """Return the (device, inode) of a path or file descriptor, or None if the file doesn't exist."""
     try:
-        found = os.stat(file)  # noqa: PTH116 - it may be a descriptor
+        stat = os.stat(file)  # noqa: PTH116 - it may be a descriptor
     except OSError as error:
-        # NFS reports ESTALE for what another machine has deleted.
+        # NFS reports ESTALE for a file that another machine has deleted.
         if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
             return None
         raise
-    return found.st_dev, found.st_ino
+    return stat.st_dev, stat.st_ino
 
 
 class OsFileSystem:
-    """The real file system."""
+    """The ``FileSystem`` implementation that uses the operating system."""
 
     def make_directory(self, path: Path) -> None:
-        missing = [p for p in (path, *path.parents) if not p.exists()]
+        missing = [ancestor for ancestor in (path, *path.parents) if not ancestor.exists()]
         for directory in reversed(missing):
             directory.mkdir(mode=0o700, exist_ok=True)
             self.sync_directory(directory.parent)
@@ -531,8 +551,8 @@ class OsFileSystem:
         return file
 
     def disk_usage(self, path: Path) -> DiskUsage:
-        found = os.statvfs(path)
-        return DiskUsage(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+        stat = os.statvfs(path)
+        return DiskUsage(stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize)
 
     def size_bytes(self, path: Path) -> int:
         return path.stat().st_size

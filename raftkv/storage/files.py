@@ -1,8 +1,8 @@
-"""The file system interface: the log and the snapshots access the disk only through ``FileSystem``.
+"""The ``FileSystem`` interface, through which the WAL and snapshots do all their disk access.
 
-A name is durable only after ``sync_directory``, and appended data only after ``sync``. Errors are plain
-``OSError``. After a failed ``append`` or ``sync`` the state of the file is unknown, and it is never retried
-("Can applications recover from fsync failures?", ATC'20).
+A directory entry is durable only after ``sync_directory``, and appended data only after ``sync``. Errors are
+raised as plain ``OSError``. A failed ``append`` or ``sync`` leaves the file in an unknown state, so the call
+is never simply retried ("Can applications recover from fsync failures?", ATC'20).
 """
 
 from __future__ import annotations
@@ -15,48 +15,48 @@ _NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class DiskUsage(NamedTuple):
-    """The space on a file system that is available to this user."""
+    """A file system's total size, and the free space available to this user."""
 
     free_bytes: int
     total_bytes: int
 
 
 def is_out_of_space(error: BaseException | None) -> bool:
-    """Whether ``error``, or one of its causes, says that the disk or a quota is full."""
+    """Return whether ``error`` is, or was caused by, a full disk or an exceeded disk quota."""
     while error is not None and not isinstance(error, OSError):
         error = error.__cause__
     return error is not None and error.errno in _NO_SPACE_ERRNOS
 
 
 class AppendFile(Protocol):
-    """An open file that only grows."""
+    """A file that is open for appending."""
 
     def append(self, data: bytes) -> None:
-        """Appends ``data``.
+        """Append ``data``.
 
-        NB: after an error, any part of it may have been written. On a full disk, ``rewind`` and retry.
+        After an error, any part of the data may have been written. If the disk was full, call ``rewind``
+        before retrying.
         """
         ...
 
     def rewind(self, size_bytes: int) -> None:
-        """Continue appending at ``size_bytes``, over what follows. The file keeps its size."""
+        """Move the append position back to ``size_bytes``, without changing the file's size."""
         ...
 
     def resize(self, file_bytes: int) -> None:
-        """Set the size of the file, to no less than its data. It grows by zeros that need no space, and that
-        appends overwrite. NB: durable only after ``sync``.
+        """Set the file's size, which must be at least the size of the appended data.
+
+        The file is extended sparsely, with zeros that use no disk space and that later appends overwrite. The
+        new size is durable only after ``sync``.
         """
         ...
 
     def sync(self) -> None:
-        """Return when all appended data and the file's size survive a power failure."""
+        """Block until all appended data and the file's size would survive a power failure."""
         ...
 
     def close(self) -> None:
-        """Closes the file.
-
-        This also frees space that was allocated in advance, unless the file was resized.
-        """
+        """Close the file, and free any unused preallocated space unless ``resize`` was called."""
         ...
 
 
@@ -64,18 +64,19 @@ class ReadableFile(Protocol):
     """An open file that is read sequentially."""
 
     def read(self, size_bytes: int) -> bytes:
-        """Returns the next ``size_bytes`` bytes, or fewer at the end of the file."""
+        """Return the next ``size_bytes`` bytes, or fewer at the end of the file."""
         ...
 
     def close(self) -> None: ...
 
 
 class FileLock(Protocol):
-    """A lock that is held until ``release`` or the end of the process."""
+    """A lock that is held until ``release`` is called or the process exits."""
 
     def renew(self) -> None:
-        """Lock the file and its directory again if they were deleted or replaced. A deleted file is created.
-        Any thread may call this. Raises ``LockHeldError`` or ``OSError``.
+        """Lock the file and its directory again if they were deleted or replaced.
+
+        A deleted file is recreated. Safe to call from any thread. Raises ``LockHeldError`` or ``OSError``.
         """
         ...
 
@@ -83,7 +84,7 @@ class FileLock(Protocol):
 
 
 class LockHeldError(Exception):
-    """Another process holds the lock. ``owner`` is its pid according to the file, or ""."""
+    """Another process holds the lock. ``owner`` is the pid in the lock file, or "" if unknown."""
 
     def __init__(self, owner: str) -> None:
         super().__init__(owner)
@@ -91,58 +92,61 @@ class LockHeldError(Exception):
 
 
 class FileSystem(Protocol):
-    """The operations that the log and the snapshots need."""
+    """The file operations that the WAL and snapshots need."""
 
     def make_directory(self, path: Path) -> None:
-        """Create ``path`` and its missing parents durably. Does nothing if it exists."""
+        """Create the directory ``path`` and any missing parents durably. Do nothing if it exists."""
         ...
 
     def list_directory(self, directory: Path) -> list[str]:
-        """The names in ``directory``, sorted."""
+        """Return the names in ``directory``, sorted."""
         ...
 
     def file_id(self, path: Path) -> object | None:
-        """What identifies the file or directory at ``path``, or None if there is none. The id of an open file
-        differs from that of any file that replaces it.
+        """Return an opaque id for the file or directory at ``path``, or None if it doesn't exist.
+
+        As long as a file is open, any file that replaces it has a different id.
         """
         ...
 
     def read(self, path: Path) -> bytes:
-        """Returns the content of the whole file."""
+        """Return the file's entire contents."""
         ...
 
     def open(self, path: Path) -> ReadableFile:
-        """Open a file that may be too large to read at once."""
+        """Open a file for sequential reading, without loading all of it into memory."""
         ...
 
     def drop_page_cache(self, path: Path) -> None:
-        """Have the next read of the file's synced data come from the disk, where the system allows that."""
+        """Evict the file's synced data from the page cache, if supported, so that reads hit the disk."""
         ...
 
     def create(self, path: Path, *, ahead_bytes: int = 0) -> AppendFile:
-        """Create an empty file, or empty an existing one. It can be renamed while it is open.
+        """Create an empty file, or truncate an existing one. The file can be renamed while it is open.
 
-        Up to ``ahead_bytes`` of space may be allocated in advance. NB: if the file is read before it is
-        closed, or after a crash, that part has zeros.
+        Up to ``ahead_bytes`` may be preallocated beyond the data. That space reads as trailing zeros while
+        the file is open, and after a crash.
         """
         ...
 
     def rewrite(self, path: Path, data: bytes) -> AppendFile:
-        """Overwrite the beginning of the file at ``path`` with ``data``, and continue appending after that.
-        This needs no space, and the file doesn't become shorter. NB: durable only after ``sync``.
+        """Overwrite the start of an existing file with ``data``, and return the open file.
+
+        Appends continue right after ``data``. Overwriting needs no free space, and doesn't truncate the file.
+        The data is durable only after ``sync``.
         """
         ...
 
     def disk_usage(self, path: Path) -> DiskUsage:
-        """The space on the file system of ``path``."""
+        """Return the free and total space of the file system that contains ``path``."""
         ...
 
     def size_bytes(self, path: Path) -> int:
-        """The size of a file."""
+        """Return the file's size."""
         ...
 
     def allocate(self, path: Path, size_bytes: int) -> None:
-        """Create a file at ``path`` that occupies ``size_bytes`` on the disk, with any content."""
+        """Create a file with unspecified contents that occupies ``size_bytes`` of disk space."""
         ...
 
     def rename(self, old: Path, new: Path) -> None:
@@ -152,15 +156,13 @@ class FileSystem(Protocol):
     def unlink(self, path: Path) -> None: ...
 
     def sync_directory(self, path: Path) -> None:
-        """Return when all created, renamed and removed names in ``path`` survive a power failure."""
+        """Block until all file creations, renames and removals in ``path`` would survive a power failure."""
         ...
 
     def lock(self, path: Path) -> FileLock:
-        """Take the exclusive lock on the file ``path`` and on its directory, without waiting. Raises
-        ``LockHeldError``.
-        """
+        """Lock the file ``path`` and its directory exclusively, or raise ``LockHeldError`` immediately."""
         ...
 
     def random_bytes(self, size_bytes: int) -> bytes:
-        """Unpredictable bytes. Part of this interface so that a simulator can choose them."""
+        """Return unpredictable bytes. Part of this interface so that the simulator can control them."""
         ...

@@ -1,9 +1,11 @@
-"""The node identity file: the node and cluster that a data directory belongs to, and its recent starts.
+"""The ``IDENTITY`` file, which records a data directory's node, cluster and recent incarnations.
 
-``IDENTITY`` is written before the node contacts any other, when it becomes a member of a cluster, and at
-every start. Each directory has a random id, and so has each start. With these ids, peers can recognize a new
-disk under an old node id, and an older copy of the right directory (``consensus/incarnations.py``). The file is
-always replaced as a whole.
+An *incarnation* is one run of the node. Each directory and each incarnation has a random id, which lets peers
+detect a new disk that reuses an old node id, or an outdated copy of the right directory
+(``consensus/incarnations.py``).
+
+The file is written before the node first contacts a peer, when it joins a cluster, and at every startup. It
+is always replaced atomically.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ _ID = re.compile(r"[0-9a-f]{16}")
 
 @dataclass(frozen=True, slots=True)
 class ClusterSeedData:
-    """The data that ``raftkv restore`` left for a new cluster. It must be equal on all initial members."""
+    """Metadata of the snapshot that ``raftkv restore`` prepared for a new cluster.
+
+    All initial members must have the same data.
+    """
 
     # The SHA-256 of the data, in hexadecimal.
     checksum: str
@@ -47,28 +52,30 @@ class ClusterSeedData:
     last: SnapshotMeta
     # The id of the cluster that the data came from, and the ids of its predecessors.
     cluster_ids: tuple[str, ...]
-    # The data's revision is raised to this number, unless it is 0. It comes from the clock at the restore, so
-    # it may differ between members.
+    # If nonzero, the data's revision is raised to at least this value. It is derived from the clock at
+    # restore time, so it may differ between members.
     min_revision: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
+    """The contents of the ``IDENTITY`` file."""
+
     node_id: NodeId
-    # The directory's id, which is 16 random hexadecimal digits.
+    # The data directory's id: 16 random hexadecimal digits.
     directory: str
-    # This is 16 hexadecimal digits, or "" until the node belongs to a cluster.
+    # 16 hexadecimal digits, or "" until the node belongs to a cluster.
     cluster_id: str = ""
     contacts: Mapping[NodeId, str] = field(default_factory=dict)
     """The known members' peer addresses, used to contact them until the log has a membership."""
     runs: Mapping[int, str] = field(default_factory=dict)
-    """The known starts in this cluster (``consensus.runs``): random ids by number, in order."""
+    """The random id of each known incarnation in this cluster, keyed and ordered by its number."""
     starting_data: ClusterSeedData | None = None
 
     def __post_init__(self) -> None:
-        for each in (self.directory, *filter(None, (self.cluster_id,)), *self.runs.values()):
-            if _ID.fullmatch(each) is None:
-                raise ValueError(f"an id is 16 hexadecimal digits, got {each!r}")
+        for hex_id in (self.directory, *filter(None, (self.cluster_id,)), *self.runs.values()):
+            if _ID.fullmatch(hex_id) is None:
+                raise ValueError(f"an id is 16 hexadecimal digits, got {hex_id!r}")
 
     @property
     def owner(self) -> FileOwner:
@@ -77,7 +84,7 @@ class NodeIdentity:
 
     @property
     def incarnation(self) -> Incarnation:
-        """The latest start; its number is 0 before the first."""
+        """The latest incarnation. Its number is 0 if none has been recorded yet."""
         number = max(self.runs, default=0)
         return Incarnation(self.directory, number, self.runs.get(number, ""))
 
@@ -89,17 +96,17 @@ def random_id(files: FileSystem) -> str:
 def record_incarnation(
     files: FileSystem, directory: Path, identity: NodeIdentity, number: int, registered: int = 0
 ) -> NodeIdentity:
-    """Records a start durably, and returns the new identity.
+    """Record a new incarnation durably, and return the updated identity.
 
-    ``number`` is the start's number according to the log, and ``registered`` is the last start in the
-    membership. Raises ``FatalNodeError`` (65) if the log has fewer starts than this file: the log is then an
-    older copy.
+    ``number`` is the incarnation number according to the WAL, and ``registered`` is the latest incarnation
+    recorded in the cluster membership. Raises ``FatalNodeError`` (exit code 65) if the identity file has
+    already reached ``number``, which means that the WAL is an outdated copy.
     """
-    last = identity.incarnation.number
-    if number <= last:
+    last_number = identity.incarnation.number
+    if number <= last_number:
         raise FatalNodeError(
             f"{directory}: the log is an older copy: it has {number - 1} starts, but {IDENTITY_NAME} has "
-            f"{last}. The node must not use it. {replace_member_advice(identity.node_id)}",
+            f"{last_number}. The node must not use it. {replace_member_advice(identity.node_id)}",
             EXIT_CORRUPT,
         )
     runs = prune_incarnations({**identity.runs, number: random_id(files)}, registered)
@@ -109,7 +116,7 @@ def record_incarnation(
 
 
 def replace_member_advice(node: str) -> str:
-    """Returns the advice for a member whose data is lost, damaged or outdated."""
+    """Return the operator instructions for a member whose data is lost, corrupt or outdated."""
     return (
         "Replace the member: start a new node with an empty data directory and --join, and run "
         f"raftkv member replace {node} NEW_ID HOST:PORT"
@@ -117,9 +124,10 @@ def replace_member_advice(node: str) -> str:
 
 
 def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
-    """Reads the identity file. Returns None if there is no such file.
+    """Read the identity file, or return None if it doesn't exist.
 
-    Raises ``FatalNodeError``: 65 for damage, 73 if the file can't be read, or 78 for a newer release.
+    Raises ``FatalNodeError`` with exit code 65 if the file is corrupt, 73 if it is unreadable, or 78 if a
+    newer release wrote it.
     """
     path = directory / IDENTITY_NAME
     try:
@@ -143,26 +151,27 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
 
 
 def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> None:
-    """Replaces the identity file, which is durable on return. Raises ``FatalNodeError`` (73)."""
+    """Replace the identity file atomically and durably. Raises ``FatalNodeError`` (exit code 73)."""
     fields = {"version": _VERSION, **asdict(identity)}
     fields["runs"] = list(identity.runs.items())
-    # The checksum must cover the fields as they will be read: with lists, not tuples.
+    # Round-trip through JSON, so that the checksum covers the fields as they will be read (lists, not
+    # tuples).
     fields = json.loads(json.dumps(fields))
     document = {"identity": fields, "crc32c": google_crc32c.value(_canonical_json(fields))}
     path = directory / IDENTITY_NAME
-    temporary = path.with_name(IDENTITY_NAME + TEMPORARY_SUFFIX)
+    temp_path = path.with_name(IDENTITY_NAME + TEMPORARY_SUFFIX)
     try:
-        file = files.create(temporary)
+        file = files.create(temp_path)
         try:
             file.append(json.dumps(document, indent=1).encode() + b"\n")
             file.sync()
         finally:
             file.close()
-        files.rename(temporary, path)
+        files.rename(temp_path, path)
         files.sync_directory(directory)
     except OSError as error:
         if is_out_of_space(error):
-            # The disk may have become full since the start of the node.
+            # The disk may have filled up since startup, so free some reserved space and retry.
             if DiskSpaceReserve(files, directory).release():
                 return write_identity(files, directory, identity)
             raise disk_failure_error(path, "writing", error, "the file is unchanged") from error
@@ -170,19 +179,19 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
 
 
 def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:
-    starting = fields["starting_data"]
-    if starting is not None:
-        last = SnapshotMeta(**starting["last"])
-        cluster_ids = tuple(starting["cluster_ids"])
-        min_revision = starting.get("min_revision", 0)
-        starting = ClusterSeedData(starting["checksum"], last, cluster_ids, min_revision)
+    seed_data = fields["starting_data"]
+    if seed_data is not None:
+        last = SnapshotMeta(**seed_data["last"])
+        cluster_ids = tuple(seed_data["cluster_ids"])
+        min_revision = seed_data.get("min_revision", 0)
+        seed_data = ClusterSeedData(seed_data["checksum"], last, cluster_ids, min_revision)
     return NodeIdentity(
         NodeId(fields["node_id"]),
         fields["directory"],
         fields["cluster_id"],
         dict(fields["contacts"]),
         dict(fields["runs"]),
-        starting,
+        seed_data,
     )
 
 

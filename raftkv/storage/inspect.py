@@ -1,8 +1,9 @@
-"""The data for ``raftkv wal dump_wal`` and ``raftkv wal verify_data_dir``. Read-only, and without a lock.
+"""Read-only inspection of a data directory, for ``raftkv wal dump`` and ``raftkv wal verify``.
 
-``verify_data_dir`` uses the code of recovery, so it reports the same errors as a start. ``dump_wal`` shows all intact
-records up to the first damage. In the directory of a running node, the last segment may end in the middle of
-a write, which looks like a torn tail.
+``verify_data_dir`` reuses the recovery code, so it reports the same errors as startup. ``dump_wal`` lists the
+intact records up to the first corruption.
+
+The directory is not locked. If a node is running in it, a write in progress may show up as a torn tail.
 """
 
 from __future__ import annotations
@@ -43,43 +44,57 @@ _TYPES = frozenset(RecordType)
 
 @dataclass(frozen=True, slots=True)
 class WalDumpRow:
-    """A record of a committed batch; also used for COMMIT records."""
+    """One row of ``raftkv wal dump``: a record of a complete batch, which may be its COMMIT record."""
 
-    # The name of the segment.
+    # The segment's file name.
     file: str
-    # The position of the record's header.
+    # The file offset of the record's header.
     offset: int
-    # The size includes the header and the padding.
+    # The record's size, including header and padding.
     size_bytes: int
     batch: int
     type: RecordType
     detail: Mapping[str, int | str | bytes | None]
-    """BOOT: incarnation. HARD_STATE: term, voted_for. ENTRY: index, term, kind, time_ms, data.
-    POSITION, BOUNDARY: index, term, time_ms. LOST: term, last_index. COMMIT: records, sparse_sectors."""
+    """The decoded fields, which depend on the record type:
+
+    - BOOT: incarnation
+    - HARD_STATE: term, voted_for
+    - ENTRY: index, term, kind, time_ms, data
+    - POSITION, BOUNDARY: index, term, time_ms
+    - LOST: term, last_index
+    - COMMIT: records, sparse_sectors
+    """
 
 
 def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDumpRow]:
-    """Every record of every committed batch, in order. Raises ``FatalNodeError`` at the first damage."""
+    """Yield the records of all complete batches in order. Raises ``FatalNodeError`` on corruption."""
     files = files or OsFileSystem()
-    last: SegmentScan | None = None
+    scan: SegmentScan | None = None
     incarnation = 0
     with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
         manifest, _ = try_read_manifest(files, directory, None)
-        for last in scan_segments(files, directory, None):
-            for batch in last.batches():
+        for scan in scan_segments(files, directory, None):
+            for batch in scan.batches():
                 for record in (*batch.records, batch.commit):
-                    yield _describe_record(last.path, batch.number, record)
+                    yield _describe_record(scan.path, batch.number, record)
                     if record.type == RecordType.BOOT:
                         incarnation = decode_boot_record(record)
-        _check_live_log_end(files, directory, manifest, last, incarnation)
+        _check_live_log_end(files, directory, manifest, scan, incarnation)
 
 
 def _check_live_log_end(
-    files: FileSystem, directory: Path, manifest: Manifest | None, last: SegmentScan | None, incarnation: int
+    files: FileSystem,
+    directory: Path,
+    manifest: Manifest | None,
+    last_scan: SegmentScan | None,
+    incarnation: int,
 ) -> None:
-    """Like ``check_log_not_truncated``. ``manifest`` was read before the log, and a running node may have replaced it."""
+    """Call ``check_log_not_truncated``, but ignore its error if the manifest has changed.
+
+    ``manifest`` was read before the log, so a running node may have rewritten it in the meantime.
+    """
     try:
-        check_log_not_truncated(directory, manifest, last, incarnation)
+        check_log_not_truncated(directory, manifest, last_scan, incarnation)
     except TruncatedLogError:
         if try_read_manifest(files, directory, None)[0] == manifest:
             raise
@@ -89,16 +104,18 @@ def _describe_record(path: Path, batch: int, record: WalRecord) -> WalDumpRow:
     try:
         if record.type not in _TYPES:
             raise UnknownFormatError(f"a record of type {record.type}")
-        kind = RecordType(record.type)
-        detail = _decode_record_fields(kind, record)
-    except UnknownFormatError as unknown:
-        raise newer_format_error(path, record.offset, str(unknown)) from None
+        record_type = RecordType(record.type)
+        detail = _decode_record_fields(record_type, record)
+    except UnknownFormatError as error:
+        raise newer_format_error(path, record.offset, str(error)) from None
     size_bytes = record.end - record.offset
-    return WalDumpRow(path.name, record.offset, size_bytes, batch, kind, detail)
+    return WalDumpRow(path.name, record.offset, size_bytes, batch, record_type, detail)
 
 
-def _decode_record_fields(kind: RecordType, record: WalRecord) -> Mapping[str, int | str | bytes | None]:
-    match kind:
+def _decode_record_fields(
+    record_type: RecordType, record: WalRecord
+) -> Mapping[str, int | str | bytes | None]:
+    match record_type:
         case RecordType.BOOT:
             return {"incarnation": decode_boot_record(record)}
         case RecordType.HARD_STATE:
@@ -123,40 +140,44 @@ def _decode_record_fields(kind: RecordType, record: WalRecord) -> Mapping[str, i
 
 
 def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[str, Any]:
-    """Read everything like a start. Returns the content up to any damage, as JSON types.
+    """Run the startup checks, and return a JSON-compatible report on the contents up to any corruption.
 
-    ``damage`` is the first problem that prevents a start: file, offset, problem, and what to do. A damaged
-    snapshot isn't one if an older snapshot can be used. ``repairable`` is the same without the advice, if a
-    start would repair it. ``manifest_corruption`` doesn't prevent a start, which replaces that file.
+    These keys of the report describe problems:
+
+    - ``damage``: the first problem that prevents a normal startup, with file, offset and advice. A corrupt
+      snapshot doesn't count if an older snapshot is usable.
+    - ``repairable``: the same text without the advice, if startup would repair the problem.
+    - ``manifest_damage``: a problem with the manifest. It doesn't prevent startup, which replaces that file.
     """
     files = files or OsFileSystem()
     recovery = WalRecovery()
     # The owner stays None if there is no segment with a readable header.
     owner: FileOwner | None = None
-    used: SnapshotMeta | None = None
-    damage: str | None = None
+    chosen_snapshot: SnapshotMeta | None = None
+    problem: str | None = None
     repairable: str | None = None
-    manifest_damage = ""
-    is_shortened = False
+    manifest_problem = ""
+    is_truncated = False
     try:
         with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
-            manifest, manifest_damage = try_read_manifest(files, directory, None)
+            manifest, manifest_problem = try_read_manifest(files, directory, None)
             for scan in scan_segments(files, directory, None):
                 owner = scan.header.owner
                 recovery.replay_segment(scan)
             _check_live_log_end(files, directory, manifest, recovery.last_scan, recovery.incarnation)
-            used = choose_snapshot(SnapshotStore(files, directory, owner), recovery).snapshot
+            chosen_snapshot = choose_snapshot(SnapshotStore(files, directory, owner), recovery).snapshot
             if owner is not None:
                 read_checked_identity(files, directory, owner.node_id)
     except FatalNodeError as error:
-        damage, is_shortened = str(error), isinstance(error, TruncatedLogError)
+        problem = str(error)
+        is_truncated = isinstance(error, TruncatedLogError)
         if isinstance(error, CorruptionError) and _can_be_repaired(files, directory):
             repairable = error.finding
     snapshots = SnapshotStore(files, directory, owner)
     try:
         paths = snapshots.list_paths()
     except FatalNodeError:
-        # The directory can't be read, which is already in the report.
+        # The directory is unreadable, which has already been recorded as the problem.
         paths = []
     return {
         "node": owner.node_id if owner else None,
@@ -168,11 +189,11 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
         "records": recovery.records,
         "total_bytes": recovery.total_bytes,
         "log": _describe_log(recovery.log),
-        "snapshots": [_describe_snapshot(snapshots, path, used) for path in paths],
-        "torn_tail_bytes": 0 if is_shortened else recovery.torn_tail_bytes,
-        "torn_tail": None if is_shortened else recovery.torn_tail or None,
-        "manifest_damage": manifest_damage if manifest_damage and recovery.segments else None,
-        "damage": damage,
+        "snapshots": [_describe_snapshot(snapshots, path, chosen_snapshot) for path in paths],
+        "torn_tail_bytes": 0 if is_truncated else recovery.torn_tail_bytes,
+        "torn_tail": None if is_truncated else recovery.torn_tail or None,
+        "manifest_damage": manifest_problem if manifest_problem and recovery.segments else None,
+        "damage": problem,
         "repairable": repairable,
         "repairing": recovery.log.is_repairing,
     }
@@ -190,7 +211,8 @@ def _can_be_repaired(files: FileSystem, directory: Path) -> bool:
 
 
 def _describe_log(log: RecoveredLog) -> dict[str, Any]:
-    first, last = (log.entries[0], log.entries[-1]) if log.entries else (NO_SNAPSHOT, NO_SNAPSHOT)
+    first = log.entries[0] if log.entries else NO_SNAPSHOT
+    last = log.entries[-1] if log.entries else NO_SNAPSHOT
     return {
         "term": log.hard_state.current_term,
         "voted_for": log.hard_state.voted_for,
@@ -203,14 +225,14 @@ def _describe_log(log: RecoveredLog) -> dict[str, Any]:
     }
 
 
-def _describe_snapshot(snapshots: SnapshotStore, path: Path, used: SnapshotMeta | None) -> dict[str, Any]:
-    """Describes a snapshot file. Its chunks and bytes are counted up to any damage.
+def _describe_snapshot(snapshots: SnapshotStore, path: Path, chosen: SnapshotMeta | None) -> dict[str, Any]:
+    """Describe a snapshot file, counting its chunks and bytes up to any corruption.
 
-    ``used`` is the snapshot that a start would use.
+    ``chosen`` is the snapshot that startup would use.
     """
     meta: SnapshotMeta | None = None
     chunks = size_bytes = 0
-    damage: str | None = None
+    problem: str | None = None
     try:
         with snapshots.open_path(path) as reader:
             meta = reader.meta
@@ -220,13 +242,13 @@ def _describe_snapshot(snapshots: SnapshotStore, path: Path, used: SnapshotMeta 
             finally:
                 size_bytes = reader.offset
     except FatalNodeError as error:
-        # The advice is left out, because the node may not need this file.
-        damage = error.finding if isinstance(error, CorruptionError) else str(error)
+        # Omit the advice, because the node may not need this snapshot.
+        problem = error.finding if isinstance(error, CorruptionError) else str(error)
     return {
         **(dict.fromkeys(("index", "term", "time_ms")) if meta is None else asdict(meta)),
         "file": path.name,
         "chunks": chunks,
         "size_bytes": size_bytes,
-        "damage": damage,
-        "used": used is not None and meta == used,
+        "damage": problem,
+        "used": chosen is not None and meta == chosen,
     }

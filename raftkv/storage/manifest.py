@@ -1,14 +1,16 @@
-"""The manifest: a file that says where the log ends, because a shortened log can't show that itself.
+"""The ``MANIFEST`` file, which records where the WAL ends so that truncation can be detected.
 
-It has lower bounds, by which a start detects that the end of the log is lost, and upper bounds, by which a
-repair answers for the lost part. It is written at each start, with each new segment, and at an orderly stop.
+A truncated log can look perfectly valid, so its extent must be stored elsewhere. The manifest holds lower
+bounds, which let startup detect that the end of the log is missing, and upper bounds, which tell a repair
+what the missing part may have contained. It is written at startup, for each new segment, and on graceful
+shutdown.
 
-- A lower bound is written after the data is durable, and an upper bound before the log exceeds the previous
-  one. So the manifest is true after a crash at any point.
-- While the log is open, its last segment has a fixed size that leaves zeros after every batch. No crash
-  shortens it, so a file that ends without these zeros has lost data.
-- The file is one sector, which is overwritten in place. That is atomic, and needs no free space.
-- If the manifest itself is damaged or missing, the log is trusted, unless it ends within a batch.
+- A lower bound is raised only after the data is durable, and an upper bound is raised before the log exceeds
+  it. The manifest is therefore correct after a crash at any point.
+- While the log is open, its last segment has a fixed size that always leaves zeros after the last batch. A
+  crash never shrinks the file, so a segment without these trailing zeros has lost data.
+- The manifest is a single sector that is overwritten in place, which is atomic and needs no free space.
+- If the manifest itself is corrupt or missing, the log is trusted unless it ends in the middle of a batch.
 """
 
 from __future__ import annotations
@@ -35,25 +37,27 @@ from raftkv.storage.segment import (
 MANIFEST_NAME = "MANIFEST"
 
 _MAGIC = b"raftkvMF"
-# The fields: magic, version, cluster id, those of ``Manifest`` in order, length of the node id, node id.
+# Layout: magic, version, cluster id, the fields of ``Manifest`` in order, node id length, node id.
 _FIELDS = struct.Struct("<8sI8sQQQQ?QQQB64s")
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    # The incarnation of the start that wrote the manifest.
+    """Lower and upper bounds on the contents of the WAL."""
+
+    # The node's incarnation when it wrote the manifest.
     incarnation: int
     # The number of the last segment.
     segment: int
     # The first index of the last segment.
     first_index: int
-    # The segment's complete batches reach at least this far.
+    # Lower bound: the last segment has complete batches up to at least this offset.
     durable_bytes: int
-    # This is False after an orderly stop. Then all bounds are exact.
+    # False after a graceful shutdown, in which case all bounds are exact.
     is_open: bool
-    # The node has not voted in a later term.
+    # Upper bound: the node has not voted in any later term.
     max_term: Term
-    # The node has not acknowledged a later entry.
+    # Upper bound: the node has not acknowledged any later entry.
     max_end: LogEnd
 
     @property
@@ -62,27 +66,27 @@ class Manifest:
 
 
 class TruncatedLogError(CorruptionError):
-    """The end of the log is lost (65). What is left may be intact."""
+    """The end of the log is missing (exit code 65). The remaining part may be intact."""
 
     advice = (
-        f"{CorruptionError.advice}. Without a backup, raftkv recover --allow-shortened-log makes a new cluster "
-        "from what is left"
+        f"{CorruptionError.advice}. Without a backup, raftkv recover --allow-shortened-log makes a new "
+        "cluster from what is left"
     )
 
 
 def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -> Manifest:
-    """Reads the manifest, which must belong to ``owner`` unless that is None.
+    """Read the manifest, and check that it belongs to ``owner`` unless that is None.
 
-    Raises ``CorruptionError`` if the file is damaged or missing, and ``FatalNodeError``: 73, 74, or 78 for the file
-    of another node or a newer release.
+    Raises ``CorruptionError`` if the file is corrupt or missing. Raises ``FatalNodeError`` with exit code 73
+    or 74 if the disk fails, or 78 if another node or a newer release wrote the file.
     """
     path = directory / MANIFEST_NAME
     with translate_disk_errors(path, "reading"):
         if MANIFEST_NAME not in files.list_directory(directory):
             raise corruption_error(path, 0, "the file is missing")
-        found, numbers = decode_file_header(_FIELDS, _MAGIC, files.read(path), path, corruption_error)
-    check_owner(path, found, owner or found)
-    incarnation, segment, first_index, durable_bytes, is_open, max_term, end_term, end_index = numbers
+        actual_owner, fields = decode_file_header(_FIELDS, _MAGIC, files.read(path), path, corruption_error)
+    check_owner(path, actual_owner, owner or actual_owner)
+    incarnation, segment, first_index, durable_bytes, is_open, max_term, end_term, end_index = fields
     max_end = LogEnd(Term(end_term), Index(end_index))
     return Manifest(incarnation, segment, first_index, durable_bytes, bool(is_open), Term(max_term), max_end)
 
@@ -90,7 +94,10 @@ def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -
 def try_read_manifest(
     files: FileSystem, directory: Path, owner: FileOwner | None
 ) -> tuple[Manifest | None, str]:
-    """Returns the manifest and "", or None and what is wrong with it. Raises ``FatalNodeError`` (73, 74, 78)."""
+    """Return ``(manifest, "")``, or ``(None, problem)`` if the manifest is corrupt or missing.
+
+    Other errors of ``read_manifest`` propagate (exit code 73, 74 or 78).
+    """
     try:
         return read_manifest(files, directory, owner), ""
     except CorruptionError as error:
@@ -98,19 +105,24 @@ def try_read_manifest(
 
 
 def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifest: Manifest) -> None:
-    """Writes the manifest, which is durable on return. Raises ``OSError``."""
-    numbers = (
-        *(manifest.incarnation, manifest.segment, manifest.first_index, manifest.durable_bytes),
-        *(manifest.is_open, manifest.max_term, *manifest.max_end),
+    """Write the manifest durably. Raises ``OSError``."""
+    fields = (
+        manifest.incarnation,
+        manifest.segment,
+        manifest.first_index,
+        manifest.durable_bytes,
+        manifest.is_open,
+        manifest.max_term,
+        *manifest.max_end,
     )
-    data = encode_file_header(_FIELDS, _MAGIC, owner, numbers)
+    data = encode_file_header(_FIELDS, _MAGIC, owner, fields)
     path = directory / MANIFEST_NAME
     if MANIFEST_NAME in files.list_directory(directory):
         _write_sync_and_close(files.rewrite(path, data))
         return
-    temporary = path.with_name(MANIFEST_NAME + TEMPORARY_SUFFIX)
-    _write_sync_and_close(files.create(temporary), data)
-    files.rename(temporary, path)
+    temp_path = path.with_name(MANIFEST_NAME + TEMPORARY_SUFFIX)
+    _write_sync_and_close(files.create(temp_path), data)
+    files.rename(temp_path, path)
     files.sync_directory(directory)
 
 
@@ -124,22 +136,25 @@ def _write_sync_and_close(file: AppendFile, data: bytes = b"") -> None:
 
 
 def check_log_not_truncated(
-    directory: Path, manifest: Manifest | None, last: SegmentScan | None, incarnation: int
+    directory: Path, manifest: Manifest | None, last_scan: SegmentScan | None, incarnation: int
 ) -> None:
-    """Raises ``TruncatedLogError`` if the log has lost its end. ``last`` is its last segment, read to the
-    end, and ``incarnation`` its last start.
+    """Raise ``TruncatedLogError`` if the end of the log is missing.
+
+    ``last_scan`` is the finished scan of the last segment, and ``incarnation`` is the latest incarnation
+    recorded in the log.
     """
     if manifest is None:
-        if last is not None and last.torn_write_error and last.lacks_trailing_zeros:
-            raise TruncatedLogError(last.path, len(last.data), "the file was shortened")
+        if last_scan is not None and last_scan.torn_write_error and last_scan.lacks_trailing_zeros:
+            raise TruncatedLogError(last_scan.path, len(last_scan.data), "the file was shortened")
         return
-    if last is None or last.header.number < manifest.segment:
+    if last_scan is None or last_scan.header.number < manifest.segment:
         raise TruncatedLogError(directory / manifest.segment_name, 0, "the newest segment is missing")
-    if last.header.number > manifest.segment or incarnation > manifest.incarnation:
-        # The node crashed before it could write the manifest, and so before it promised anything more.
+    if last_scan.header.number > manifest.segment or incarnation > manifest.incarnation:
+        # The log is ahead of the manifest. The node crashed before updating the manifest, and therefore
+        # before it sent any further votes or acknowledgements.
         return
-    if last.valid_bytes < manifest.durable_bytes:
-        what = f"the log ends here, but it was written up to byte {manifest.durable_bytes}"
-        raise TruncatedLogError(last.path, last.valid_bytes, what)
-    if manifest.is_open and last.lacks_trailing_zeros:
-        raise TruncatedLogError(last.path, len(last.data), "the file was shortened")
+    if last_scan.valid_bytes < manifest.durable_bytes:
+        problem = f"the log ends here, but it was written up to byte {manifest.durable_bytes}"
+        raise TruncatedLogError(last_scan.path, last_scan.valid_bytes, problem)
+    if manifest.is_open and last_scan.lacks_trailing_zeros:
+        raise TruncatedLogError(last_scan.path, len(last_scan.data), "the file was shortened")

@@ -1,9 +1,14 @@
-"""Recovery: reads the state from the log files. Read-only; the WAL decides what to do with the result.
+"""WAL recovery: rebuilding a node's term, vote and log entries by replaying its segment files.
 
-Segments and batches have consecutive numbers. Every entry follows the previous one, or replaces it and all
-later ones (section 5.3), and terms never decrease. The oldest segments may have been removed: the first
-remaining one has the position of the log. Any violation raises ``FatalNodeError`` (65) with file and offset;
-nothing is guessed.
+Recovery is read-only; ``Wal.resume`` acts on the result. It checks these invariants:
+
+- Segments and batches are numbered consecutively.
+- Each entry either extends the log, or replaces an existing entry and all later entries (Raft paper, section
+  5.3).
+- Terms never decrease along the log.
+- If the oldest segments were removed, the first remaining segment records the log position at its start.
+
+Recovery never guesses: any violation raises ``FatalNodeError`` (exit code 65) with the file and offset.
 """
 
 from __future__ import annotations
@@ -47,39 +52,43 @@ from raftkv.storage.segment import (
 )
 
 NO_HARD_STATE = HardState(Term(0), None)
-# Read ids have 32 more bits than the incarnation, and must fit into a signed 64-bit number.
+# A read id consists of the incarnation plus 32 more bits, and must fit in a signed 64-bit integer.
 MAX_INCARNATION = (1 << 31) - 1
 
 
 class LogSummary:
-    """The last entry of the log, and the terms of all entries.
+    """A compact view of the log: its last entry, and the term of every entry.
 
-    Recovery and ``Wal`` both use it to check which entries may follow.
+    Both recovery and ``Wal`` use it to validate new entries. The log's *boundary* is the position just before
+    its first entry.
     """
 
     __slots__ = ("_term_runs", "floor", "tail")
 
     def __init__(self, boundary: SnapshotMeta = NO_SNAPSHOT) -> None:
-        # Entries up to this index are final, and are never written again.
+        # Entries up to this index are *final*: a snapshot covers them, so they can never be replaced.
         self.floor = Index(0)
-        # The last entry, or the boundary if there is none.
+        # The last entry, or the boundary if the log is empty.
         self.tail: Entry | SnapshotMeta = boundary
-        # The first index and the term of each run of entries with the same term, in order.
+        # The (first index, term) of each run of consecutive entries with the same term, in order.
         self._term_runs = [(boundary.index, boundary.term)]
 
     @property
     def last_position(self) -> SnapshotMeta:
-        """The position of the last entry; the boundary if there is none."""
+        """The position of the last entry, or the boundary if the log is empty."""
         tail = self.tail
         return SnapshotMeta(tail.index, tail.term, tail.time_ms)
 
     def term_at(self, index: Index) -> Term | None:
-        """The term of the entry at ``index``, or of the boundary; None if neither is there."""
+        """Return the term of the entry or boundary at ``index``, or None if ``index`` is out of range."""
         run = self._find_term_run(index)
         return self._term_runs[run][1] if run >= 0 and index <= self.tail.index else None
 
     def append_or_replace(self, entry: Entry) -> bool:
-        """Append ``entry``, or replace the log from its index on. Returns whether that is allowed."""
+        """Append ``entry``, first discarding any entries at or after its index.
+
+        Return False, and change nothing, if the entry would leave a gap or replace a final entry.
+        """
         if not self.floor < entry.index <= self.tail.index + 1:
             return False
         while self._term_runs and self._term_runs[-1][0] >= entry.index:
@@ -90,27 +99,30 @@ class LogSummary:
         return True
 
     def set_boundary(self, boundary: SnapshotMeta) -> bool:
-        """Begin the log after ``boundary``. Later entries stay only if the log has that entry. Returns False
+        """Make the log begin after ``boundary``, the last entry covered by a snapshot.
+
+        Later entries are kept only if the log contains the boundary entry. Return False, and change nothing,
         if final entries would be lost.
         """
-        was_there = self.term_at(boundary.index) == boundary.term
-        if boundary.index < max(1, self.floor) or (boundary.index == self.floor and not was_there):
+        has_boundary_entry = self.term_at(boundary.index) == boundary.term
+        if boundary.index < max(1, self.floor) or (boundary.index == self.floor and not has_boundary_entry):
             return False
-        if was_there:
+        if has_boundary_entry:
             self._drop_terms_before(boundary.index)
         else:
             self._term_runs = [(boundary.index, boundary.term)]
-        if not was_there or boundary.index == self.tail.index:
+        if not has_boundary_entry or boundary.index == self.tail.index:
             self.tail = boundary
         self.floor = boundary.index
         return True
 
     def finalize_through(self, index: Index) -> None:
-        """Entries up to ``index`` are final, because a snapshot covers them."""
+        """Mark the entries up to ``index`` as final, because a snapshot covers them."""
         self.floor = max(self.floor, min(index, self.tail.index))
         self._drop_terms_before(self.floor)
 
     def _find_term_run(self, index: Index) -> int:
+        """Return the list position of the last run that starts at or before ``index``, or -1."""
         return bisect_right(self._term_runs, index, key=lambda run: run[0]) - 1
 
     def _drop_terms_before(self, index: Index) -> None:
@@ -121,66 +133,71 @@ class LogSummary:
 
 @dataclass(slots=True)
 class RecoveredLog:
-    """The hard state and the entries according to the records read so far."""
+    """The hard state and log entries rebuilt from the records replayed so far."""
 
     hard_state: HardState = NO_HARD_STATE
     # The position of the entry before ``entries``.
     boundary: SnapshotMeta = NO_SNAPSHOT
-    # The entries have consecutive indexes.
+    # Entries with consecutive indexes.
     entries: list[Entry] = field(default_factory=list)
-    # The summary of this same log.
+    # Kept in step with ``boundary`` and ``entries``.
     summary: LogSummary = field(default_factory=LogSummary, compare=False)
-    # Where the log ended before a repair (``repair.py``). The log may have reached that end again.
+    # Where the log ended before a repair (``repair.py``). The log may have caught up since.
     lost_end: LogEnd = NOTHING_LOST
 
     @property
     def is_repairing(self) -> bool:
-        """Whether entries were lost to damage, and the log isn't as up to date as it was."""
+        """Whether entries were lost to corruption, and the log hasn't yet caught up with its former end."""
         return LogEnd.from_entry(self.summary.tail) < self.lost_end
 
     def set_start_position(self, position: SnapshotMeta) -> None:
-        """Lets the log begin after ``position``, because the segments before it were removed."""
-        self.boundary, self.summary = position, LogSummary(position)
+        """Make the log begin after ``position``, because the earlier segments were removed."""
+        self.boundary = position
+        self.summary = LogSummary(position)
 
     def append_or_replace(self, entry: Entry) -> bool:
-        """Append ``entry``, or replace the log from its index on. See ``LogSummary.append_or_replace``."""
+        """Append ``entry``, replacing the log from its index on. See ``LogSummary.append_or_replace``."""
         if not self.summary.append_or_replace(entry):
             return False
-        at = entry.index - self.boundary.index - 1
-        if at < 0:
-            # The entry replaces one from before the first segment. The entries between them were in a removed
-            # segment, so a snapshot covers them, and this entry, too.
+        offset = entry.index - self.boundary.index - 1
+        if offset < 0:
+            # This entry replaces an entry from before the first remaining segment. That index was in a
+            # removed segment, so a snapshot covers it, and the entry can become the new boundary.
             self.boundary = self.summary.last_position
             self.entries.clear()
             return True
-        del self.entries[at:]
+        del self.entries[offset:]
         self.entries.append(entry)
         return True
 
     def set_boundary(self, boundary: SnapshotMeta) -> bool:
-        """Begin the log after ``boundary``. See ``LogSummary.set_boundary``."""
-        was_there = self.summary.term_at(boundary.index) == boundary.term
+        """Make the log begin after ``boundary``. See ``LogSummary.set_boundary``."""
+        has_boundary_entry = self.summary.term_at(boundary.index) == boundary.term
         if not self.summary.set_boundary(boundary):
             return False
-        del self.entries[: boundary.index - self.boundary.index if was_there else None]
+        if has_boundary_entry:
+            del self.entries[: boundary.index - self.boundary.index]
+        else:
+            self.entries.clear()
         self.boundary = boundary
         return True
 
 
 @dataclass(slots=True)
 class SegmentInfo:
-    """What must be known of a segment to decide when it can be removed."""
+    """The metadata needed to decide when segments can be removed."""
 
     path: Path
-    # The position of the log at the segment's beginning. If it is unknown, the segment can't be the first.
+    # The last log entry before this segment. If it is unknown (None), recovery can't start from this segment,
+    # so the previous segment must be kept.
     position: SnapshotMeta | None
 
 
 @dataclass(slots=True)
 class WalRecovery:
-    """What the log contains according to the records read so far."""
+    """The state and statistics accumulated while replaying the WAL."""
 
-    # The number of starts of this node so far.
+    # How many times this node has started so far.
     incarnation: int = 0
     log: RecoveredLog = field(default_factory=RecoveredLog)
     # All segments, in order.
@@ -188,21 +205,19 @@ class WalRecovery:
     # The scan of the last segment.
     last_scan: SegmentScan | None = None
     batches: int = 0
-    # The number of records, without COMMIT records.
+    # The number of records, excluding COMMIT records.
     records: int = 0
-    # The size of all segments, without a torn tail.
+    # The total size of all segments, excluding any torn tail.
     total_bytes: int = 0
-    # This is True while reading the first batch of a log whose oldest segments were removed.
+    # True while replaying the first batch of a log whose oldest segments were removed.
     is_at_compacted_start: bool = False
 
     @property
     def torn_tail(self) -> str:
-        """The position of an incomplete batch at the end, and why it counts as torn; "" if there is none."""
-        return (
-            f"{self.last_scan.path}: {self.last_scan.torn_write_error}"
-            if self.last_scan and self.last_scan.torn_write_error
-            else ""
-        )
+        """A description of the incomplete batch at the end of the log (location and defect), or ""."""
+        if self.last_scan and self.last_scan.torn_write_error:
+            return f"{self.last_scan.path}: {self.last_scan.torn_write_error}"
+        return ""
 
     @property
     def torn_tail_bytes(self) -> int:
@@ -210,7 +225,7 @@ class WalRecovery:
         return self.last_scan.torn_bytes if self.last_scan else 0
 
     def replay_segment(self, scan: SegmentScan) -> None:
-        """Apply the batches of the next segment. The log may begin anywhere in the first one."""
+        """Replay the batches of the next segment. After compaction, the first may start at any log index."""
         header = scan.header
         self.is_at_compacted_start = not self.segments and header.number > 1
         if not self.is_at_compacted_start:
@@ -231,28 +246,32 @@ class WalRecovery:
             self.total_bytes += scan.valid_bytes
 
     def _check_first_index(self, scan: SegmentScan) -> None:
-        last = self.log.summary.last_position.index
-        if scan.header.first_index != last + 1:
-            what = f"begins at index {scan.header.first_index}, but the previous segment ends at {last}"
-            raise corruption_error(scan.path, 0, what)
+        last_index = self.log.summary.last_position.index
+        if scan.header.first_index != last_index + 1:
+            problem = (
+                f"begins at index {scan.header.first_index}, but the previous segment ends at {last_index}"
+            )
+            raise corruption_error(scan.path, 0, problem)
 
     def apply_record(self, path: Path, record: WalRecord) -> None:
-        """Applies an intact record. Raises ``FatalNodeError`` if it contradicts the previous records."""
+        """Replay an intact record. Raises ``FatalNodeError`` if it contradicts earlier records."""
         try:
             if record.type == RecordType.ENTRY:
                 self._apply_entry(path, record, decode_entry(record))
             elif record.type == RecordType.HARD_STATE:
-                self.log.hard_state, self.log.lost_end = decode_hard_state(record), NOTHING_LOST
+                self.log.hard_state = decode_hard_state(record)
+                # If a repair is still in progress, a LOST record follows and sets this again.
+                self.log.lost_end = NOTHING_LOST
             elif record.type == RecordType.LOST:
                 self.log.lost_end = decode_lost_log_end(record)
             elif record.type == RecordType.BOOT:
                 incarnation = decode_boot_record(record)
                 if incarnation < self.incarnation:
-                    what = f"incarnation {incarnation} follows {self.incarnation}"
-                    raise corruption_error(path, record.offset, what)
+                    problem = f"incarnation {incarnation} follows {self.incarnation}"
+                    raise corruption_error(path, record.offset, problem)
                 if incarnation >= MAX_INCARNATION:
-                    what = f"incarnation {incarnation} exceeds the limit"
-                    raise corruption_error(path, record.offset, what)
+                    problem = f"incarnation {incarnation} exceeds the limit"
+                    raise corruption_error(path, record.offset, problem)
                 self.incarnation = incarnation
             elif record.type == RecordType.POSITION:
                 self._apply_position(path, record, decode_position(record))
@@ -260,42 +279,41 @@ class WalRecovery:
                 boundary = decode_position(record)
                 floor = self.log.summary.floor
                 if not self.log.set_boundary(boundary):
-                    what = f"a boundary at {boundary.index}@{boundary.term} follows one at {floor}"
-                    raise corruption_error(path, record.offset, what)
+                    problem = f"a boundary at {boundary.index}@{boundary.term} follows one at {floor}"
+                    raise corruption_error(path, record.offset, problem)
             else:
                 raise UnknownFormatError(f"a record of type {record.type}")
-        except UnknownFormatError as unknown:
-            raise newer_format_error(path, record.offset, str(unknown)) from None
+        except UnknownFormatError as error:
+            raise newer_format_error(path, record.offset, str(error)) from None
 
     def _apply_entry(self, path: Path, record: WalRecord, entry: Entry) -> None:
         last = self.log.summary.tail
         if not self.log.append_or_replace(entry):
-            what = f"entry {entry.index} comes after entry {last.index}"
-            raise corruption_error(path, record.offset, what)
+            problem = f"entry {entry.index} comes after entry {last.index}"
+            raise corruption_error(path, record.offset, problem)
         entries = self.log.entries
-        before = entries[-2].term if len(entries) > 1 else self.log.boundary.term
-        if entry.term < before:
-            what = f"entry {entry.index} has term {entry.term}, and the one before it {before}"
-            raise corruption_error(path, record.offset, what)
+        previous_term = entries[-2].term if len(entries) > 1 else self.log.boundary.term
+        if entry.term < previous_term:
+            problem = f"entry {entry.index} has term {entry.term}, and the one before it {previous_term}"
+            raise corruption_error(path, record.offset, problem)
 
     def _apply_position(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:
         last = self.log.summary.last_position
         if self.is_at_compacted_start:
             self.log.set_start_position(position)
         elif last != position:
-            what = (
+            problem = (
                 f"the log is at {position.index}@{position.term} here, but the previous segment ends at "
                 f"{last.index}@{last.term}"
             )
-            raise corruption_error(path, record.offset, what)
+            raise corruption_error(path, record.offset, problem)
         self.segments[-1].position = position
 
 
 def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScan]:
-    """Yields a scan for each segment. Read each scan to its end before requesting the next.
+    """Yield a scan for each segment. The caller must exhaust each scan before requesting the next.
 
-    The segments must belong to ``owner``. If that is None, they must belong to the owner of the first
-    segment.
+    All segments must belong to ``owner`` or, if that is None, to the owner of the first segment.
     """
     paths = segment_paths(directory, files.list_directory(directory))
     next_batch: int | None = None
@@ -305,26 +323,30 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
         owner = owner or header.owner
         check_owner(path, header.owner, owner)
         if next_batch is not None and header.first_batch != next_batch:
-            what = (
+            problem = (
                 f"begins with batch {header.first_batch}, but the previous segment ends at {next_batch - 1}"
             )
-            raise corruption_error(path, 0, what)
+            raise corruption_error(path, 0, problem)
         scan = SegmentScan(path, data, header, is_last=path == paths[-1])
         yield scan
         next_batch = scan.next_batch
 
 
 def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecovery:
-    """Read all segments. Raises ``FatalNodeError``: 65 for damage, 73, 74, or 78 for another node's files."""
+    """Replay all segments in ``directory``, and return the recovered state.
+
+    Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 for another
+    node's files.
+    """
     recovery = WalRecovery()
-    collects_garbage = gc.isenabled()
-    # Recovery creates no reference cycles, and looking for them would take a fifth of the time.
+    gc_was_enabled = gc.isenabled()
+    # Recovery creates no reference cycles, and the garbage collector would take a fifth of its run time.
     gc.disable()
     try:
         with translate_disk_errors(directory, "reading the log"):
             for scan in scan_segments(files, directory, owner):
                 recovery.replay_segment(scan)
     finally:
-        if collects_garbage:
+        if gc_was_enabled:
             gc.enable()
     return recovery

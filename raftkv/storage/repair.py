@@ -1,17 +1,19 @@
-"""Replaces a damaged log by an intact one that may be shorter, and that records where the old one ended.
+"""WAL repair: replacing a corrupt log with an intact, possibly shorter log.
 
-The leader then sends the rest, as to any follower that is behind. Meanwhile the node votes as if it still had
-the lost entries (``consensus/election.py``). ``docs/internals/wal.md`` has the argument. The new log has:
+The new log records where the old log ended. The leader then sends the missing entries, as it would to any
+lagging follower. Until the node has caught up, it votes as if it still had those entries
+(``consensus/election.py``). See ``docs/internals/wal.md`` for the safety argument. The new log contains:
 
-- **A later term**, without a vote. So the node never votes twice in a term, and no leader continues to rely
-  on what it acknowledged. For that, its last term must be known: an intact record of it must follow all
-  damage, or the manifest must limit it. Otherwise there is no repair.
+- **A higher term**, with no vote, so that the node never votes twice in a term and no leader keeps relying on
+  its earlier acknowledgements. This requires knowing the node's last term, either from an intact record after
+  all the corruption or from the manifest's upper bound. Without either, the log can't be repaired.
 - **The newest intact snapshot**, and the most up-to-date entries that are known to continue it.
-- **The lost end**: the last entry of the old log. If no record after the damage tells it, the latest entry
-  that is possible in the last term. If the end of the log is gone, the limit in the manifest.
+- **The lost end**: the term and index of the old log's last entry. If no record after the corruption
+  identifies that entry, the highest possible index in the last term is used. If the log was truncated, the
+  manifest's upper bound is used.
 
-The new log begins with a segment whose number leaves a gap, and the old segments are renamed last. So after a
-crash at any step, the next start finds either the new log, or damage that it repairs in the same way.
+The repair is crash-safe, because the new log skips a segment number and the old segments are renamed last.
+After a crash at any step, startup finds either the new log, or corruption that it repairs in the same way.
 """
 
 from __future__ import annotations
@@ -55,18 +57,19 @@ from raftkv.storage.wal import SEGMENT_BYTES, Wal, max_batch_bytes
 
 _BATCH_BYTES = 1 << 20
 
-# Besides the entries, a repair needs space for the heads of its segments, and for the start after it.
+# Space that a repair needs in addition to the entries: for each segment's header and first batch, and for the
+# following startup.
 _SPARE_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
 class RepairPlan:
-    """The content of the new log."""
+    """The contents of the log that will replace a corrupt log."""
 
-    # The incarnation of the last start.
+    # The node's most recent incarnation.
     incarnation: int
     term: Term
-    # This is NO_SNAPSHOT if no snapshot is intact.
+    # The newest intact snapshot, or ``NO_SNAPSHOT``.
     snapshot: SnapshotMeta
     # The entries after the snapshot.
     entries: Sequence[Entry]
@@ -78,46 +81,54 @@ class RepairPlan:
 
     @property
     def needs_peers(self) -> bool:
-        """Whether entries must come from other nodes. If not, the damage was harmless."""
+        """Whether entries must be fetched from other nodes. If not, the corruption was harmless."""
         return self.retained_log_end < self.lost_end
 
 
 def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> RepairPlan:
-    """Decides what the new log will contain, without changing anything.
+    """Decide what the new log will contain, without modifying any files.
 
-    Raises ``NotRepairable``, and ``FatalNodeError``: 73, 74, or 78 for another node's files.
+    Raises ``NotRepairable``, or ``FatalNodeError`` with exit code 73 or 74 if the disk fails or 78 for
+    another node's files.
     """
     with translate_disk_errors(directory, "reading the log"):
-        pieces = read_log_fragments(files, directory, identity.owner)
+        fragments = read_log_fragments(files, directory, identity.owner)
     manifest, _ = try_read_manifest(files, directory, identity.owner)
-    term, end = _max_promised_term_and_entry(directory, identity, manifest, pieces[-1])
-    snapshot, members = _find_newest_intact_snapshot(SnapshotStore(files, directory, identity.owner))
-    starts = [manifest.incarnation if manifest else 0, *(piece.incarnation or 0 for piece in pieces)]
-    continuations = [entries for piece in pieces if (entries := piece.entries_after(snapshot))]
-    repair = RepairPlan(
-        incarnation=max(identity.incarnation.number, *starts),
+    term, lost_end = _max_promised_term_and_entry(directory, identity, manifest, fragments[-1])
+    snapshot, encoded_membership = _find_newest_intact_snapshot(
+        SnapshotStore(files, directory, identity.owner)
+    )
+    incarnations = [manifest.incarnation if manifest else 0]
+    incarnations += [fragment.incarnation or 0 for fragment in fragments]
+    continuations = [entries for fragment in fragments if (entries := fragment.entries_after(snapshot))]
+    plan = RepairPlan(
+        incarnation=max(identity.incarnation.number, *incarnations),
         term=Term(max(term, snapshot.term) + 1),
         snapshot=snapshot,
         entries=max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=()),
-        lost_end=end,
+        lost_end=lost_end,
     )
-    if repair.needs_peers and not _has_other_voters(identity, pieces, snapshot, members):
+    if plan.needs_peers and not _has_other_voters(identity, fragments, snapshot, encoded_membership):
         raise NotRepairable("there is no other voter from which this node could get the lost entries")
-    return repair
+    return plan
 
 
 def _max_promised_term_and_entry(
     directory: Path, identity: NodeIdentity, manifest: Manifest | None, last: LogFragment
 ) -> tuple[Term, LogEnd]:
-    """The latest term in which the node may have voted, and the latest entry that it may have acknowledged.
-    ``last`` is the last piece of its log. Raises ``NotRepairable``.
+    """Return the latest term in which the node may have voted, and the last entry it may have acknowledged.
+
+    ``last`` is the final fragment of its log. Raises ``NotRepairable`` if no safe bounds are known.
     """
     term = Term(0) if last.hard_state is None else last.hard_state.current_term
     end = max(LogEnd.from_entry(last.tail or NO_SNAPSHOT), last.lost_end)
     if last.hard_state is not None and not _is_log_truncated(directory, manifest, last):
         if last.incarnation is not None and last.incarnation < identity.incarnation.number:
             raise NotRepairable("the log is an older copy")
-        return term, max(end, LogEnd(term, Index(MAX_NUMBER))) if last.tail is None else end
+        if last.tail is None:
+            # The last entry is unknown, so assume the highest possible index in this term.
+            return term, max(end, LogEnd(term, Index(MAX_NUMBER)))
+        return term, end
     if manifest is None:
         raise NotRepairable("no intact record after the damage tells in which terms this node has voted")
     if manifest.incarnation < identity.incarnation.number:
@@ -134,7 +145,7 @@ def _is_log_truncated(directory: Path, manifest: Manifest | None, last: LogFragm
 
 
 def _find_newest_intact_snapshot(snapshots: SnapshotStore) -> tuple[SnapshotMeta, bytes | None]:
-    """Returns the position and the encoded membership of the newest intact snapshot."""
+    """Return the newest intact snapshot's position and encoded membership, or ``(NO_SNAPSHOT, None)``."""
     for path in snapshots.list_paths():
         try:
             meta = snapshots.verify_path(path)
@@ -146,18 +157,21 @@ def _find_newest_intact_snapshot(snapshots: SnapshotStore) -> tuple[SnapshotMeta
 
 
 def _has_other_voters(
-    identity: NodeIdentity, pieces: Sequence[LogFragment], snapshot: SnapshotMeta, members: bytes | None
+    identity: NodeIdentity,
+    fragments: Sequence[LogFragment],
+    snapshot: SnapshotMeta,
+    encoded_membership: bytes | None,
 ) -> bool:
-    """Whether there is another voter, by the latest membership that is left.
+    """Return whether the latest surviving membership has a voter other than this node.
 
-    Safety doesn't depend on this.
+    Safety doesn't depend on this check.
     """
-    for piece in pieces:
-        for entry in piece.entries:
+    for fragment in fragments:
+        for entry in fragment.entries:
             if entry.kind is EntryKind.CONFIG and entry.index > snapshot.index:
-                members = entry.data
+                encoded_membership = entry.data
     try:
-        membership = NO_MEMBERS if members is None else decode_membership(members)
+        membership = NO_MEMBERS if encoded_membership is None else decode_membership(encoded_membership)
     except ValueError as error:
         raise NotRepairable(f"a membership can't be read: {error}") from None
     return any(node != identity.node_id for node in membership.all_voters or identity.contacts)
@@ -167,23 +181,27 @@ def execute_repair(
     files: FileSystem,
     directory: Path,
     owner: FileOwner,
-    repair: RepairPlan,
+    plan: RepairPlan,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
-    """Write the new log, and rename the old segments. Raises ``FatalNodeError`` (73, 74)."""
-    writes = [StorageWrite(None, entries) for entries in _split_into_batches(repair.entries)]
-    # A snapshot that a crash has interrupted may have taken all space.
+    """Write the new log, and quarantine the old segments. Raises ``FatalNodeError`` (exit code 73 or 74)."""
+    writes = [StorageWrite(None, entries) for entries in _split_into_batches(plan.entries)]
+    # A partial snapshot left by a crash may have filled the disk.
     SnapshotStore(files, directory, owner).remove_temporary()
     with translate_disk_errors(directory, "repairing the log"):
         _check_space(files, directory, max_batch_bytes(writes) + _SPARE_BYTES)
-        old = parse_segment_names(files.list_directory(directory))
-        # Resuming the log adds 1 to the incarnation, but a repair doesn't count as a start.
-        recovery = WalRecovery(repair.incarnation - 1)
+        old_segments = parse_segment_names(files.list_directory(directory))
+        # ``Wal.resume`` increments the incarnation, but a repair doesn't count as a node start.
+        recovery = WalRecovery(plan.incarnation - 1)
         log = recovery.log
-        log.hard_state, log.lost_end = HardState(repair.term, None), repair.lost_end
-        log.set_start_position(repair.snapshot)
+        log.hard_state = HardState(plan.term, None)
+        log.lost_end = plan.lost_end
+        log.set_start_position(plan.snapshot)
         manifest, _ = try_read_manifest(files, directory, owner)
-        first = max([manifest.segment if manifest else 0, *(number for number, _ in old)]) + 2
+        # Skip one segment number, so that the log counts as corrupt for as long as an old segment remains.
+        first_segment = (
+            max([manifest.segment if manifest else 0, *(number for number, _ in old_segments)]) + 2
+        )
         wal = Wal.resume(
             files,
             directory,
@@ -191,7 +209,7 @@ def execute_repair(
             recovery,
             segment_bytes,
             repeats_state=True,
-            first_segment=first,
+            first_segment=first_segment,
         )
         wal.wait_for_space = DiskSpaceReserve(files, directory).release
         try:
@@ -199,29 +217,33 @@ def execute_repair(
                 wal.commit([write])
         finally:
             wal.close()
-        # If a crash undoes any of these renames, a gap in the segment numbers follows, and is found as
-        # damage.
-        for _, name in old:
+        # If a crash undoes any of these renames, the next startup detects the gap in the segment numbers and
+        # repairs the log again.
+        for _, name in old_segments:
             files.rename(directory / name, directory / (name + QUARANTINE_SUFFIX))
         files.sync_directory(directory)
 
 
 def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
-    """Raises ``FatalNodeError`` (73) unless the new log fits. A part of it would only take the remaining space,
-    and each further attempt would add another part.
+    """Raise ``FatalNodeError`` (exit code 73) unless the whole new log fits on the disk.
+
+    A partial log would only use up the remaining space, and every retry would add another partial log.
     """
-    room_bytes = files.disk_usage(directory).free_bytes + sum(DiskSpaceReserve(files, directory).file_sizes())
-    if room_bytes < needed_bytes:
+    available_bytes = files.disk_usage(directory).free_bytes + sum(
+        DiskSpaceReserve(files, directory).file_sizes()
+    )
+    if available_bytes < needed_bytes:
         raise FatalNodeError(
-            f"{directory}: repairing the log needs {format_size(needed_bytes - room_bytes)} more disk space. "
-            f"Nothing was changed. {NO_SPACE_ADVICE}",
+            f"{directory}: repairing the log needs {format_size(needed_bytes - available_bytes)} more disk "
+            f"space. Nothing was changed. {NO_SPACE_ADVICE}",
             EXIT_UNUSABLE,
         )
 
 
 def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner) -> None:
-    """After a ``DiscardedLogError``, remove what is left of the discarded files, because the repair needs
-    their space. Raises ``FatalNodeError`` (73, 74).
+    """Finish deleting the discarded files after a ``DiscardedLogError``, to free space for the repair.
+
+    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
     snapshots = SnapshotStore(files, directory, owner)
     snapshots.remove_all()
@@ -230,19 +252,23 @@ def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner)
 
 def _split_into_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
     batches: list[tuple[Entry, ...]] = []
-    begin = size_bytes = 0
+    start = size_bytes = 0
     for end, entry in enumerate(entries, start=1):
         size_bytes += len(entry.data)
         if size_bytes >= _BATCH_BYTES or end == len(entries):
-            batches.append(tuple(entries[begin:end]))
-            begin = end
+            batches.append(tuple(entries[start:end]))
+            start = end
             size_bytes = 0
     return batches
 
 
 def remove_replaced_segments(files: FileSystem, directory: Path) -> None:
-    """Remove the old segments, once the repair is complete. Raises ``FatalNodeError`` (73, 74)."""
+    """Delete the quarantined segments after a completed repair.
+
+    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+    """
     with translate_disk_errors(directory, "removing damaged segments"):
-        aside = [name for name in files.list_directory(directory) if name.endswith(QUARANTINE_SUFFIX)]
-        for _, name in parse_segment_names([each.removesuffix(QUARANTINE_SUFFIX) for each in aside]):
+        quarantined = [name for name in files.list_directory(directory) if name.endswith(QUARANTINE_SUFFIX)]
+        original_names = [name.removesuffix(QUARANTINE_SUFFIX) for name in quarantined]
+        for _, name in parse_segment_names(original_names):
             files.unlink(directory / (name + QUARANTINE_SUFFIX))

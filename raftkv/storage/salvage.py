@@ -1,10 +1,12 @@
-"""Reads what is left of a damaged log. Read-only; ``repair.py`` decides what to do with it.
+"""Salvaging the intact records of a corrupt WAL. Read-only; ``repair.py`` acts on the result.
 
-Damage divides the log into *pieces*: runs of intact records. Each piece shows a part of the log as it was
-when the piece's last record was written. The last piece ends where a start would end, by the same rules.
+Corruption splits the log into *fragments*: runs of consecutive intact records. Each fragment shows part of
+the log as it was when the fragment's last record was written. The end of the last fragment is determined by
+the same rules as in normal recovery.
 
-After damage, reading continues where a record is known to begin: after a record whose header is intact, or
-else after the next COMMIT record. NB: not at any intact record, which may be part of a client's value.
+After corruption, reading resumes only at a known record boundary: after a record whose header is intact, or
+else after the next COMMIT record. Resuming at any valid-looking record would be unsafe, because it might be
+part of a client's value.
 """
 
 from __future__ import annotations
@@ -34,22 +36,22 @@ from raftkv.storage.segment import CorruptionError, FileOwner, check_owner, deco
 
 
 class NotRepairable(Exception):
-    """A repair isn't provably safe, or can't succeed. The message is a clause that says why."""
+    """A repair isn't provably safe, or can't succeed. The message gives the reason as a sentence fragment."""
 
 
 @dataclass(slots=True)
 class LogFragment:
-    """The state that a run of intact records shows. A field is None if the records don't tell it."""
+    """The state recovered from a run of intact records. Fields that they don't determine are None."""
 
     incarnation: int | None = None
     hard_state: HardState | None = None
-    # The lost end of an earlier repair. It is known if ``hard_state`` is known.
+    # Where the log ended before an earlier repair. Meaningful whenever ``hard_state`` is known.
     lost_end: LogEnd = NOTHING_LOST
     # The position of the entry before ``entries``.
     boundary: SnapshotMeta | None = None
-    # The entries are consecutive, up to the end of the log.
+    # Consecutive entries, up to the end of the log as of the fragment's last record.
     entries: list[Entry] = field(default_factory=list)
-    # This is the scan of the segment in which the log ends.
+    # The scan of the segment in which the log ends.
     scan: SegmentScan | None = None
 
     @property
@@ -57,34 +59,40 @@ class LogFragment:
         return self.entries[-1] if self.entries else self.boundary
 
     def entries_after(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
-        """The entries that are known to continue ``snapshot``."""
+        """Return the entries that are known to continue ``snapshot``."""
         if not self.entries:
             return ()
         first = self.entries[0]
-        at = snapshot.index - first.index
-        if at == -1:
-            # Two entries of the same term were in the log of the same leader, so one follows the other.
+        snapshot_offset = snapshot.index - first.index
+        if snapshot_offset == -1:
+            # The fragment starts right after the snapshot. Equal terms prove that it continues the snapshot,
+            # because entries of the same term come from the same leader's log.
             follows = snapshot in (self.boundary, NO_SNAPSHOT) or first.term == snapshot.term
         else:
-            follows = 0 <= at < len(self.entries) and self.entries[at].term == snapshot.term
-        return self.entries[at + 1 :] if follows else ()
+            follows = (
+                0 <= snapshot_offset < len(self.entries)
+                and self.entries[snapshot_offset].term == snapshot.term
+            )
+        return self.entries[snapshot_offset + 1 :] if follows else ()
 
     def apply_record(self, record: WalRecord) -> None:
-        """Applies the next record.
+        """Replay the next record.
 
-        Raises ``NotRepairable`` if it contradicts the previous records, and ``UnknownFormatError``.
+        Raises ``NotRepairable`` if it contradicts earlier records, or ``UnknownFormatError``.
         """
         match record.type:
             case RecordType.ENTRY:
                 self._apply_entry(decode_entry(record))
             case RecordType.HARD_STATE:
-                self.hard_state, self.lost_end = decode_hard_state(record), NOTHING_LOST
+                self.hard_state = decode_hard_state(record)
+                self.lost_end = NOTHING_LOST
             case RecordType.LOST:
                 self.lost_end = decode_lost_log_end(record)
             case RecordType.BOOT:
                 self.incarnation = decode_boot_record(record)
             case RecordType.BOUNDARY:
-                self.boundary, self.entries = decode_position(record), []
+                self.boundary = decode_position(record)
+                self.entries = []
             case RecordType.POSITION:
                 position = decode_position(record)
                 if self.tail is None:
@@ -99,41 +107,46 @@ class LogFragment:
             self.entries.pop()
         if self.boundary is not None and self.boundary.index >= entry.index:
             self.boundary = None
-        before = self.tail
-        if before is not None and (entry.index != before.index + 1 or entry.term < before.term):
+        previous = self.tail
+        if previous is not None and (entry.index != previous.index + 1 or entry.term < previous.term):
             raise NotRepairable(f"intact records disagree about entry {entry.index}")
         self.entries.append(entry)
 
 
 def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
-    """The pieces in order; at least one, which may be empty. Raises ``NotRepairable``, ``OSError``, and
-    ``FatalNodeError`` (78) for files of another node or a newer version.
+    """Return the log's fragments in order. There is always at least one, though it may be empty.
+
+    Raises ``NotRepairable``, ``OSError``, or ``FatalNodeError`` (exit code 78) for files written by another
+    node or a newer version.
     """
-    pieces = [LogFragment()]
+    fragments = [LogFragment()]
     try:
-        for records in _salvage_batches(files, directory, owner):
-            if isinstance(records, LogFragment):
-                pieces.append(records)
-            elif isinstance(records, SegmentScan):
-                pieces[-1].scan = records
+        for item in _salvage_batches(files, directory, owner):
+            if isinstance(item, LogFragment):
+                fragments.append(item)
+            elif isinstance(item, SegmentScan):
+                fragments[-1].scan = item
             else:
-                for record in records:
-                    pieces[-1].apply_record(record)
-    except UnknownFormatError as unknown:
-        raise NotRepairable(f"this version doesn't know {unknown}") from None
-    return pieces
+                for record in item:
+                    fragments[-1].apply_record(record)
+    except UnknownFormatError as error:
+        raise NotRepairable(f"this version doesn't know {error}") from None
+    return fragments
 
 
 def _salvage_batches(
     files: FileSystem, directory: Path, owner: FileOwner
 ) -> Iterator[Sequence[WalRecord] | LogFragment | SegmentScan]:
-    """The intact records of complete batches, with a new piece wherever some may be missing, and with the
-    scan of each segment after its records.
+    """Read all segments in order, yielding three types of item.
+
+    - The intact records of each complete batch.
+    - A new ``LogFragment`` wherever records may be missing.
+    - Each segment's ``SegmentScan``, after that segment's records.
     """
     segments = parse_segment_names(files.list_directory(directory))
     if len(dict(segments)) < len(segments):
         raise NotRepairable("two segments have the same number")
-    # The numbers that the next segment and the next batch should have.
+    # The (segment number, first batch number) of the next segment, if nothing is missing.
     expected: tuple[int, int] | None = None
     for number, name in segments:
         path = directory / name
@@ -153,6 +166,7 @@ def _salvage_batches(
 
 
 def _salvage_segment(scan: SegmentScan) -> Iterator[Sequence[WalRecord] | LogFragment]:
+    """Yield a segment's intact records by batch, and a new ``LogFragment`` at each corruption."""
     while True:
         try:
             for batch in scan.batches():
@@ -161,27 +175,32 @@ def _salvage_segment(scan: SegmentScan) -> Iterator[Sequence[WalRecord] | LogFra
         except CorruptionError:
             yield LogFragment()
         commits = find_commits(scan.data, scan.valid_bytes, scan.header.salt)
-        found = next((each for each in commits if each[1].batch >= scan.next_batch), None)
-        if found is None:
+        for record, commit in commits:
+            if commit.batch >= scan.next_batch:
+                yield _records_after_corruption(scan, record.offset)
+                # Resume the scan after this COMMIT record.
+                scan.valid_bytes = record.end
+                scan.next_batch = commit.batch + 1
+                break
+        else:
             return
-        record, commit = found
-        yield _records_after_corruption(scan, record.offset)
-        scan.valid_bytes, scan.next_batch = record.end, commit.batch + 1
 
 
 def _records_after_corruption(scan: SegmentScan, end: int) -> Sequence[WalRecord]:
-    """Returns the records after the last damaged record of the batch whose COMMIT is at ``end``."""
+    """Return the records between a batch's last corrupt record and its COMMIT record at offset ``end``."""
+    # None until the first corrupt record has been passed.
     records: list[WalRecord] | None = None
     offset = scan.valid_bytes
     while offset < end:
         try:
             record = read_record(scan.data, offset, scan.header.salt)
-        except BadRecordError as bad:
-            if bad.problem is not RecordDefect.PAYLOAD_CORRUPT:
+        except BadRecordError as error:
+            if error.problem is not RecordDefect.PAYLOAD_CORRUPT:
                 return ()
-            records, offset = [], bad.end
+            records = []
+            offset = error.end
             continue
-        # A COMMIT of an earlier batch means that these bytes aren't the data that was written here.
+        # A COMMIT record of an earlier batch means that these bytes aren't the data originally written here.
         if record.type == RecordType.COMMIT:
             return ()
         if records is not None:

@@ -1,21 +1,26 @@
-"""Reads the batches of a segment, and decides whether a bad end is *torn* or *damaged*.
+"""Reading the batches of a WAL segment, and distinguishing torn writes from corruption.
 
-A batch, some records and a COMMIT record, is durable before it is acknowledged and before the next one is
-written. An incomplete batch was never acknowledged, because the power failed while it was written: it is
-*torn*, and dropped. Or it was complete and became bad later: it is *damaged*, and must not be dropped,
-because a majority may rely on it. Only the last batch of the last segment can be torn. Its first bad record
-decides:
+A batch is a group of records followed by a COMMIT record. Each batch is synced before it is acknowledged, and
+before the next batch is written. An invalid batch therefore has one of two causes:
 
-1. There is an intact COMMIT of a later batch after it: damaged.
-2. It is cut by the end of the file, or the file ends without a COMMIT: torn.
-3. Its header is bad. A header is within one sector, and sectors are written completely or not at all. If the
-   batch's part of that sector reads as zeros, it was never written: torn, else damaged.
-4. Its payload is bad. If one of its sectors reads as zeros, which masked payloads never do (record.py), it is
-   torn, else damaged. A value may have been made to defeat the mask. So if the batch's COMMIT is intact, it
-   is torn only if more sectors are zeros now than had at most one nonzero byte when it was written.
+- It is *torn*: the power failed while it was being written. It was never acknowledged, so it is dropped.
+- It is *corrupt*: it was written completely, and changed later. It must not be dropped, because a majority
+  may rely on it.
 
-Space is allocated before it is used (files.py), so a segment may end with zeros. This module only reads, and
-sees one file: whether the log has lost its end is decided afterwards (manifest.py).
+Only the last batch of the last segment can be torn. Such a batch is classified by its first invalid record:
+
+1. If an intact COMMIT record of a later batch follows, the batch is corrupt.
+2. If the file ends within the record, or without a COMMIT record, the batch is torn.
+3. If the record's header is invalid, its sector decides, because a header lies within one sector and sectors
+   are written atomically. If the batch's part of that sector is all zeros, it was never written and the batch
+   is torn. Otherwise the batch is corrupt.
+4. If the record's payload is invalid, the batch is torn if one of the record's sectors is all zeros, which
+   masked payloads never are (``record.py``). Otherwise it is corrupt. Because a value may be crafted to
+   defeat masking, there is a further condition if the batch's COMMIT record is intact: the batch must have
+   more all-zero sectors now than it had sparse sectors (at most one nonzero byte) when it was written.
+
+Space is preallocated (``files.py``), so a segment may end in zeros. This module is read-only and sees a
+single file. Truncation of the log is detected afterwards, by ``manifest.py``.
 """
 
 from __future__ import annotations
@@ -52,21 +57,22 @@ class RecordBatch(NamedTuple):
 
 
 class SegmentScan:
-    """One pass over a segment. Iterate over ``batches`` first; ``valid_bytes`` and ``torn_write_error`` are set then."""
+    """A single pass over a segment. Iterating ``batches`` sets ``valid_bytes`` and ``torn_write_error``."""
 
     def __init__(self, path: Path, data: bytes, header: SegmentHeader, *, is_last: bool) -> None:
         self.path = path
         self.data = data
         self.header = header
         self.is_last = is_last
-        # The end of the last complete batch so far.
+        # The end offset of the last complete batch read so far.
         self.valid_bytes = HEADER_BYTES
         self.next_batch = header.first_batch
-        # The reason why the bytes after ``valid_bytes`` are dropped, if they are.
+        # The defect in the torn batch after ``valid_bytes``, or None if there is no torn batch.
         self.torn_write_error: BadRecordError | None = None
 
     @property
     def torn_bytes(self) -> int:
+        """The size of the torn batch, excluding any unused space after it; 0 if there is no torn batch."""
         if not self.torn_write_error:
             return 0
         return len(self.data if self.lacks_trailing_zeros else self.data.rstrip(b"\0")) - self.valid_bytes
@@ -79,10 +85,11 @@ class SegmentScan:
         return len(self.data) - self.valid_bytes < ALIGNMENT_BYTES
 
     def batches(self) -> Iterator[RecordBatch]:
-        """The complete batches in order. Raises ``FatalNodeError`` for damage, and stops at a torn batch."""
+        """Yield the complete batches in order, up to any torn batch. Raises ``FatalNodeError`` if corrupt."""
         data = self.data
         salt = self.header.salt
         size = len(self.data)
+        # Every segment has a first batch, so try to read it even if the file ends after the header.
         while self.valid_bytes < size or self.next_batch == self.header.first_batch:
             records: list[WalRecord] = []
             offset = self.valid_bytes
@@ -90,69 +97,74 @@ class SegmentScan:
                 while (record := read_record(data, offset, salt)).type != RecordType.COMMIT:
                     records.append(record)
                     offset = record.end
-            except BadRecordError as bad:
-                if self._is_clean_end(bad):
+            except BadRecordError as error:
+                if self._is_clean_end(error):
                     return
-                if not self._is_torn_write(bad):
-                    raise corruption_error(self.path, bad.offset, bad.problem.value) from None
-                self.torn_write_error = bad
+                if not self._is_torn_write(error):
+                    raise corruption_error(self.path, error.offset, error.problem.value) from None
+                self.torn_write_error = error
                 return
             self._check_commit(record, len(records))
             yield RecordBatch(self.next_batch, records, record)
             self.valid_bytes = record.end
             self.next_batch += 1
 
-    def _check_commit(self, record: WalRecord, records: int) -> None:
+    def _check_commit(self, record: WalRecord, record_count: int) -> None:
         try:
             commit = decode_commit(record)
-        except UnknownFormatError as unknown:
-            raise newer_format_error(self.path, record.offset, str(unknown)) from None
+        except UnknownFormatError as error:
+            raise newer_format_error(self.path, record.offset, str(error)) from None
         if commit.batch != self.next_batch:
-            what = f"batch {self.next_batch} expected, found {commit.batch}"
-            raise corruption_error(self.path, record.offset, what)
-        if commit.records != records:
-            what = f"a batch has {records} records, but its commit record says {commit.records}"
-            raise corruption_error(self.path, record.offset, what)
+            problem = f"batch {self.next_batch} expected, found {commit.batch}"
+            raise corruption_error(self.path, record.offset, problem)
+        if commit.records != record_count:
+            problem = f"a batch has {record_count} records, but its commit record says {commit.records}"
+            raise corruption_error(self.path, record.offset, problem)
 
-    def _is_clean_end(self, bad: BadRecordError) -> bool:
-        """Whether there are only zeros after the last complete batch."""
+    def _is_clean_end(self, error: BadRecordError) -> bool:
+        """Return whether only zeros follow the last complete batch."""
         return (
-            bad.offset == self.valid_bytes
+            error.offset == self.valid_bytes
             and self.next_batch != self.header.first_batch
-            and self.data.count(b"\0", bad.offset) == len(self.data) - bad.offset
+            and self.data.count(b"\0", error.offset) == len(self.data) - error.offset
         )
 
-    def _is_torn_write(self, bad: BadRecordError) -> bool:
-        """Applies the rules in the module's docstring.
+    def _is_torn_write(self, error: BadRecordError) -> bool:
+        """Return whether ``error`` is due to a torn write, by the rules in the module docstring.
 
-        Raises ``FatalNodeError`` if a later batch proves damage.
+        Raises ``FatalNodeError`` if a later batch proves corruption (rule 1).
         """
-        start = self.valid_bytes
+        batch_start = self.valid_bytes
         batch = self.next_batch
+        # A segment's first batch can't be torn, because it is synced before the file gets its final name.
         if not self.is_last or batch == self.header.first_batch:
             return False
-        own: tuple[WalRecord, CommitPayload] | None = None
-        for record, commit in find_commits(self.data, bad.offset, self.header.salt):
+        batch_commit: tuple[WalRecord, CommitPayload] | None = None
+        for record, commit in find_commits(self.data, error.offset, self.header.salt):
             if commit.batch > batch:
-                later = f"batch {commit.batch} was committed later, at byte {record.offset}"
-                raise corruption_error(self.path, bad.offset, f"{bad.problem.value}, but {later}")
+                evidence = f"batch {commit.batch} was committed later, at byte {record.offset}"
+                raise corruption_error(self.path, error.offset, f"{error.problem.value}, but {evidence}")
             if commit.batch == batch:
-                own = record, commit
-            # The COMMIT of an earlier batch is part of a value: a client has stored a copy of this segment.
-        if bad.problem in _TRUNCATIONS:
-            return True
-        if bad.problem is RecordDefect.HEADER_CORRUPT:
-            return self._is_sector_zeroed(bad.offset, start)
-        if not any(self._is_sector_zeroed(at, start) for at in range(bad.offset, bad.end, SECTOR_BYTES)) and (
-            not self._is_sector_zeroed(bad.end - 1, start)
-        ):
-            return False
-        if own is None:
-            return True
-        record, commit = own
-        return count_zero_sectors(self.data, start, record.end) > commit.sparse_sectors
+                batch_commit = record, commit
+            # Ignore the COMMIT record of an earlier batch: it is part of a client value that contains a copy
+            # of this segment.
 
-    def _is_sector_zeroed(self, offset: int, start: int) -> bool:
-        """Whether the part of ``offset``'s sector after ``start``, where the batch begins, is all zeros."""
-        sector = offset - offset % SECTOR_BYTES
-        return not any(self.data[max(sector, start) : sector + SECTOR_BYTES])
+        # Rule 2: the file ends early.
+        if error.problem in _TRUNCATIONS:
+            return True
+        # Rule 3: invalid header.
+        if error.problem is RecordDefect.HEADER_CORRUPT:
+            return self._is_sector_zeroed(error.offset, batch_start)
+        # Rule 4: invalid payload. The record's last byte may lie in one more sector than the range reaches.
+        offsets = [*range(error.offset, error.end, SECTOR_BYTES), error.end - 1]
+        if not any(self._is_sector_zeroed(offset, batch_start) for offset in offsets):
+            return False
+        if batch_commit is None:
+            return True
+        record, commit = batch_commit
+        return count_zero_sectors(self.data, batch_start, record.end) > commit.sparse_sectors
+
+    def _is_sector_zeroed(self, offset: int, batch_start: int) -> bool:
+        """Return whether the sector containing ``offset`` is all zeros, ignoring bytes before the batch."""
+        sector_start = offset - offset % SECTOR_BYTES
+        return not any(self.data[max(sector_start, batch_start) : sector_start + SECTOR_BYTES])

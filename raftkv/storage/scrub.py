@@ -1,4 +1,4 @@
-"""Checks the files of a running node, in small steps. Read-only."""
+"""Scrubbing: rereading a running node's files in small steps to detect corruption. Read-only."""
 
 from __future__ import annotations
 
@@ -25,38 +25,38 @@ from raftkv.storage.segment import (
 )
 from raftkv.storage.snapshot_files import SnapshotStore
 
-# With small records, a step of this size takes about a millisecond, during which other threads wait.
+# Bytes to verify per step. With small records, a step blocks other threads for about a millisecond.
 STEP_BYTES = 64 << 10
-# These errors mean bad data. Other errors, such as too many open files, aren't about the data.
+# Errors that indicate bad data on the disk, unlike errors such as "too many open files".
 _MEDIA_ERRNOS = (errno.EIO, errno.EBADMSG)
 
 
 class CorruptFile(NamedTuple):
-    """A file that is damaged, or can't be read."""
+    """A file that is corrupt or unreadable."""
 
     path: Path
-    # The description begins with the path.
+    # A description that starts with the path.
     problem: str
 
 
 def scrub(
-    files: FileSystem, snapshots: SnapshotStore, durable: tuple[Path, int]
+    files: FileSystem, snapshots: SnapshotStore, durable_position: tuple[Path, int]
 ) -> Iterator[int | CorruptFile]:
-    """Checks all files. Yields the number of bytes of each step, and each ``CorruptFile``.
+    """Verify all files, yielding the number of bytes checked in each step, and each ``CorruptFile`` found.
 
-    ``durable`` is ``Wal.durable_position``: later data may be incomplete, and isn't checked. Raises ``FatalNodeError`` if
-    a file can't be read for a reason other than bad data.
+    Data beyond ``durable_position`` (from ``Wal.durable_position``) may be incomplete, so it isn't checked.
+    Raises ``FatalNodeError`` if a file is unreadable for a reason other than bad data.
     """
-    last, last_bytes = durable
-    directory = last.parent
+    active_path, durable_bytes = durable_position
+    directory = active_path.parent
     checks: dict[Path, Callable[[], Iterator[int]]] = {}
     checks[directory / IDENTITY_NAME] = partial(_check_identity, files, directory)
     checks[directory / MANIFEST_NAME] = partial(_check_manifest, files, directory)
     segments = [directory / name for _, name in parse_segment_names(_list_directory(files, directory))]
-    for path, following in pairwise(segments):
-        if path < last:
-            checks[path] = partial(_check_full_segment, files, path, following)
-    checks[last] = partial(_check_last_segment, files, last, last_bytes)
+    for path, next_path in pairwise(segments):
+        if path < active_path:
+            checks[path] = partial(_check_full_segment, files, path, next_path)
+    checks[active_path] = partial(_check_last_segment, files, active_path, durable_bytes)
     for path in snapshots.list_paths():
         checks[path] = partial(_check_snapshot, snapshots, path)
     for path, check in checks.items():
@@ -70,7 +70,7 @@ def scrub(
             cause = error.__cause__
             if isinstance(cause, OSError) and cause.errno in _MEDIA_ERRNOS:
                 yield CorruptFile(path, f"{path}: can't be read: {cause.strerror}")
-            # A file that was removed meanwhile is no error.
+            # Ignore files that have been removed since the directory was listed.
             elif not isinstance(cause, FileNotFoundError):
                 raise
 
@@ -87,37 +87,39 @@ def _check_identity(files: FileSystem, directory: Path) -> Iterator[int]:
 
 
 def _check_manifest(files: FileSystem, directory: Path) -> Iterator[int]:
-    # The log's thread may have been overwriting the file, so only a second failure counts.
+    # The first read may race with the WAL writer thread overwriting the file, so retry once.
     if try_read_manifest(files, directory, None)[0] is None:
         read_manifest(files, directory, None)
     yield 0
 
 
-def _check_full_segment(files: FileSystem, path: Path, following: Path) -> Iterator[int]:
+def _check_full_segment(files: FileSystem, path: Path, next_path: Path) -> Iterator[int]:
+    """Verify a sealed segment, and check that no batch is missing between it and the next segment."""
     data = files.read(path)
     scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
     yield from _scan_incrementally(scan)
     try:
-        file = files.open(following)
+        file = files.open(next_path)
         try:
-            next_batch = decode_header(file.read(HEADER_BYTES), following).first_batch
+            next_batch = decode_header(file.read(HEADER_BYTES), next_path).first_batch
         finally:
             file.close()
     except (OSError, FatalNodeError):
-        # The check of the following file reports this.
+        # This error will be reported when the next segment is checked.
         return
     if next_batch != scan.next_batch:
         raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
 
 
 def _check_last_segment(files: FileSystem, path: Path, size_bytes: int) -> Iterator[int]:
-    # A segment is only removed when there is a later one.
+    # The WAL may have removed this segment in the meantime, but only if a newer segment exists.
     if all(name < path.name for _, name in parse_segment_names(files.list_directory(path.parent))):
         raise corruption_error(path, 0, "the newest segment is missing")
-    # Cutting off the rest of the file would copy the segment while all other threads wait.
+    # Read only the durable part. Slicing the whole file instead would copy the segment while blocking all
+    # other threads.
     with closing(files.open(path)) as file:
         data = file.read(size_bytes)
-    # The data is all durable, so nothing in it may count as torn.
+    # All of this data is durable, so pass ``is_last=False`` to rule out torn writes.
     scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
     yield from _scan_incrementally(scan)
     if scan.valid_bytes != size_bytes:

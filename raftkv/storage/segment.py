@@ -1,11 +1,11 @@
-"""A segment: one file of the write-ahead log, with its name and header.
+"""Names and headers of segments, the files of the write-ahead log. Also the shared storage errors.
 
-- A segment gets its name, ``wal-<segment>-<first index>.log``, only when its header and first batch are
-  durable (write a temporary file, fsync, rename, fsync the directory). So neither can be torn.
-- The first batch repeats the incarnation and the hard state, and has the position of the log.
-  So older segments can be removed once a snapshot covers their entries.
-- The header has 512 bytes with its checksum in the last four. This must never change, so that old versions
-  can distinguish a newer format from damage.
+- A segment gets its final name, ``wal-<segment>-<first index>.log``, only once its header and first batch are
+  durable (write a temporary file, fsync, rename, fsync the directory), so neither can be torn by a crash.
+- The first batch repeats the incarnation and hard state, and records the log position, so that older segments
+  can be removed once a snapshot covers their entries.
+- The header is 512 bytes long, with its checksum in the last four. This must never change, so that old
+  versions can distinguish a newer format from corruption.
 """
 
 from __future__ import annotations
@@ -26,17 +26,18 @@ from raftkv.storage.files import is_out_of_space
 
 HEADER_BYTES = 512
 TEMPORARY_SUFFIX = ".tmp"
-EXIT_CORRUPT = 65
-EXIT_INVARIANT = 70
-EXIT_UNUSABLE = 73
-EXIT_DISK = 74
-EXIT_CONFIG = 78
+
+# Process exit codes for ``FatalNodeError``.
+EXIT_CORRUPT = 65  # data is corrupt, missing or outdated
+EXIT_INVARIANT = 70  # an internal invariant is broken
+EXIT_UNUSABLE = 73  # the directory can't be used right now, e.g. it is locked or full
+EXIT_DISK = 74  # the disk has failed
+EXIT_CONFIG = 78  # wrong configuration, e.g. files of another node, cluster or release
 
 _MAGIC = b"raftkvWL"
 # The format version of segments and snapshots.
 FORMAT_VERSION = 3
-# The fields: magic, version, cluster id, segment number, first index, first batch, salt, length of the node
-# id, node id.
+# Layout: magic, version, cluster id, segment number, first index, first batch, salt, node id length, node id.
 _FIELDS = struct.Struct("<8sI8sQQQIB64s")
 _MAX_NODE_ID_BYTES = 64
 CRC_OFFSET = HEADER_BYTES - 4
@@ -64,9 +65,9 @@ class SegmentHeader:
     number: int
     # The index of the next entry when the segment was created.
     first_index: int
-    # The number of the batch after the header.
+    # The number of the segment's first batch.
     first_batch: int
-    # A secret u32, from which the checksums of record headers continue (record.py).
+    # A secret u32 that seeds the checksums of record headers (``record.py``).
     salt: int
 
     @property
@@ -84,7 +85,7 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 
 def decode_header(data: bytes, path: Path) -> SegmentHeader:
-    """Decode the header of the file ``path`` from its beginning, ``data``. Raises ``FatalNodeError``."""
+    """Decode the segment header at the start of ``data``, read from ``path``. Raises ``FatalNodeError``."""
     owner, numbers = decode_file_header(_FIELDS, _MAGIC, data, path, corruption_error)
     header = SegmentHeader(owner, *numbers)
     if header.name != path.name:
@@ -95,9 +96,10 @@ def decode_header(data: bytes, path: Path) -> SegmentHeader:
 def encode_file_header(
     layout: struct.Struct, magic: bytes, owner: FileOwner, numbers: tuple[int, ...]
 ) -> bytes:
-    """Encodes the header of a segment, snapshot or manifest.
+    """Encode the header of a segment, snapshot or manifest.
 
-    ``layout`` packs the magic, version, cluster id, ``numbers``, length of the node id, and node id.
+    ``layout`` packs the magic, version, cluster id, ``numbers`` (the fields specific to the file type), node
+    id length, and node id.
     """
     cluster_id = bytes.fromhex(owner.cluster_id)
     node_id = owner.node_id.encode()
@@ -112,19 +114,20 @@ def decode_file_header(
     magic: bytes,
     data: bytes,
     path: Path,
-    error: Callable[[Path, int, str], FatalNodeError],
+    make_error: Callable[[Path, int, str], FatalNodeError],
 ) -> tuple[FileOwner, tuple[int, ...]]:
-    """The inverse of ``encode_file_header``.
+    """Decode a header written by ``encode_file_header``, and return its owner and type-specific fields.
 
-    Raises ``error`` for damage, and ``FatalNodeError`` (78) for an older or newer format.
+    Raises ``make_error(path, offset, problem)`` for corruption, or ``FatalNodeError`` (exit code 78) for an
+    older or newer format.
     """
     if len(data) < HEADER_BYTES:
-        raise error(path, len(data), "the file ends within its header")
+        raise make_error(path, len(data), "the file ends within its header")
     if google_crc32c.value(data[:CRC_OFFSET]) != struct.unpack_from("<I", data, CRC_OFFSET)[0]:
-        raise error(path, 0, "the file's header doesn't match its checksum")
-    found, version, cluster_id, *numbers, length, node_id = layout.unpack_from(data)
-    if found != magic:
-        raise error(path, 0, f"the file doesn't begin with {magic.decode()}")
+        raise make_error(path, 0, "the file's header doesn't match its checksum")
+    actual_magic, version, cluster_id, *numbers, length, node_id = layout.unpack_from(data)
+    if actual_magic != magic:
+        raise make_error(path, 0, f"the file doesn't begin with {magic.decode()}")
     if version < FORMAT_VERSION:
         raise FatalNodeError(
             f"{path}: format version {version} was written by an older build of raftkv, and this one reads "
@@ -139,60 +142,71 @@ def decode_file_header(
             raise ValueError(length)
         return FileOwner(cluster_id.hex(), NodeId(node_id[:length].decode())), tuple(numbers)
     except ValueError:
-        # This also covers bytes that aren't UTF-8.
-        raise error(path, layout.size - _MAX_NODE_ID_BYTES - 1, "the node id is invalid") from None
+        # Includes UnicodeDecodeError, for a node id that isn't valid UTF-8.
+        raise make_error(path, layout.size - _MAX_NODE_ID_BYTES - 1, "the node id is invalid") from None
 
 
-def check_owner(path: Path, found: FileOwner, wanted: FileOwner) -> None:
-    """Raises ``FatalNodeError`` (78) if the file belongs to another node or cluster."""
-    if found.node_id != wanted.node_id:
+def check_owner(path: Path, actual: FileOwner, expected: FileOwner) -> None:
+    """Raise ``FatalNodeError`` (exit code 78) if the file belongs to another node or cluster."""
+    if actual.node_id != expected.node_id:
         raise FatalNodeError(
-            f"{path.parent}: this data directory belongs to node {found.node_id!r}, but this is node "
-            f"{wanted.node_id!r}; give each node its own --data-dir",
+            f"{path.parent}: this data directory belongs to node {actual.node_id!r}, but this is node "
+            f"{expected.node_id!r}; give each node its own --data-dir",
             EXIT_CONFIG,
         )
-    if found.cluster_id != wanted.cluster_id:
+    if actual.cluster_id != expected.cluster_id:
         raise FatalNodeError(
-            f"{path.parent}: this data directory belongs to cluster {found.cluster_id}, but this node is "
-            f"configured for cluster {wanted.cluster_id}; check --cluster and --data-dir",
+            f"{path.parent}: this data directory belongs to cluster {actual.cluster_id}, but this node is "
+            f"configured for cluster {expected.cluster_id}; check --cluster and --data-dir",
             EXIT_CONFIG,
         )
 
 
 def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
-    """The numbers and names of the segments among ``names``, in order."""
-    return sorted((int(m[1]), name) for name in names if (m := _NAME.fullmatch(name)))
+    """Return the (number, name) of each segment file among ``names``, in order."""
+    return sorted((int(match[1]), name) for name in names if (match := _NAME.fullmatch(name)))
 
 
 def segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
-    """The segments among ``names``, in order. Raises ``FatalNodeError`` if one is missing or duplicated."""
-    found = parse_segment_names(names)
-    # The oldest segments may have been removed. ``start`` checks that a snapshot covers them.
-    for expected, (number, name) in enumerate(found, start=found[0][0] if found else 1):
+    """Return the paths of the segments among ``names``, in order.
+
+    Raises ``FatalNodeError`` if a segment number is missing or duplicated.
+    """
+    segments = parse_segment_names(names)
+    # The oldest segments may have been removed. ``startup.choose_snapshot`` checks that a snapshot covers
+    # them.
+    for expected, (number, name) in enumerate(segments, start=segments[0][0] if segments else 1):
         if number != expected:
             problem = f"segment {expected} is missing" if number > expected else "is duplicated"
             raise corruption_error(directory / name, 0, f"segment {number}: {problem}")
-    return [directory / name for _, name in found]
+    return [directory / name for _, name in segments]
 
 
 def temporary_segment_names(names: Sequence[str]) -> list[str]:
-    """Incomplete files that a crash left. They never got their final name, so nothing depends on them."""
-    return [n for n in names if _NAME.fullmatch(n.removesuffix(TEMPORARY_SUFFIX)) and not _NAME.fullmatch(n)]
+    """Return the names of unfinished segments left by a crash.
+
+    These files never got their final names, so nothing depends on them.
+    """
+    return [
+        name
+        for name in names
+        if _NAME.fullmatch(name.removesuffix(TEMPORARY_SUFFIX)) and not _NAME.fullmatch(name)
+    ]
 
 
 class CorruptionError(FatalNodeError):
-    """A file isn't as it was written (65). ``finding`` says where and how, without advice."""
+    """A file is corrupt (exit code 65). ``finding`` gives the location and problem, without the advice."""
 
     advice = (
         "Replace this member (raftkv member replace). Don't restore an older copy of this disk: it lacks "
         "data acknowledged since then. If this is the only member, restore a backup (raftkv restore)"
     )
 
-    def __init__(self, path: Path, offset: int, what: str) -> None:
+    def __init__(self, path: Path, offset: int, problem: str) -> None:
         self.path = path
         # The offset of the bad record, or 0 for the header.
         self.offset = offset
-        self.problem = what
+        self.problem = problem
         self.finding = self._format_finding()
         super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_CORRUPT)
 
@@ -200,13 +214,13 @@ class CorruptionError(FatalNodeError):
         return f"{self.path}: damaged at byte {self.offset}: {self.problem}"
 
 
-def corruption_error(path: Path, offset: int, what: str) -> CorruptionError:
-    return CorruptionError(path, offset, what)
+def corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:
+    return CorruptionError(path, offset, problem)
 
 
-def newer_format_error(path: Path, offset: int, what: str) -> FatalNodeError:
+def newer_format_error(path: Path, offset: int, description: str) -> FatalNodeError:
     return FatalNodeError(
-        f"{path}: byte {offset}: {what} was written by a newer version of raftkv; use that version",
+        f"{path}: byte {offset}: {description} was written by a newer version of raftkv; use that version",
         EXIT_CONFIG,
     )
 
@@ -214,25 +228,30 @@ def newer_format_error(path: Path, offset: int, what: str) -> FatalNodeError:
 _DEFAULT_CONSEQUENCE = "the node stops, and no write that depends on it was acknowledged"
 NO_SPACE_ADVICE = "The disk or its quota is full: free some space, or enlarge it"
 
-# These errors say that the process or the system lacks memory or file descriptors.
+# Errors that mean that the process or system has run out of memory or file descriptors.
 _RESOURCE_ERRNOS = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
 
 
 def disk_failure_error(
-    path: Path, doing: str, error: OSError, then: str = _DEFAULT_CONSEQUENCE
+    path: Path, operation: str, error: OSError, consequence: str = _DEFAULT_CONSEQUENCE
 ) -> FatalNodeError:
-    """Returns the error for a failed call: 73 if another start can succeed with the same disk, else 74."""
-    message = f"{path}: {doing} failed: {error.strerror or error}; {then}"
+    """Convert an ``OSError`` to a ``FatalNodeError``.
+
+    The exit code is 73 if a restart can succeed with the same disk, and 74 otherwise.
+    """
+    message = f"{path}: {operation} failed: {error.strerror or error}; {consequence}"
     if is_out_of_space(error):
         return FatalNodeError(f"{message}. {NO_SPACE_ADVICE}", EXIT_UNUSABLE)
-    is_intact = isinstance(error, PermissionError) or error.errno in _RESOURCE_ERRNOS
-    return FatalNodeError(message, EXIT_UNUSABLE if is_intact else EXIT_DISK)
+    is_disk_intact = isinstance(error, PermissionError) or error.errno in _RESOURCE_ERRNOS
+    return FatalNodeError(message, EXIT_UNUSABLE if is_disk_intact else EXIT_DISK)
 
 
 @contextmanager
-def translate_disk_errors(path: Path, doing: str, then: str = _DEFAULT_CONSEQUENCE) -> Iterator[None]:
-    """Within the block, an ``OSError`` becomes a ``FatalNodeError`` (73, 74)."""
+def translate_disk_errors(
+    path: Path, operation: str, consequence: str = _DEFAULT_CONSEQUENCE
+) -> Iterator[None]:
+    """Convert any ``OSError`` raised in the block to a ``FatalNodeError`` (exit code 73 or 74)."""
     try:
         yield
     except OSError as error:
-        raise disk_failure_error(path, doing, error, then) from error
+        raise disk_failure_error(path, operation, error, consequence) from error

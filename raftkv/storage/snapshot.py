@@ -1,17 +1,30 @@
-"""Snapshots of the state machine, as files and as backups: their format, writer and reader.
+"""The file format of state machine snapshots and backups, with its writer and reader.
 
-A snapshot is a header of 512 bytes and records (little-endian)::
+A snapshot consists of a 512-byte header followed by records. All numbers are little-endian::
 
-    header   0 magic `raftkvSN`, 8 version u32, 12 cluster id, 20 index u64, 28 term u64, 36 time_ms u64,
-             44 length of the node id u8, 45 node id, zeros, 508 CRC-32C of the 508 bytes before it
-    record   0 length u32, 4 type u8, 5 three zero bytes, 8 CRC-32C of these 8 bytes and the payload,
-             continued from the previous record (the first: from the header), 12 the payload
+    header   0    magic `raftkvSN`
+             8    version u32
+             12   cluster id
+             20   index u64
+             28   term u64
+             36   time_ms u64
+             44   node id length u8
+             45   node id, then zeros
+             508  CRC-32C of the preceding 508 bytes
 
-The records are one EXTRA, any number of CHUNKs and one END, which has the number of chunks and bytes before
-it. The checksums are chained, to detect records that are missing, duplicated or misplaced.
+    record   0    payload length u32
+             4    type u8
+             5    three zero bytes
+             8    CRC-32C of the preceding 8 bytes and the payload
+             12   payload
 
-A file gets its name only when it is durable (temporary file, fsync, rename, fsync of the directory). So it
-can't be torn, and any error in it is damage. No chunk may be relied on before the END record was read.
+There is one EXTRA record, then any number of CHUNK records, then an END record with the number of chunks and
+bytes before it. Each record's checksum is seeded with the previous checksum, starting with the header's, so
+that missing, duplicated or reordered records are detected.
+
+A file gets its final name only once it is durable (write a temporary file, fsync, rename, fsync the
+directory). It therefore can't be torn by a crash, and any error in it is corruption. Readers must not rely on
+any chunk until they have read the END record.
 """
 
 from __future__ import annotations
@@ -41,12 +54,12 @@ from raftkv.storage.segment import (
 
 MAX_CHUNK_BYTES = 64 << 20
 MAGIC = b"raftkvSN"
-# The fields: magic, version, cluster id, index, term, time_ms, length of the node id, node id.
+# Layout: magic, version, cluster id, index, term, time_ms, node id length, node id.
 _FIELDS = struct.Struct("<8sI8sQQQB64s")
 _END = struct.Struct("<QQ")
 _U32 = struct.Struct("<I")
 
-# A file is synced after each such amount, so that its last sync is short.
+# Sync whenever this many bytes have been written, so that the final sync is fast.
 SYNC_BYTES = 4 << 20
 
 _RECORD = struct.Struct("<IB3x")
@@ -56,9 +69,9 @@ _extend = google_crc32c.extend
 
 
 class SnapshotRecordType(IntEnum):
-    """Stored on disk: never change or reuse these numbers."""
+    """Record types. The values are stored on disk, so never change or reuse them."""
 
-    # Additional data of the caller.
+    # Opaque data from the caller, who uses it for the encoded membership.
     EXTRA = 1
     CHUNK = 2
     # Payload: the number of chunks u64, and the number of bytes before this record u64.
@@ -66,7 +79,7 @@ class SnapshotRecordType(IntEnum):
 
 
 class SnapshotEncoder:
-    """Encodes a snapshot: call ``encode_header``, then ``chunk`` for each chunk, then ``encode_trailer``."""
+    """A streaming encoder: call ``encode_header``, ``encode_chunk`` repeatedly, then ``encode_trailer``."""
 
     def __init__(self, owner: FileOwner, meta: SnapshotMeta) -> None:
         self._owner = owner
@@ -77,7 +90,7 @@ class SnapshotEncoder:
         self.size_bytes = 0
 
     def encode_header(self, extra: bytes) -> bytes:
-        """Encodes the header and ``extra``. Raises ValueError if ``extra`` is too large."""
+        """Encode the header and the EXTRA record. Raises ValueError if ``extra`` is too large."""
         meta = self._meta
         header = encode_file_header(_FIELDS, MAGIC, self._owner, (meta.index, meta.term, meta.time_ms))
         self._running_crc = _U32.unpack_from(header, CRC_OFFSET)[0]
@@ -85,7 +98,7 @@ class SnapshotEncoder:
         return header + self._encode_record(SnapshotRecordType.EXTRA, extra)
 
     def encode_chunk(self, chunk: bytes) -> bytes:
-        """Encodes a chunk. Raises ValueError if it is larger than ``MAX_CHUNK_BYTES``."""
+        """Encode a CHUNK record. Raises ValueError if ``chunk`` is larger than ``MAX_CHUNK_BYTES``."""
         record = self._encode_record(SnapshotRecordType.CHUNK, chunk)
         self._chunks += 1
         return record
@@ -93,18 +106,18 @@ class SnapshotEncoder:
     def encode_trailer(self) -> bytes:
         return self._encode_record(SnapshotRecordType.END, _END.pack(self._chunks, self.size_bytes))
 
-    def _encode_record(self, kind: SnapshotRecordType, payload: bytes) -> bytes:
+    def _encode_record(self, record_type: SnapshotRecordType, payload: bytes) -> bytes:
         if len(payload) > MAX_CHUNK_BYTES:
             raise ValueError(f"a chunk has at most {MAX_CHUNK_BYTES} bytes, got {len(payload)}")
-        head = _RECORD.pack(len(payload), kind)
-        self._running_crc = _extend(_extend(self._running_crc, head), payload)
-        record = b"".join((head, _U32.pack(self._running_crc), payload))
+        header = _RECORD.pack(len(payload), record_type)
+        self._running_crc = _extend(_extend(self._running_crc, header), payload)
+        record = b"".join((header, _U32.pack(self._running_crc), payload))
         self.size_bytes += len(record)
         return record
 
 
 class CorruptSnapshotError(CorruptionError):
-    """A damaged snapshot file. An older snapshot may be usable."""
+    """A snapshot file is corrupt. An older snapshot may still be usable."""
 
 
 def snapshot_name(meta: SnapshotMeta) -> str:
@@ -112,25 +125,28 @@ def snapshot_name(meta: SnapshotMeta) -> str:
 
 
 class SnapshotWriter:
-    """Writes a snapshot. After the first failure only ``abort`` can be called."""
+    """A writer for one snapshot file.
+
+    Disk errors raise ``FatalNodeError`` (exit code 73 or 74). After a failure, only ``abort`` may be called.
+    """
 
     def __init__(
-        self, files: FileSystem, owner: FileOwner, temporary: Path, meta: SnapshotMeta, extra: bytes
+        self, files: FileSystem, owner: FileOwner, temp_path: Path, meta: SnapshotMeta, extra: bytes
     ) -> None:
-        """Creates the file at ``temporary``, until ``finish`` renames it. Raises ``FatalNodeError`` (73, 74)."""
+        """Create the file at ``temp_path`` and write its header. ``finish`` gives it its final name."""
         self._files = files
-        self._reserve = DiskSpaceReserve(files, temporary.parent)
-        self._path = temporary.with_name(snapshot_name(meta))
-        self._temp_path = temporary
+        self._reserve = DiskSpaceReserve(files, temp_path.parent)
+        self._path = temp_path.with_name(snapshot_name(meta))
+        self._temp_path = temp_path
         self._encoder = SnapshotEncoder(owner, meta)
         self._synced_bytes = 0
-        # This is None when the snapshot is finished, aborted or failed.
+        # None once the snapshot is finished, aborted or has failed.
         self._file: AppendFile | None = None
         try:
-            beginning = self._encoder.encode_header(extra)
+            header = self._encoder.encode_header(extra)
             with self._translate_disk_errors():
-                self._file = files.create(temporary)
-                self._append(beginning)
+                self._file = files.create(temp_path)
+                self._append(header)
         except Exception:
             self.abort()
             raise
@@ -141,7 +157,7 @@ class SnapshotWriter:
         return self._encoder.size_bytes
 
     def append(self, chunk: bytes) -> None:
-        """Add a chunk. Waits for the disk after every few MiB. Raises ``FatalNodeError`` (73, 74)."""
+        """Append a chunk. This blocks on a sync every ``SYNC_BYTES``."""
         file = self._require_open_file()
         with self._translate_disk_errors():
             self._append(self._encoder.encode_chunk(chunk))
@@ -150,7 +166,7 @@ class SnapshotWriter:
                 self._synced_bytes = self.size_bytes
 
     def finish(self) -> Path:
-        """Make the file durable, and rename it. Raises ``FatalNodeError`` (73, 74) if the disk fails."""
+        """Make the snapshot durable under its final name, and return its path."""
         file = self._require_open_file()
         with self._translate_disk_errors():
             self._append(self._encoder.encode_trailer())
@@ -161,16 +177,18 @@ class SnapshotWriter:
         return self._path
 
     def abort(self) -> None:
-        """Remove the temporary file if possible. Can be called repeatedly; does nothing after ``finish``."""
+        """Remove the temporary file if possible. Idempotent, and a no-op after ``finish``."""
         self._close()
-        # If this fails, the next start removes the file.
+        # If this fails, the file is removed at the next startup.
         with suppress(OSError):
             if self._temp_path.name in self._files.list_directory(self._temp_path.parent):
                 self._files.unlink(self._temp_path)
 
     def _append(self, data: bytes) -> None:
-        """Append the data that was encoded last. On a full disk, use the reserve, because only a snapshot
-        frees the log. Its last file stays, for a start.
+        """Write ``data``, which must be the encoder's most recent output.
+
+        On a full disk, this releases reserved space, because the log can't shrink without a snapshot. One
+        reserve file is kept so that the node can still start.
         """
         file = self._require_open_file()
         while True:
@@ -203,24 +221,24 @@ class SnapshotWriter:
 
 
 class SnapshotReader(AbstractContextManager["SnapshotReader"]):
-    """Reads a snapshot file: ``meta``, ``extra``, and its chunks by a single iteration.
+    """A reader for one snapshot file. It exposes ``meta`` and ``extra``, and is an iterator over the chunks.
 
-    The iteration only ends normally if the whole file is intact. It raises ``CorruptSnapshotError`` at the
-    first damage, and ``FatalNodeError`` with 74 if the disk fails, or 78 for a newer format or another node's
-    file. Close the reader, or use it as a context manager.
+    Iteration ends normally only if the whole file is intact. The reader raises ``CorruptSnapshotError`` at
+    the first corruption, and ``FatalNodeError`` with exit code 74 if the disk fails or 78 for a newer format
+    or another node's file. Close the reader, or use it as a context manager.
     """
 
     def __init__(
         self, file: ReadableFile, path: Path, owner: FileOwner | None = None, *, checks_name: bool = False
     ) -> None:
-        """Reads the beginning of ``file``, which is closed with the reader, or if this raises.
+        """Read the header and the EXTRA record of ``file``.
 
-        The file must belong to ``owner``, unless that is None. With ``checks_name``, the name of ``path``
-        must be the snapshot's name.
+        The file is closed with the reader, or immediately if this raises. It must belong to ``owner``, unless
+        that is None. With ``checks_name``, the file name in ``path`` must match the header.
         """
         self.path = path
         self._file = file
-        # The number of bytes that were read and are intact.
+        # The number of bytes read and verified so far.
         self.offset = 0
         self._chunks = 0
         self._is_done = False
@@ -234,9 +252,9 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
             if owner is not None:
                 check_owner(path, self.owner, owner)
             self._running_crc: int = _U32.unpack_from(header, CRC_OFFSET)[0]
-            kind, self.extra = self._read_record()
-            if kind != SnapshotRecordType.EXTRA:
-                raise CorruptSnapshotError(path, HEADER_BYTES, f"the first record has type {kind}")
+            record_type, self.extra = self._read_record()
+            if record_type != SnapshotRecordType.EXTRA:
+                raise CorruptSnapshotError(path, HEADER_BYTES, f"the first record has type {record_type}")
         except BaseException:
             self.close()
             raise
@@ -245,16 +263,16 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         return self
 
     def __next__(self) -> bytes:
-        """The next chunk."""
+        """Return the next chunk, or verify the END record and stop."""
         if self._is_done:
             raise StopIteration
         start = self.offset
-        kind, payload = self._read_record()
-        if kind == SnapshotRecordType.CHUNK:
+        record_type, payload = self._read_record()
+        if record_type == SnapshotRecordType.CHUNK:
             self._chunks += 1
             return payload
-        if kind != SnapshotRecordType.END:
-            raise CorruptSnapshotError(self.path, start, f"unexpected record of type {kind}")
+        if record_type != SnapshotRecordType.END:
+            raise CorruptSnapshotError(self.path, start, f"unexpected record of type {record_type}")
         if payload != _END.pack(self._chunks, start):
             raise CorruptSnapshotError(self.path, start, f"{self._chunks} chunks don't match the end record")
         if self._read(1):
@@ -263,27 +281,28 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         raise StopIteration
 
     def _read_record(self) -> tuple[int, bytes]:
+        """Read and verify the next record, and return its (type, payload)."""
         start = self.offset
-        head = self._read(_CHECKED_RECORD.size)
-        if len(head) < _CHECKED_RECORD.size:
+        header = self._read(_CHECKED_RECORD.size)
+        if len(header) < _CHECKED_RECORD.size:
             raise CorruptSnapshotError(self.path, start, "the file ends without its end record")
-        # The type is read with the reserved bytes, so it counts as unknown if they are used.
-        length, kind, checksum = _CHECKED_RECORD.unpack(head)
+        # The type and the reserved bytes are read as one u32, so nonzero reserved bytes give an unknown type.
+        length, record_type, checksum = _CHECKED_RECORD.unpack(header)
         if length > MAX_CHUNK_BYTES:
             raise CorruptSnapshotError(self.path, start, f"a record of {length} bytes")
         payload = self._read(length)
         if len(payload) < length:
             raise CorruptSnapshotError(self.path, start, "the file ends within a record")
-        self._running_crc = _extend(_extend(self._running_crc, head[:8]), payload)
+        self._running_crc = _extend(_extend(self._running_crc, header[:8]), payload)
         if self._running_crc != checksum:
             raise CorruptSnapshotError(self.path, start, "a record doesn't match its checksum")
-        if kind not in _TYPES:
-            raise newer_format_error(self.path, start, f"a record of type {kind}")
-        self.offset = start + len(head) + length
-        return kind, payload
+        if record_type not in _TYPES:
+            raise newer_format_error(self.path, start, f"a record of type {record_type}")
+        self.offset = start + len(header) + length
+        return record_type, payload
 
     def _read(self, size_bytes: int) -> bytes:
-        # This doesn't use ``translate_disk_errors``, which would take longer than most reads.
+        # Avoid ``translate_disk_errors`` here, because the context manager would take longer than most reads.
         try:
             return self._file.read(size_bytes)
         except OSError as error:

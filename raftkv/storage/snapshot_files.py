@@ -1,6 +1,7 @@
-"""The snapshots in a node's data directory: creates, finds, opens, checks and removes them.
+"""Managing the snapshot files in a data directory: creating, listing, opening, verifying and removing them.
 
-They are written by another thread than the log, so that their fsyncs don't delay those of the log.
+Snapshots are written on a different thread from the WAL, so that their fsyncs don't delay the WAL's. A
+corrupt file is *quarantined* by adding ``QUARANTINE_SUFFIX`` to its name.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ _TEMPORARY_NAME = re.compile(rf"{_NAME.pattern}\.\d+{re.escape(TEMPORARY_SUFFIX)
 
 
 class SnapshotStore:
-    """The snapshot files in a directory. All methods raise ``FatalNodeError`` (73, 74) if the disk fails.
+    """The snapshot files in a directory.
 
-    If ``owner`` is None, the files of any node can be read, but none can be written.
+    If ``owner`` is None, any node's snapshots can be read, but none can be written. All methods raise
+    ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
 
     def __init__(self, files: FileSystem, directory: Path, owner: FileOwner | None) -> None:
@@ -37,34 +39,34 @@ class SnapshotStore:
         self._numbers = count(1)
 
     def disk_usage(self) -> DiskUsage:
-        """Returns the space on the disk that has the snapshots."""
+        """Return the free and total space of the disk that holds the snapshots."""
         with translate_disk_errors(self._directory, "asking for free space"):
             return self._files.disk_usage(self._directory)
 
     @property
     def space_reserve(self) -> DiskSpaceReserve:
-        """The reserve of the same directory."""
+        """The directory's reserved disk space."""
         return DiskSpaceReserve(self._files, self._directory)
 
     @property
     def discard_marker(self) -> DiscardMarker:
-        """The record in the same directory that the log and the snapshots may be discarded."""
+        """The directory's marker file, which shows that the log and snapshots may have been discarded."""
         return DiscardMarker(self._files, self._directory)
 
     def create_writer(self, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
         """Start writing a snapshot that covers the log up to ``meta``. ``extra`` is stored unchanged."""
         if self._owner is None:
             raise ValueError("a snapshot needs an owner")
-        temporary = f"{snapshot_name(meta)}.{next(self._numbers)}{TEMPORARY_SUFFIX}"
-        return SnapshotWriter(self._files, self._owner, self._directory / temporary, meta, extra)
+        temp_name = f"{snapshot_name(meta)}.{next(self._numbers)}{TEMPORARY_SUFFIX}"
+        return SnapshotWriter(self._files, self._owner, self._directory / temp_name, meta, extra)
 
     def list_paths(self) -> list[Path]:
-        """The files, newest first, including damaged ones."""
+        """Return the snapshot paths, newest first. The files aren't verified, so they may be corrupt."""
         names = sorted(filter(_NAME.fullmatch, self._list_directory()), reverse=True)
         return [self._directory / name for name in names]
 
     def list_metadata(self) -> list[SnapshotMeta]:
-        """The snapshots, newest first, without those whose beginning is damaged."""
+        """Return each snapshot's metadata, newest first, skipping files whose beginning is corrupt."""
         metas = []
         for path in self.list_paths():
             try:
@@ -75,44 +77,47 @@ class SnapshotStore:
         return metas
 
     def open(self, meta: SnapshotMeta) -> SnapshotReader:
-        """Open the snapshot with this index and term. Raises like ``SnapshotReader``."""
+        """Open the snapshot with the index and term of ``meta``. See ``SnapshotReader`` for errors."""
         return self.open_path(self._snapshot_path(meta))
 
     def open_path(self, path: Path) -> SnapshotReader:
-        """Open one of ``list_paths``. Raises the same errors as ``SnapshotReader``."""
+        """Open a path returned by ``list_paths``. See ``SnapshotReader`` for errors."""
         with translate_disk_errors(path, "reading a snapshot"):
             file = self._files.open(path)
         return SnapshotReader(file, path, self._owner, checks_name=True)
 
     def verify(self, meta: SnapshotMeta) -> None:
-        """Read the whole snapshot. Raises ``CorruptSnapshotError`` with file and offset."""
+        """Read and verify the whole snapshot. Raises ``CorruptSnapshotError`` with the file and offset."""
         self.verify_path(self._snapshot_path(meta))
 
     def verify_path(self, path: Path) -> SnapshotMeta:
-        """Like ``verify``, for one of ``list_paths``. Returns the position that it covers."""
+        """Verify a path returned by ``list_paths``, like ``verify``, and return the snapshot's metadata."""
         with self.open_path(path) as reader:
             for _ in reader:
                 pass
             return reader.meta
 
     def retain_newest(self, number: int) -> int:
-        """Remove all but the ``number`` newest snapshots, and older damaged ones. Returns how many."""
-        kept = [path.name for path in self.list_paths()[:number]]
-        old = [
+        """Keep the ``number`` newest snapshots, and remove all older ones, even if quarantined.
+
+        Return the number of files removed.
+        """
+        retained = [path.name for path in self.list_paths()[:number]]
+        obsolete = [
             name
             for name in self._list_directory()
-            if _is_snapshot(name) and len(kept) == number and name < kept[-1]
+            if _is_snapshot(name) and len(retained) == number and name < retained[-1]
         ]
-        return self._remove_files(old)
+        return self._remove_files(obsolete)
 
     def remove_all(self) -> int:
-        """Remove all complete snapshots, and all files that were set aside. Returns how many."""
+        """Remove all complete snapshots and all quarantined files, and return how many were removed."""
         return self._remove_files(
             [name for name in self._list_directory() if _is_snapshot_or_quarantined(name)]
         )
 
     def replaceable_bytes(self) -> int:
-        """The size of what ``remove_all`` removes, and of all segments but the last."""
+        """Return the total size of the files that ``remove_all`` removes, plus all segments but the last."""
         names = self._list_directory()
         segments = [name for _, name in parse_segment_names(names)]
         replaceable = [*filter(_is_snapshot_or_quarantined, names), *segments[:-1]]
@@ -120,18 +125,21 @@ class SnapshotStore:
             return sum(self._files.size_bytes(self._directory / name) for name in replaceable)
 
     def remove_temporary(self) -> int:
-        """Remove incomplete files that a crash left, while nothing is being written. Returns how many."""
+        """Remove the temporary files left by a crash, and return how many were removed.
+
+        This must not be called while a snapshot is being written.
+        """
         return self._remove_files(
             [name for name in self._list_directory() if _TEMPORARY_NAME.fullmatch(name)]
         )
 
     def quarantine(self, path: Path) -> Path:
-        """Rename a damaged snapshot, so that it is no longer used or counted. Returns the new path."""
-        aside = path.with_name(path.name + QUARANTINE_SUFFIX)
+        """Rename a corrupt snapshot so that it is no longer used or counted, and return its new path."""
+        new_path = path.with_name(path.name + QUARANTINE_SUFFIX)
         with translate_disk_errors(path, "renaming a damaged snapshot"):
-            self._files.rename(path, aside)
+            self._files.rename(path, new_path)
             self._files.sync_directory(self._directory)
-        return aside
+        return new_path
 
     def _snapshot_path(self, meta: SnapshotMeta) -> Path:
         return self._directory / snapshot_name(meta)
@@ -150,8 +158,10 @@ class SnapshotStore:
 
 
 def _is_snapshot_or_quarantined(name: str) -> bool:
+    """Return whether ``name`` is a snapshot or any quarantined file, including a WAL segment."""
     return _is_snapshot(name) or name.endswith(QUARANTINE_SUFFIX)
 
 
 def _is_snapshot(name: str) -> bool:
+    """Return whether ``name`` is a snapshot, quarantined or not."""
     return bool(_NAME.fullmatch(name) or _QUARANTINED_NAME.fullmatch(name))

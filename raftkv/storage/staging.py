@@ -1,12 +1,12 @@
-"""A new data directory that is prepared inside the old one, and takes its place when it has a cluster.
+"""Crash-safe replacement of a data directory's contents with restored data that is staged inside it.
 
-The old data isn't touched before that, and is only moved afterwards. A crash may interrupt each step, and
-``maybe_install_staged`` then continues:
+The old data is untouched until the staged data belongs to a cluster, and even then it is only moved, never
+deleted. If a crash interrupts the following steps, ``maybe_install_staged`` resumes them:
 
-1. ``restoring/`` gets a cluster's id. From now on, the old data is never used again.
-2. The old files move to ``replaced-by-ID/``, which is a complete data directory.
-3. ``restoring/`` is renamed to ``installing/``, so that the new files are never taken for old ones.
-4. The new files move up.
+1. The identity in ``restoring/`` gets a cluster id. From this point on, the old data is never used again.
+2. The old files are moved to ``replaced-by-ID/``, which becomes a complete data directory.
+3. ``restoring/`` is renamed to ``installing/``, so that a retry can't mistake new files for old ones.
+4. The new files are moved from ``installing/`` into the data directory.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ _NODE_FILE = re.compile(
 
 
 def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
-    """Let the staged data replace that of ``directory``, if it belongs to a cluster. The caller must have
-    locked ``directory``. Returns whether it did. Raises ``FatalNodeError``.
+    """Install the staged data if it belongs to a cluster, and return whether it was installed.
+
+    The caller must hold the lock on ``directory``. Raises ``FatalNodeError``.
     """
     staging = directory / STAGING_NAME
     installing = directory / _INSTALLING_NAME
@@ -60,31 +61,36 @@ def discard_staged(directory: Path) -> None:
     staging = directory / STAGING_NAME
     with translate_disk_errors(staging, "removing the directory"):
         if staging.is_dir():
-            # The identity goes first, so that what a crash leaves isn't taken for complete data.
+            # Remove the identity file first, so that leftovers from a crash aren't mistaken for complete
+            # data.
             (staging / IDENTITY_NAME).unlink(missing_ok=True)
             shutil.rmtree(staging)
 
 
 def replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
-    """Return the ids of the clusters whose data was moved aside in ``directory``, and can still be read."""
-    found = []
+    """Return the cluster ids of the readable ``replaced-by-ID/`` directories within ``directory``."""
+    cluster_ids = []
     for replaced in directory.glob(f"{_REPLACED_PREFIX}*"):
         with suppress(FatalNodeError):
             if identity := read_identity(files, replaced):
-                found.append(identity.cluster_id)
-    return found
+                cluster_ids.append(identity.cluster_id)
+    return cluster_ids
 
 
 def recent_cluster_ids(files: FileSystem, directory: Path, limit: int) -> tuple[str, ...]:
     """Return the id of the cluster in ``directory``, then the id of the cluster that it replaced, and so on.
-    The result ends after ``limit`` ids, or at the first folder that is missing or unreadable.
+
+    The chain ends after ``limit`` ids, or at the first directory that is missing or unreadable.
     """
     cluster_ids: list[str] = []
-    folder = directory
+    data_dir = directory
     with suppress(FatalNodeError):
-        while len(cluster_ids) < limit and (identity := read_identity(files, folder)) and identity.cluster_id:
+        while len(cluster_ids) < limit:
+            identity = read_identity(files, data_dir)
+            if identity is None or not identity.cluster_id:
+                break
             cluster_ids.append(identity.cluster_id)
-            folder = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
+            data_dir = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
     return tuple(cluster_ids)
 
 

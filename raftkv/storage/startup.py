@@ -1,13 +1,14 @@
-"""Opens a node's durable state: the newest usable snapshot, and the log that continues it.
+"""Opening a node's durable state at startup: the newest usable snapshot, and the log that continues it.
 
-- A log continues a snapshot if it begins at or before the snapshot's last entry. If the newest snapshot is
-  damaged, the next older one is used, or none if the log is complete. Otherwise it is damage (65), also if
-  there are snapshots but no log, because the node's promises are lost. ``repair.py`` continues from there.
-- A log that doesn't have the snapshot's last entry counts as empty after it. Either it ends earlier, because
-  a node may apply committed entries before its own disk has them; or it has another entry there, which was
-  never committed.
-- The log must reach as far as the manifest says (``manifest.py``).
-- Nothing is changed until everything has been found intact.
+- A log *continues* a snapshot if there is no gap between them. If the newest snapshot is corrupt, the next
+  older snapshot is used, or no snapshot if the log goes back to the first entry.
+- A gap is reported as corruption (exit code 65), which ``repair.py`` may then fix. So is a snapshot without
+  any log, because the node's votes and acknowledgements have been lost.
+- If the log doesn't contain the snapshot's last entry, it is treated as empty after the snapshot. Either the
+  log ends earlier, because a node may apply committed entries before they reach its own disk, or it has a
+  conflicting entry at that index, which was never committed.
+- The log must extend as far as the manifest says (``manifest.py``).
+- No file is modified until all checks have passed.
 """
 
 from __future__ import annotations
@@ -31,29 +32,30 @@ from raftkv.storage.wal import SEGMENT_BYTES, Wal
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChoice:
-    """The snapshot that a start uses."""
+    """The snapshot chosen at startup, and the corrupt snapshots that were skipped."""
 
-    # This is None if no snapshot is used, and the log is complete.
+    # None if no snapshot is used, in which case the log goes back to the first entry.
     snapshot: SnapshotMeta | None
-    # Newer snapshots that are damaged, and aren't needed.
+    # The errors of newer snapshots that are corrupt but not needed.
     corrupt: tuple[CorruptSnapshotError, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class OpenedStorage:
-    """The opened state of a node."""
+    """A node's open WAL, snapshot store and recovered state, as returned by ``open_storage``."""
 
     wal: Wal
     recovery: WalRecovery
-    """The log continues ``snapshot``: the snapshot's last entry is in the log or is its
-    boundary. Entries up to there are kept for slow followers, and needn't be applied.
+    """The recovered log, which either contains the last entry of ``snapshot`` or begins right after it.
+
+    Entries that the snapshot covers are retained for slow followers, and don't need to be applied.
     """
     snapshots: SnapshotStore
-    # The state machine is restored from this snapshot. With None, it starts empty.
+    # The snapshot to restore the state machine from, or None to start empty.
     snapshot: SnapshotMeta | None
-    # The file, offset and problem of each damaged snapshot that isn't needed.
+    # The file, offset and problem of each corrupt snapshot that was skipped and quarantined.
     quarantined: tuple[str, ...]
-    # What was wrong with the manifest, which has been replaced. Usually this is "".
+    # The problem with the old manifest, which has since been replaced; "" if there was none.
     manifest_corruption: str
 
 
@@ -66,17 +68,19 @@ def open_storage(
     segment_bytes: int = SEGMENT_BYTES,
     repeats_state: bool = False,
 ) -> OpenedStorage:
-    """Recover the state in ``directory``, which must exist and be locked by the caller, and continue from it.
+    """Recover the state in ``directory``, and open the WAL for appending.
 
-    On return, everything in the result and the incarnation itself are durable. Raises ``FatalNodeError``: 65 for
-    damage, 73 or 74 if the disk fails, 78 if the directory belongs to another node. ``repeats_state``: see
-    ``wal.py``.
+    The directory must exist, and the caller must hold its lock. On return, the recovered state and the new
+    incarnation number are durable. See ``wal.py`` for ``repeats_state``.
+
+    Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 if the
+    directory belongs to another node.
     """
     owner = FileOwner(cluster_id, node_id)
-    recovery, manifest_damage = recover_complete_log(files, directory, owner)
+    recovery, manifest_problem = recover_complete_log(files, directory, owner)
     snapshots = SnapshotStore(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)
-    # Do this first, because the disk may be full of temporary files.
+    # Do this before writing anything, because temporary files may have filled the disk.
     snapshots.remove_temporary()
     while True:
         try:
@@ -87,84 +91,94 @@ def open_storage(
                 raise
     if choice.snapshot is not None:
         _align_log_with_snapshot(wal, recovery, choice.snapshot)
-    for bad in choice.corrupt:
-        snapshots.quarantine(bad.path)
+    for corruption in choice.corrupt:
+        snapshots.quarantine(corruption.path)
     snapshots.discard_marker.remove()
-    set_aside = tuple(f"{bad.path}: byte {bad.offset}: {bad.problem}" for bad in choice.corrupt)
-    return OpenedStorage(wal, recovery, snapshots, choice.snapshot, set_aside, manifest_damage)
+    quarantined = tuple(f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corrupt)
+    return OpenedStorage(wal, recovery, snapshots, choice.snapshot, quarantined, manifest_problem)
 
 
 def recover_complete_log(files: FileSystem, directory: Path, owner: FileOwner) -> tuple[WalRecovery, str]:
-    """Like ``recover``, but also raises ``TruncatedLogError`` if the log has lost its end. The second value
-    says what is wrong with the manifest, or is "".
+    """Recover the log like ``recover``, but also raise ``TruncatedLogError`` if its end is missing.
+
+    Return the recovered state, and a description of any problem with the manifest ("" if there is none).
     """
     recovery = recover(files, directory, owner)
-    manifest, damage = try_read_manifest(files, directory, owner)
+    manifest, manifest_problem = try_read_manifest(files, directory, owner)
     check_log_not_truncated(directory, manifest, recovery.last_scan, recovery.incarnation)
-    return recovery, damage if recovery.segments else ""
+    # A directory without segments isn't expected to have a manifest.
+    return recovery, manifest_problem if recovery.segments else ""
 
 
 def _reclaim_space(
     files: FileSystem, directory: Path, snapshots: SnapshotStore, choice: SnapshotChoice
 ) -> bool:
-    """On a full disk, remove what a start doesn't need. Returns whether there was anything."""
+    """Free disk space by removing files that startup doesn't need, and return whether any were removed."""
     if DiskSpaceReserve(files, directory).release():
         return True
-    # The newest snapshot has just been found intact, so the older snapshot isn't needed.
+    # Older snapshots aren't needed if the newest snapshot has just been verified.
     return choice.snapshot is not None and not choice.corrupt and snapshots.retain_newest(1) > 0
 
 
 def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> SnapshotChoice:
-    """The newest intact snapshot, if the log continues it. Raises ``FatalNodeError`` if one is missing."""
+    """Choose the newest intact snapshot, if any.
+
+    Raises ``FatalNodeError`` if the log is missing or doesn't continue that snapshot, or if the log needs a
+    snapshot and there is none.
+    """
     paths = snapshots.list_paths()
     log = recovery.log
     if paths and not recovery.segments:
         raise corruption_error(
             paths[0], 0, "the log of this snapshot is missing, and with it the node's votes"
         )
-    bad: list[CorruptSnapshotError] = []
+    corrupt: list[CorruptSnapshotError] = []
     for path in paths:
         try:
             meta = snapshots.verify_path(path)
         except CorruptSnapshotError as error:
-            bad.append(error)
+            corrupt.append(error)
             continue
-        # The log begins after an installed snapshot, and no earlier snapshot fits.
+        # If the log begins after an installed snapshot (at ``floor``), only that snapshot or a later one
+        # fits.
         if meta.index <= log.summary.floor:
             continues = log.summary.term_at(meta.index) == meta.term
         else:
             continues = log.boundary.index <= meta.index
         if continues:
-            return SnapshotChoice(meta, tuple(bad))
+            return SnapshotChoice(meta, tuple(corrupt))
         raise _log_gap_error(
-            snapshots, bad, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}"
+            snapshots, corrupt, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}"
         )
     if log.boundary.index:
-        raise _log_gap_error(snapshots, bad, recovery, "there is no snapshot before it")
-    return SnapshotChoice(None, tuple(bad))
+        raise _log_gap_error(snapshots, corrupt, recovery, "there is no snapshot before it")
+    return SnapshotChoice(None, tuple(corrupt))
 
 
 def _log_gap_error(
-    snapshots: SnapshotStore, bad: Sequence[CorruptSnapshotError], recovery: WalRecovery, why: str
+    snapshots: SnapshotStore, corrupt: Sequence[CorruptSnapshotError], recovery: WalRecovery, reason: str
 ) -> Exception:
+    """Build the error for a log whose beginning no snapshot covers, naming the most likely cause."""
     boundary = recovery.log.boundary
-    begins = f"the log begins after entry {boundary.index}@{boundary.term}, and {why}"
-    if bad:
-        return corruption_error(bad[0].path, bad[0].offset, f"{bad[0].problem}; without it {begins}")
+    gap = f"the log begins after entry {boundary.index}@{boundary.term}, and {reason}"
+    if corrupt:
+        return corruption_error(corrupt[0].path, corrupt[0].offset, f"{corrupt[0].problem}; without it {gap}")
     if snapshots.discard_marker.exists():
-        return DiscardedLogError(recovery.segments[0].path, 0, begins)
-    return corruption_error(recovery.segments[0].path, 0, begins)
+        return DiscardedLogError(recovery.segments[0].path, 0, gap)
+    return corruption_error(recovery.segments[0].path, 0, gap)
 
 
 def _align_log_with_snapshot(wal: Wal, recovery: WalRecovery, snapshot: SnapshotMeta) -> None:
-    """Ensure that the log has ``snapshot``'s last entry, or begins after it, and has at least its term."""
+    """Make the log contain or begin after the snapshot's last entry, and raise its term if it is lower."""
     log = recovery.log
     hard_state = None
     if log.hard_state.current_term < snapshot.term:
-        # The state machine was ahead of this disk. There was no vote in that term: it would be durable.
+        # The state machine was ahead of the WAL. The node can't have voted in the snapshot's term, because a
+        # vote would have been made durable first.
         log.hard_state = hard_state = HardState(snapshot.term, None)
     boundary = None if log.summary.term_at(snapshot.index) == snapshot.term else snapshot
     if hard_state is not None or boundary is not None:
         wal.commit([StorageWrite(hard_state, (), boundary)])
     if boundary is not None:
-        log.boundary, log.entries = boundary, []
+        log.boundary = boundary
+        log.entries = []

@@ -1,19 +1,35 @@
-"""The write-ahead log: continues after a recovery, appends batches to the last segment, and creates segments.
+"""The write-ahead log (WAL), which stores a node's Raft log entries, current term and vote on disk.
 
-- One ``append`` writes one batch: records and a COMMIT record. One ``sync`` makes it durable.
-- The first failure is final. A failed fsync is never repeated; only a restart can continue.
-- A start copies the last segment to a new file before anything depends on it. After a failed fsync, the page
-  cache may have data that the disk doesn't have (ATC'20). That also drops a torn tail.
-- A full disk is not a failure: an incomplete append is undone, and repeated when there is space
-  (``wait_for_space``). A start on a full disk overwrites the last segment with the same data.
-- Segments are created and removed in order. A new one is created only when all earlier data is durable.
-- With ``repeats_state``, each batch ends with the term and vote, so that a repair finds them after any damage
-  (``repair.py``).
-- By the manifest, a start can tell whether the log has lost its end (``manifest.py``). For that, the last
-  segment has its full size from the beginning, and a batch that doesn't fit goes to a new segment.
-- Appends to a file that was deleted or replaced succeed, and are lost. Only ``check_files_not_replaced`` notices that.
+The log is a sequence of files called *segments*. Only the last, *active* segment is appended to; the others
+are *sealed*. ``Wal.append`` writes one *batch* (a group of records followed by a COMMIT record), and
+``Wal.sync`` makes the batch durable. The COMMIT record only marks the batch as complete, and is unrelated to
+Raft's commit index. This module is the write path. See ``recovery.py`` for the read path, and
+``docs/internals/wal.md`` for the file format.
 
-It doesn't know threads or clocks: ``disk.WalWriterThread`` calls it from its thread, and the simulator directly.
+Disk errors:
+
+- The first failure closes the log until the node restarts. In particular, a failed fsync is never retried,
+  because the retry may report success without writing the data ("Can applications recover from fsync
+  failures?", ATC'20).
+- After a failed fsync, the page cache may hold data that never reached the disk. Startup therefore copies the
+  last segment to a new file before relying on its contents. The copy omits any *torn tail*: a batch that a
+  crash left partly written.
+- A full disk is not a failure. The partial append is undone, and retried once there is space
+  (``wait_for_space``). If startup has no space for its copy, it rewrites the last segment in place.
+
+Lost or corrupt data:
+
+- Segments are created and removed in order, and a segment is created only when all earlier data is durable.
+- A separate file, the manifest, lets startup detect that the log was truncated (``manifest.py``). That check
+  requires an open log to end in zeros, so the active segment is created at its full size, and a batch that
+  doesn't fit goes to a new segment.
+- With ``repeats_state``, every batch ends with a copy of the term and vote, so that a repair can read them
+  from any intact batch after the corruption (``repair.py``).
+- Appends to a deleted or replaced file succeed, but the data is lost. Only ``check_files_not_replaced``
+  detects this.
+
+The module uses no threads or clocks. The server calls it from ``disk.WalWriterThread``, and the simulator
+calls it directly.
 """
 
 from __future__ import annotations
@@ -56,24 +72,30 @@ from raftkv.storage.segment import (
 
 SEGMENT_BYTES = 16 << 20
 PREALLOCATE_BYTES = 1 << 20
-# At most 1/16 of the free space is allocated in advance.
+# Preallocate at most 1/16 of the free disk space.
 _PREALLOCATE_SHARE = 16
-# A segment takes at most 1/32 of the disk, because the last segment can't be removed.
+# Limit segments to 1/32 of the disk, because the active segment can't be removed to free space.
 _SEGMENT_SHARE = 32
 _MIN_SEGMENT_BYTES = 4096
-# A file is this much larger than a full segment, to leave room for the batch that fills it.
+# Extra space at the end of a segment file, for the batch that crosses the segment size limit.
 _SPARE_BYTES = 4096
-# An entry needs at most this much besides its data.
+# Upper bound on the size of an entry's record, excluding the entry's data.
 _ENTRY_OVERHEAD_BYTES = 80
-# A write's other records need at most this much, and so do the end of a batch and the zeros after it.
+# Upper bound on the size of a write's other records. Also counted once per batch, to cover the closing
+# records and the trailing zeros.
 _WRITE_OVERHEAD_BYTES = 256
 
-# The manifest allows this many further terms, so that elections don't have to write it.
+# The manifest's term limit is set this far above the current term, so that most elections don't have to
+# rewrite the manifest.
 TERMS_AHEAD = 100
 
 
 class Wal:
-    """An open log. Not thread-safe: one thread at a time."""
+    """A write-ahead log that is open for appending. Create it with ``Wal.resume``.
+
+    Not thread-safe, except where noted. A ``FatalNodeError`` from writing, syncing or removing segments
+    leaves the log closed.
+    """
 
     def __init__(
         self, files: FileSystem, directory: Path, owner: FileOwner, segment_bytes: int, recovery: WalRecovery
@@ -83,34 +105,37 @@ class Wal:
         self._directory_id = files.file_id(directory)
         self._owner = owner
         self._segment_bytes = segment_bytes
-        # The number of starts of this node, including this start.
+        # How many times this node has started, including this time.
         self.incarnation = recovery.incarnation + 1
         self._hard_state = recovery.log.hard_state
         self._summary = recovery.log.summary
+        # Where the log ended before a repair dropped entries (``repair.py``), or ``NOTHING_LOST``.
         self._lost_end = recovery.log.lost_end
         self._repeats_state = False
-        # The highest term that the manifest allows.
+        # The manifest's term limit. It must be raised before a higher term is written to the log.
         self._max_term = Term(0)
-        # This is the size of the last segment's file.
+        # The active segment's file size, including the unused space at its end.
         self._file_bytes = 0
-        # All segments but the last.
+        # All segments before the active segment, oldest first.
         self._sealed_segments = recovery.segments.copy()
         self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
         self._next_batch = recovery.last_scan.next_batch if recovery.last_scan else 1
+        # The active segment's path and header. Both are placeholders until ``resume`` sets them.
         self._path = directory
         self._header: SegmentHeader | None = None
-        # This is None if the log is closed or has failed.
+        # The active segment's file; None once the log is closed or has failed.
         self._file: AppendFile | None = None
+        # The number of bytes written to the active segment, and thus the offset of the next batch.
         self._size_bytes = 0
-        # The last segment, and its file id. Any thread may read this.
+        # The active segment's (path, file id). Safe to read from any thread.
         self._open_file_identity = directory, self._directory_id
-        # Whether data was appended, but not synced yet.
+        # Whether data has been appended since the last sync.
         self._is_dirty = False
-        # Nothing more is appended to this segment.
+        # A segment that must receive no more appends (``retire_segment``).
         self._retired_path: Path | None = None
-        # The last segment, and how many of its bytes are synced. Any thread may read this.
+        # The active segment's (path, number of synced bytes). Safe to read from any thread.
         self.durable_position = directory, 0
-        # This is called when the disk is full, and returns whether to retry.
+        # Hook that is called when the disk is full. It may block, and returns whether to retry the write.
         self.wait_for_space: Callable[[], bool] = lambda: False
 
     @staticmethod
@@ -124,17 +149,20 @@ class Wal:
         repeats_state: bool = False,
         first_segment: int = 1,
     ) -> Wal:
-        """Continue from the result of ``recover``. The caller must have locked ``directory``.
+        """Open the log for appending, given the result of ``recover``.
 
-        On return, everything in ``recovery`` and this start itself are durable. ``first_segment`` is the
-        number of the segment that is created if ``recovery`` has none. Raises ``FatalNodeError`` (73 or 74) if
-        the disk fails.
+        The caller must hold the lock on ``directory``. On return, both the recovered state and the new
+        incarnation number are durable. If ``recovery`` has no segments, a segment with the number
+        ``first_segment`` is created.
+
+        Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
         """
         try:
-            share_bytes = files.disk_usage(directory).total_bytes // _SEGMENT_SHARE
-            segment_bytes = min(segment_bytes, max(_MIN_SEGMENT_BYTES, share_bytes))
+            disk_share_bytes = files.disk_usage(directory).total_bytes // _SEGMENT_SHARE
+            segment_bytes = min(segment_bytes, max(_MIN_SEGMENT_BYTES, disk_share_bytes))
             wal = Wal(files, directory, owner, segment_bytes, recovery)
-            # Only now, when everything has been found intact: a refused start must change nothing.
+            # Clean up only now that the data has been verified, because a node that rejects its data
+            # directory must leave the directory unchanged.
             for name in temporary_segment_names(files.list_directory(directory)):
                 files.unlink(directory / name)
         except OSError as error:
@@ -150,57 +178,69 @@ class Wal:
 
     @property
     def path(self) -> Path:
-        """The path of the current segment."""
+        """The path of the active segment."""
         return self._path
 
     def retire_segment(self, path: Path) -> None:
-        """If ``path`` is the current segment, the next ``append`` begins a new one, even if it has nothing to
-        write. Any thread may call this.
+        """Stop appending to ``path``, if it is the active segment. Safe to call from any thread.
+
+        The next ``append`` starts a new segment, even if it has nothing to write.
         """
         self._retired_path = path
 
     def check_files_not_replaced(self) -> None:
-        """Raises ``FatalNodeError`` (65) if the directory or the last segment was deleted, moved or replaced, and
-        ``OSError`` if that is unknown. Any thread may call this.
+        """Check that neither the data directory nor the active segment was deleted, moved or replaced.
+
+        Safe to call from any thread. Raises ``FatalNodeError`` (exit code 65) if either is gone, or
+        ``OSError`` if the check itself fails.
         """
-        opened = self._open_file_identity
-        path, file_id = opened
+        file_identity = self._open_file_identity
+        path, file_id = file_identity
         if self._files.file_id(self._directory) != self._directory_id:
             raise self._file_lost_error(self._directory, "the data directory")
-        # Meanwhile, the log's thread may have begun a new segment, and removed this one.
-        if self._files.file_id(path) != file_id and self._open_file_identity is opened:
+        # Ignore a mismatch if the active segment changed during the check: the writer thread may have started
+        # a new segment and removed the old one.
+        if self._files.file_id(path) != file_id and self._open_file_identity is file_identity:
             raise self._file_lost_error(path, "the current log file")
 
-    def _file_lost_error(self, path: Path, what: str) -> FatalNodeError:
+    def _file_lost_error(self, path: Path, description: str) -> FatalNodeError:
         return FatalNodeError(
-            f"{path}: {what} was deleted, moved or replaced while the node ran. The node stops, and may "
-            "have lost writes that it has acknowledged. If it was moved, move it back. If not, it is lost. "
-            f"{replace_member_advice(self._owner.node_id)}. If this is the only member, restore a backup instead",
+            f"{path}: {description} was deleted, moved or replaced while the node ran. The node stops, and "
+            "may have lost writes that it has acknowledged. If it was moved, move it back. If not, it is "
+            f"lost. {replace_member_advice(self._owner.node_id)}. If this is the only member, restore a "
+            "backup instead",
             EXIT_CORRUPT,
         )
 
     def commit(self, writes: Sequence[StorageWrite]) -> None:
-        """Make ``writes`` durable in one batch, in order. Raises like ``append`` and ``sync``."""
+        """Append ``writes`` in order as one batch, and sync it. See ``append`` and ``sync`` for errors."""
         if self.append(writes):
             self.sync()
 
     def append(self, writes: Sequence[StorageWrite]) -> int:
-        """Write ``writes`` as one batch. Returns its size in bytes, or 0 if there was nothing to write.
+        """Append ``writes`` as one batch, and return its size in bytes (0 if there is nothing to write).
 
-        NB: nothing is durable before ``sync``. Raises ``FatalNodeError``: 70 for entries that leave a gap or
-        replace final ones (then nothing of the batch is written), 73 or 74 if the disk fails, and 65 as
-        ``check_files_not_replaced``. All are final.
+        The batch is not durable until ``sync`` returns.
+
+        Raises ``FatalNodeError`` with one of these exit codes:
+
+        - 65 if ``check_files_not_replaced`` fails during segment rotation.
+        - 70 if the entries would leave a gap, or replace entries that a snapshot has made final. No part of
+          the batch is written.
+        - 73 or 74 if the disk fails.
         """
         self._require_open_file()
         try:
             if self._is_dirty:
-                # A torn batch before a complete batch would look like damage (scan.py, rule 1).
+                # Allow only one unsynced batch. Otherwise a crash could leave a torn batch followed by a
+                # complete batch, which recovery treats as corruption (``scan.py``, rule 1).
                 self.sync()
-            room_bytes = max_batch_bytes(writes)
-            if self._needs_new_segment(room_bytes):
-                self._rotate_segment(room_bytes)
+            needed_bytes = max_batch_bytes(writes)
+            if self._needs_new_segment(needed_bytes):
+                self._rotate_segment(needed_bytes)
             batch = self._encode_writes(self._validate_writes(writes))
             if self._hard_state.current_term > self._max_term:
+                # Raise the manifest's term limit before the new term reaches the log.
                 self._write_manifest()
         except BaseException:
             self.close()
@@ -210,7 +250,7 @@ class Wal:
         return len(batch)
 
     def sync(self) -> None:
-        """Make everything that was appended durable. Raises ``FatalNodeError`` (73, 74), which is final."""
+        """Make all appended data durable. Raises ``FatalNodeError`` (exit code 73 or 74) on failure."""
         file = self._require_open_file()
         try:
             file.sync()
@@ -221,56 +261,66 @@ class Wal:
         self.durable_position = self._path, self._size_bytes
 
     def drop_before(self, index: Index) -> int:
-        """Remove the oldest segments that only have entries up to ``index``. Returns how many.
+        """Remove the oldest segments that hold no entries after ``index``, and return how many were removed.
 
-        Entries up to ``index`` are final from now on. NB: a snapshot that covers them must be durable, and so
-        must an older one in case the newest is damaged. So pass the position of the *older* kept snapshot,
-        minus a margin for slow followers. Raises ``FatalNodeError`` (73, 74), which is final.
+        Entries up to and including ``index`` become *final*: they can never be replaced. Two durable
+        snapshots must cover them, in case the newer snapshot turns out to be corrupt. Callers should
+        therefore pass the index of the *older* retained snapshot, minus a margin for slow followers.
+
+        Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
         """
         self._require_open_file()
         if self._is_dirty:
-            # Without this sync, entries that replace those of a removed segment could get lost.
+            # The unsynced batch may replace entries in a segment that is about to be removed. Sync first, so
+            # that a crash can't lose the replacements.
             self.sync()
         self._summary.finalize_through(index)
         return self.remove_before(index)
 
     def remove_before(self, index: Index) -> int:
-        """Like ``drop_before``, for ``wait_for_space``: the batch that is being appended isn't written yet,
-        and may replace entries up to ``index``. Recovery handles that case (``RecoveredLog.append_or_replace``).
+        """Remove segments like ``drop_before``, but without syncing the log or making entries final.
+
+        This variant can be called from ``wait_for_space``, in the middle of an append. The pending batch may
+        still replace entries up to ``index``, which recovery handles in ``RecoveredLog.append_or_replace``.
         """
-        dropped = 0
+        removed_count = 0
         while self._sealed_segments and self._can_remove_oldest_segment(index):
             path = self._sealed_segments.pop(0).path
             try:
-                # Each removal is synced separately, because a missing segment in the middle would be damage.
-                # The file may already be missing, if scrubbing has found it so.
+                # Sync after each removal, so that a crash can't leave a gap between segments, which would
+                # look like corruption. The file is already gone if the scrubber reported it as missing.
                 with suppress(FileNotFoundError):
                     self._files.unlink(path)
                 self._files.sync_directory(self._directory)
             except OSError as error:
                 self.close()
                 raise disk_failure_error(path, "removing a segment", error) from error
-            dropped += 1
-        return dropped
+            removed_count += 1
+        return removed_count
 
     def _can_remove_oldest_segment(self, index: Index) -> bool:
-        following = self._sealed_segments[1] if len(self._sealed_segments) > 1 else self._active_segment
-        assert following is not None
-        position = following.position
+        """Return whether the oldest segment is known to end at or before ``index``."""
+        next_segment = self._sealed_segments[1] if len(self._sealed_segments) > 1 else self._active_segment
+        assert next_segment is not None
+        # Each segment records the position at which the previous segment ended.
+        position = next_segment.position
         return position is not None and position.index <= index
 
     def close_cleanly(self) -> bool:
-        """Close the log in an orderly way, so that the next start notices any change of its end. Returns
-        False if the log is closed already or gone, or the disk fails: then the stop counts as a crash.
+        """Close the log and record its exact end in the manifest, so that startup detects any change to it.
+
+        Return False if the log is already closed, its files are gone, or the disk fails. The next startup
+        then treats the shutdown as a crash.
         """
         try:
             if self._is_dirty:
                 self.sync()
             file = self._require_open_file()
-            # Another directory isn't this node's, and an emptied one must stay empty. But if only the segment
-            # was replaced, the manifest tells the next start what that file lacks.
-            is_own_directory = self._files.file_id(self._directory) == self._directory_id
-            if not is_own_directory or self._files.file_id(self._path) is None:
+            # Don't write a manifest into a directory that was replaced (it isn't this node's) or emptied (it
+            # must stay empty). If only the segment was replaced, do write the manifest, so that the next
+            # startup can tell which data is missing.
+            is_same_directory = self._files.file_id(self._directory) == self._directory_id
+            if not is_same_directory or self._files.file_id(self._path) is None:
                 return False
             self._write_manifest(is_open=False)
             file.resize(self._size_bytes)
@@ -281,7 +331,7 @@ class Wal:
         return True
 
     def close(self) -> None:
-        """Closes the file. Data that wasn't synced may or may not survive. Can be called repeatedly."""
+        """Close the log without syncing, so unsynced data may or may not survive. Idempotent."""
         file, self._file = self._file, None
         if file is not None:
             file.close()
@@ -292,38 +342,42 @@ class Wal:
         return self._file
 
     def _validate_writes(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
-        """Check ``writes``, and return what must be written. Every entry must follow an existing entry, or
-        replace an entry that isn't final.
+        """Validate ``writes``, apply them to the log summary, and return the writes to encode.
 
-        A boundary at an existing entry removes nothing and isn't written. Once the segment with that entry is
-        removed, recovery couldn't distinguish it from one that starts a new log.
+        Every entry must either follow an existing entry, or replace an entry that isn't final.
+
+        A write's ``boundary`` is the last entry covered by an installed snapshot. If the log already contains
+        that entry, the boundary discards nothing, and is stripped from the write. Writing it would be unsafe:
+        after the segment with that entry is removed, recovery would mistake the boundary for one that
+        discards the whole log.
         """
-        checked: list[StorageWrite] = []
+        validated: list[StorageWrite] = []
         summary = self._summary
         for write in writes:
             boundary = write.boundary
-            was_there = False
+            has_boundary_entry = False
             if boundary is not None:
-                was_there = summary.term_at(boundary.index) == boundary.term
+                has_boundary_entry = summary.term_at(boundary.index) == boundary.term
                 if not summary.set_boundary(boundary):
                     raise self._invariant_error(f"a boundary at {boundary.index}@{boundary.term}")
             for entry in write.entries:
-                # This is a fast path for nearly all entries.
+                # Fast path: nearly every entry extends the log within the same term.
                 if entry.index == summary.tail.index + 1 and entry.term == summary.tail.term:
                     summary.tail = entry
                 elif not summary.append_or_replace(entry):
                     raise self._invariant_error(f"entry {entry.index}")
-            checked.append(replace(write, boundary=None) if was_there else write)
-        return checked
+            validated.append(replace(write, boundary=None) if has_boundary_entry else write)
+        return validated
 
-    def _invariant_error(self, what: str) -> FatalNodeError:
+    def _invariant_error(self, description: str) -> FatalNodeError:
         return FatalNodeError(
-            f"{self._path}: broken invariant: {what} would follow entry {self._summary.last_position.index}; "
-            "nothing of its batch was written",
+            f"{self._path}: broken invariant: {description} would follow entry "
+            f"{self._summary.last_position.index}; nothing of its batch was written",
             EXIT_INVARIANT,
         )
 
     def _encode_writes(self, writes: Sequence[StorageWrite]) -> bytes:
+        """Encode ``writes`` as one batch, and update the cached hard state. The result may be empty."""
         salt = self._salt
         records: list[bytes | tuple[bytes, ...]] = []
         for write in writes:
@@ -333,17 +387,15 @@ class Wal:
             if write.boundary is not None:
                 records.append(encode_boundary(salt, write.boundary))
             records += [encode_entry(salt, entry) for entry in write.entries]
-        return (
-            self._encode_batch([*records, *self._encode_repeated_state()], self._size_bytes)
-            if records
-            else b""
-        )
+        if not records:
+            return b""
+        return self._encode_batch([*records, *self._encode_repeated_state()], self._size_bytes)
 
     def _encode_state(self) -> list[bytes]:
-        """Encodes the hard state.
+        """Encode the hard state (term and vote), followed by a LOST record if a repair is in progress.
 
-        NB: a reader of the hard state must also learn of a repair that this batch doesn't end. So a LOST
-        record follows until the log has caught up.
+        Recovery takes a HARD_STATE record without a LOST record to mean that no entries are missing. The LOST
+        record must therefore be repeated until the log has caught up with ``_lost_end``.
         """
         records = [encode_hard_state(self._salt, self._hard_state)]
         if self._lost_end is not NOTHING_LOST:
@@ -354,6 +406,7 @@ class Wal:
         return records
 
     def _encode_repeated_state(self) -> list[bytes]:
+        """Encode the copy of the hard state that ends each batch if ``repeats_state`` is set."""
         return self._encode_state() if self._repeats_state and self._hard_state is not NO_HARD_STATE else []
 
     @property
@@ -362,20 +415,24 @@ class Wal:
         return self._header.salt
 
     def _encode_batch(self, records: Sequence[bytes | tuple[bytes, ...]], offset: int) -> bytes:
-        """Encodes ``records`` and their COMMIT record for position ``offset``.
+        """Join ``records`` and a COMMIT record into a batch, consuming the next batch number.
 
-        Takes the next batch number.
+        Each record is either bytes or a tuple of parts (``encode_entry``). ``offset`` is the file offset at
+        which the batch will be written.
         """
-        pieces = [piece for each in records for piece in ((each,) if isinstance(each, bytes) else each)]
+        parts = [part for record in records for part in ((record,) if isinstance(record, bytes) else record)]
         commit = CommitPayload(self._next_batch, len(records), sparse_sectors=0)
         self._next_batch += 1
-        batch = b"".join([*pieces, encode_commit(self._salt, commit)])
-        # A COMMIT record is never in a sparse sector, so encoding it again doesn't change the count.
-        if sparse := count_sparse_sectors(batch, offset):
-            return b"".join([*pieces, encode_commit(self._salt, commit._replace(sparse_sectors=sparse))])
+        batch = b"".join([*parts, encode_commit(self._salt, commit)])
+        # Rarely, a batch has *sparse* sectors, which are almost entirely zeros. Recovery needs their count
+        # (``scan.py``, rule 4). Re-encoding the COMMIT record can't change the count, because that record's
+        # sector is never sparse.
+        if sparse_count := count_sparse_sectors(batch, offset):
+            return b"".join([*parts, encode_commit(self._salt, commit._replace(sparse_sectors=sparse_count))])
         return batch
 
     def _append_batch(self, batch: bytes) -> None:
+        """Write an encoded batch to the active segment, retrying while the disk is full."""
         file = self._require_open_file()
         while True:
             try:
@@ -390,138 +447,149 @@ class Wal:
         self._is_dirty = True
 
     def _wait_if_disk_full(self, error: OSError) -> bool:
+        """Wait for space if ``error`` means that the disk is full, and return whether to retry."""
         return is_out_of_space(error) and self.wait_for_space()
 
     def _write_manifest(self, *, is_open: bool = True) -> None:
-        """Record how far the log goes, all of which must be durable, and how far it may go."""
+        """Write the manifest: the active segment's size, and upper bounds on the term and last entry.
+
+        All appended data must already be durable. While the log is open, the upper bounds allow for future
+        writes. With ``is_open=False``, they are exact.
+        """
         header = self._header
-        term = self._hard_state.current_term
+        max_term = self._hard_state.current_term
         assert header is not None
         if is_open:
-            term = Term(min(term + TERMS_AHEAD, MAX_NUMBER))
-            end = LogEnd(term, Index(MAX_NUMBER))
+            max_term = Term(min(max_term + TERMS_AHEAD, MAX_NUMBER))
+            max_end = LogEnd(max_term, Index(MAX_NUMBER))
         else:
-            end = max(LogEnd.from_entry(self._summary.tail), self._lost_end)
+            max_end = max(LogEnd.from_entry(self._summary.tail), self._lost_end)
         manifest = Manifest(
-            self.incarnation, header.number, header.first_index, self._size_bytes, is_open, term, end
+            self.incarnation, header.number, header.first_index, self._size_bytes, is_open, max_term, max_end
         )
         while True:
             try:
                 write_manifest(self._files, self._directory, self._owner, manifest)
                 break
             except OSError as error:
-                # Each attempt writes the whole file again, so it doesn't rely on a sync that has failed.
+                # Retrying is safe even after a failed sync, because each attempt rewrites the whole file.
                 if not self._wait_if_disk_full(error):
                     self.close()
                     raise disk_failure_error(self._directory / MANIFEST_NAME, "writing", error) from error
-        self._max_term = term
+        self._max_term = max_term
 
-    def _needs_new_segment(self, room_bytes: int) -> bool:
-        """Whether a batch that needs ``room_bytes`` must go to a new segment."""
-        if self._size_bytes + room_bytes > self._file_bytes:
+    def _needs_new_segment(self, needed_bytes: int) -> bool:
+        """Return whether a batch of up to ``needed_bytes`` must go to a new segment."""
+        if self._size_bytes + needed_bytes > self._file_bytes:
             return True
         return self._size_bytes >= self._segment_bytes or self._retired_path == self._path
 
-    def _rotate_segment(self, room_bytes: int) -> None:
+    def _rotate_segment(self, needed_bytes: int) -> None:
+        """Seal the active segment, and start a new segment with space for a batch of ``needed_bytes``."""
         assert self._header is not None
         try:
-            # Once there is a new segment, no check would notice the loss of this one.
+            # This check ignores sealed segments, so run it one last time before sealing this segment.
             with suppress(OSError):
                 self.check_files_not_replaced()
         except FatalNodeError:
             self.close_cleanly()
             raise
-        # Free the unused space. Without any zeros at its end, the segment would look shortened.
+        # Free the unused space, but keep a few trailing zeros so that the segment doesn't look truncated.
         with suppress(OSError):
             self._require_open_file().resize(self._size_bytes + ALIGNMENT_BYTES)
         self.close()
-        self._create_segment(self._header.number + 1, room_bytes)
+        self._create_segment(self._header.number + 1, needed_bytes)
         self.durable_position = self._path, self._size_bytes
 
-    def _create_segment(self, number: int, room_bytes: int = 0) -> None:
-        """Create a segment with its first batch, which has what recovery needs if older ones are removed."""
-        last = self._summary.last_position
+    def _create_segment(self, number: int, needed_bytes: int = 0) -> None:
+        """Create a segment durably, and make it the active segment.
+
+        Its first batch repeats the incarnation, hard state and log position, so that recovery can start from
+        this segment once older segments are removed.
+        """
+        last_position = self._summary.last_position
         salt = int.from_bytes(self._files.random_bytes(4), "little")
-        self._header = SegmentHeader(self._owner, number, last.index + 1, self._next_batch, salt)
+        self._header = SegmentHeader(self._owner, number, last_position.index + 1, self._next_batch, salt)
         self._path = self._directory / self._header.name
         records = [encode_boot_record(salt, self.incarnation)]
         if self._hard_state is not NO_HARD_STATE:
             records += self._encode_state()
-        if last.index:
-            records.append(encode_position(salt, last))
+        if last_position.index:
+            records.append(encode_position(salt, last_position))
         self._write_segment_atomically(
-            encode_header(self._header) + self._encode_batch(records, HEADER_BYTES), room_bytes
+            encode_header(self._header) + self._encode_batch(records, HEADER_BYTES), needed_bytes
         )
         self._write_manifest()
-        # NB: the previous segment becomes removable only now, when the new segment exists.
+        # Seal the previous segment last: it must not become removable before the new segment exists.
         if self._active_segment is not None:
             self._sealed_segments.append(self._active_segment)
-        self._active_segment = SegmentInfo(self._path, last)
+        self._active_segment = SegmentInfo(self._path, last_position)
 
-    def _rewrite_last_segment(self, last: SegmentScan) -> None:
-        """Write the last segment to a new file, without its torn tail, and add this start's incarnation."""
-        self._header = last.header
-        self._path = last.path
-        valid = last.data[: last.valid_bytes]
-        boot = self._encode_batch(
-            [encode_boot_record(self._salt, self.incarnation), *self._encode_repeated_state()], len(valid)
+    def _rewrite_last_segment(self, scan: SegmentScan) -> None:
+        """Copy the last segment to a new file without its torn tail, and record the new incarnation."""
+        self._header = scan.header
+        self._path = scan.path
+        valid_data = scan.data[: scan.valid_bytes]
+        boot_batch = self._encode_batch(
+            [encode_boot_record(self._salt, self.incarnation), *self._encode_repeated_state()],
+            len(valid_data),
         )
         try:
-            self._write_segment_atomically(valid + boot)
+            self._write_segment_atomically(valid_data + boot_batch)
         except FatalNodeError as error:
             if not is_out_of_space(error):
                 raise
-            self._rewrite_in_place(valid, last.torn_bytes, boot)
+            self._rewrite_in_place(valid_data, scan.torn_bytes, boot_batch)
 
-    def _rewrite_in_place(self, valid: bytes, torn_bytes: int, boot: bytes) -> None:
-        """Like ``_write_segment_atomically``, if there is no space for a second file."""
+    def _rewrite_in_place(self, valid_data: bytes, torn_bytes: int, boot_batch: bytes) -> None:
+        """Rewrite the last segment in place, as a fallback when the disk has no space for a copy."""
         try:
             if self._temp_path.name in self._files.list_directory(self._directory):
                 self._files.unlink(self._temp_path)
-            self._file = self._files.rewrite(self._path, valid + bytes(torn_bytes))
-            self._file.rewind(len(valid))
-            # NB: the torn tail must be durably gone before it is cut or overwritten.
+            self._file = self._files.rewrite(self._path, valid_data + bytes(torn_bytes))
+            self._file.rewind(len(valid_data))
+            # The torn tail must be durably zeroed before it is truncated or overwritten with new data.
             self._file.sync()
-            self._extend_file(len(valid) + len(boot))
+            self._extend_file(len(valid_data) + len(boot_batch))
             self._file.sync()
-            self._file.append(boot)
+            self._file.append(boot_batch)
             self._file.sync()
-            # The previous process may have ended before the name of this segment was durable.
+            # The previous process may have exited before this segment's directory entry was durable.
             self._files.sync_directory(self._directory)
             self._open_file_identity = self._path, self._files.file_id(self._path)
         except OSError as error:
             self.close()
             raise disk_failure_error(self._path, "writing the last segment again", error) from error
-        self._size_bytes = len(valid) + len(boot)
+        self._size_bytes = len(valid_data) + len(boot_batch)
 
-    def _write_segment_atomically(self, content: bytes, room_bytes: int = 0) -> None:
-        """Atomically and durably replace the file at ``_path`` by ``content``, and open it for appending."""
-        temporary = self._temp_path
+    def _write_segment_atomically(self, content: bytes, needed_bytes: int = 0) -> None:
+        """Write ``content`` to ``_path`` atomically and durably, and leave the file open for appending."""
+        temp_path = self._temp_path
         while True:
             try:
                 free_bytes = self._files.disk_usage(self._directory).free_bytes
                 ahead_bytes = min(PREALLOCATE_BYTES, free_bytes // _PREALLOCATE_SHARE)
-                self._file = self._files.create(temporary, ahead_bytes=ahead_bytes)
-                self._extend_file(len(content), room_bytes)
+                self._file = self._files.create(temp_path, ahead_bytes=ahead_bytes)
+                self._extend_file(len(content), needed_bytes)
                 self._file.append(content)
                 break
             except OSError as error:
                 self.close()
                 if not self._wait_if_disk_full(error):
-                    raise disk_failure_error(temporary, "writing a new segment", error) from error
+                    raise disk_failure_error(temp_path, "writing a new segment", error) from error
         try:
             self._require_open_file().sync()
-            self._files.rename(temporary, self._path)
+            self._files.rename(temp_path, self._path)
             self._open_file_identity = self._path, self._files.file_id(self._path)
             self._files.sync_directory(self._directory)
         except OSError as error:
             self.close()
-            raise disk_failure_error(temporary, "writing a new segment", error) from error
+            raise disk_failure_error(temp_path, "writing a new segment", error) from error
         self._size_bytes = len(content)
 
-    def _extend_file(self, size_bytes: int, room_bytes: int = 0) -> None:
-        """Give the open file its final size: enough for ``size_bytes``, and a batch of ``room_bytes``."""
-        self._file_bytes = max(self._segment_bytes, size_bytes + room_bytes) + _SPARE_BYTES
+    def _extend_file(self, content_bytes: int, needed_bytes: int = 0) -> None:
+        """Extend the file to its final size, enough for its content plus a batch of ``needed_bytes``."""
+        self._file_bytes = max(self._segment_bytes, content_bytes + needed_bytes) + _SPARE_BYTES
         self._require_open_file().resize(self._file_bytes)
 
     @property
@@ -530,6 +598,6 @@ class Wal:
 
 
 def max_batch_bytes(writes: Sequence[StorageWrite]) -> int:
-    """An upper limit of the bytes that ``writes`` need as a batch, with the zeros that must follow it."""
+    """Return an upper bound on the size of a batch of ``writes``, including its trailing zeros."""
     sizes = [len(entry.data) for write in writes for entry in write.entries]
     return sum(sizes) + _ENTRY_OVERHEAD_BYTES * len(sizes) + _WRITE_OVERHEAD_BYTES * (len(writes) + 1)
