@@ -1,7 +1,7 @@
-"""The server: runs a replica on an asyncio event loop, with its disk and its connections.
+"""The server, which runs a replica on an asyncio event loop with a real disk and network.
 
-Importing it raises ``NotInstalled`` if raftkv was installed without the extra "server", or can't run a node
-on this platform.
+Importing this package raises ``NotInstalled`` if raftkv was installed without the "server" extra, or can't
+run a node on this platform.
 """
 
 from importlib.util import find_spec
@@ -15,7 +15,7 @@ require_unix("A raftkv node")
 if find_spec("structlog") is None:
     raise NotInstalled(f"This needs raftkv's server, which isn't installed. {format_install_hint('server')}")
 
-# The Python implementation is fast enough only for backups.
+# The pure-Python CRC-32C fallback is fast enough for backups, but not for a node.
 if google_crc32c.implementation != "c":
     raise NotInstalled(
         "A raftkv node needs the C extension of google-crc32c. Install the library crc32c and a C compiler, "

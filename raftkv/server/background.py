@@ -1,8 +1,8 @@
-"""Runs the background tasks of a node. A task that fails is logged, counted and restarted.
+"""Supervision of a node's background tasks: failures are logged and counted, and the task is restarted.
 
-A task handles the failures that it expects, such as a lost quorum. Any other failure is a bug, or an answer
-that no correct node gives. The node's data doesn't depend on a task, so the node continues. Only a broken
-invariant stops it.
+Each task handles its expected errors, such as a lost quorum, so any exception that escapes indicates a bug or
+a response that no correct node would send. The node keeps running, because its data doesn't depend on these
+tasks. Only an ``InvariantViolation`` stops the node.
 """
 
 from __future__ import annotations
@@ -19,22 +19,26 @@ TASK_FAILED = "Background task failed, restarting"
 
 _MIN_BACKOFF_S = 0.1
 
-# Keep this short: leases don't expire while the leader's housekeeping waits for its restart.
+# Keep this short: no leases expire while the leader's housekeeping task is waiting to be restarted.
 _MAX_BACKOFF_S = 5.0
 
 
 class BackgroundTasks:
+    """A set of named asyncio tasks that are restarted with exponential backoff when they fail."""
+
     def __init__(
         self, failures: MutableMapping[str, int], on_fatal: Callable[[InvariantViolation], None]
     ) -> None:
-        """``failures`` counts the failures of each task, by its name."""
+        """Create an empty set. ``failures`` is updated with the failure count for each task name."""
         self._failures = failures
         self._on_fatal = on_fatal
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self, name: str, work: Callable[[], Awaitable[object]]) -> None:
-        """Run ``work`` until it returns, or until ``stop``. After a failure it is called again, so it must
-        leave nothing running. ``name`` is a label in logs and metrics, in snake case.
+        """Run ``work`` in a task until it returns or ``stop`` is called.
+
+        ``work`` is called again after a failure, so it must leave nothing running when it raises. ``name`` is
+        a snake_case label for logs and metrics.
         """
         # Without an initial zero, Prometheus wouldn't see the first failure as an increase.
         self._failures[name] = 0
@@ -48,7 +52,7 @@ class BackgroundTasks:
         loop = asyncio.get_running_loop()
         backoff_s = _MIN_BACKOFF_S
         while True:
-            began_s = loop.time()
+            started_s = loop.time()
             try:
                 await work()
                 return
@@ -58,7 +62,7 @@ class BackgroundTasks:
             except (Exception, asyncio.CancelledError) as error:
                 if isinstance(error, asyncio.CancelledError) and _is_current_task_cancelling():
                     raise
-                if loop.time() - began_s > _MAX_BACKOFF_S:
+                if loop.time() - started_s > _MAX_BACKOFF_S:
                     backoff_s = _MIN_BACKOFF_S
                 self._failures[name] += 1
                 logger.exception(TASK_FAILED, task=name, backoff_s=backoff_s)
@@ -67,6 +71,6 @@ class BackgroundTasks:
 
 
 def _is_current_task_cancelling() -> bool:
-    """Whether this task is cancelled, and not just something that it has awaited."""
+    """Return whether the current task itself is being cancelled, rather than something that it awaited."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0

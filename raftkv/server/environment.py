@@ -1,5 +1,7 @@
-"""The environment of a node: its clock, random numbers, disk, connections to peers, worker threads, and a
-front end for clients. ``os_environment.py`` has the real environment. The simulator runs the same node in a
+"""The interfaces between a node and the outside world, and the context that its components share.
+
+``NodeEnvironment`` provides the clock, random numbers, the disk, peer connections, worker threads and the
+client front end. ``os_environment.py`` is the real implementation. The simulator runs the same node code in a
 virtual environment.
 """
 
@@ -36,7 +38,7 @@ T = TypeVar("T")
 
 
 class LogWriter(Storage, Protocol):
-    """Writes the log: see ``storage.disk.WalWriterThread``."""
+    """The writer of the write-ahead log. See ``storage.disk.WalWriterThread`` for the methods."""
 
     def drop_before(self, index: Index, then: Callable[[], None]) -> None: ...
 
@@ -52,7 +54,7 @@ class LogWriter(Storage, Protocol):
 
 
 class PeerTransport(Transport, Protocol):
-    """The connections to peers: see ``transport.network.PeerNetwork``."""
+    """The connections to peers. See ``transport.network.PeerNetwork`` for the methods."""
 
     async def start(self) -> None: ...
 
@@ -82,12 +84,12 @@ class PeerTransport(Transport, Protocol):
     ) -> str: ...
 
     async def query_archive(self, peer: NodeId, question: bytes) -> bytes:
-        """Return the answer of the peer's archive to ``question``. Raises ``OSError``."""
+        """Send an encoded request to the peer's archive, and return the response. Raises ``OSError``."""
         ...
 
 
 class IoThread(Protocol):
-    """A thread for calls that wait for a disk: see ``server.worker.ThreadWorker``."""
+    """A worker thread for blocking disk I/O. See ``server.worker.ThreadWorker`` for the methods."""
 
     async def run(self, call: Callable[[], T]) -> T: ...
 
@@ -97,18 +99,18 @@ class IoThread(Protocol):
 
 
 class FrontEnd(Protocol):
-    """Accepts clients' requests."""
+    """A server for client requests."""
 
     async def open(self) -> None:
-        """Begin to accept clients. Raises ``FatalNodeError``."""
+        """Start accepting connections. Raises ``FatalNodeError``."""
         ...
 
     async def close(self) -> None:
-        """Accept no new clients. Idempotent."""
+        """Stop accepting new connections. Idempotent."""
         ...
 
     async def drain(self, within_s: float) -> None:
-        """Return when all pending requests are answered, or after ``within_s``."""
+        """Wait until all pending requests have completed, or the timeout expires."""
         ...
 
     async def shutdown(self) -> None:
@@ -117,7 +119,7 @@ class FrontEnd(Protocol):
 
 
 class NodeEnvironment(Protocol):
-    """Everything that a node needs from the outside. Create it on the event loop of its node."""
+    """A node's external dependencies. Must be created on the node's event loop."""
 
     @property
     def random(self) -> Random: ...
@@ -132,32 +134,36 @@ class NodeEnvironment(Protocol):
 
     @property
     def wall_clock(self) -> Callable[[], float] | None:
-        """Returns the system's time in seconds since 1970. If this is None, changes get no times, and there
-        is no archive.
+        """A function that returns the Unix time in seconds.
+
+        If None, changes get no timestamps, and the node has no archive.
         """
         ...
 
     @property
     def memory_bytes(self) -> int:
-        """How much memory the node may use. 0 means that there is no limit."""
+        """The node's memory limit; 0 means unlimited."""
         ...
 
     def clock(self) -> float:
-        """Return the current time in seconds, on the event loop's clock. NB: leases need the time of the
-        call, whereas uvloop's own ``time`` is that of the start of the iteration.
+        """Return the current time in seconds, on the event loop's clock.
+
+        Leases need the time of the call, so uvloop's ``loop.time()`` is unsuitable: it returns the time at
+        which the loop iteration started.
         """
         ...
 
     def create_log_writer(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
     ) -> LogWriter:
-        """Create the writer of the log. ``on_fsync`` is called with the duration of each fsync in seconds,
-        perhaps on another thread.
+        """Create the log writer.
+
+        ``on_fsync`` is called with the duration of each fsync in seconds, possibly on another thread.
         """
         ...
 
     def create_peer_transport(self, own: Hello, events: PeerCallbacks) -> PeerTransport:
-        """Create the connections to peers. ``own`` is this node's hello, without a receiver."""
+        """Create the peer transport from this node's handshake message, whose ``receiver`` is empty."""
         ...
 
     def create_io_thread(self, name: str) -> IoThread: ...
@@ -167,20 +173,18 @@ class NodeEnvironment(Protocol):
     def create_front_end(self, database: NodeDatabase) -> FrontEnd: ...
 
     def create_group_transport(self) -> GroupTransport | None:
-        """Create the connections to the other groups of a sharded store. Returns None if there
-        can't be any.
-        """
+        """Create the transport to the other groups of a sharded store, or return None if unsupported."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class TaskIntervals:
-    """How often a node does its periodic work. Only simulations change them."""
+    """The intervals of a node's periodic tasks. Only the simulator overrides the defaults."""
 
-    # The interval of the reports to the other nodes.
+    # The interval between status reports to peers.
     status_s: float = 0.25
 
-    # The maximum delay after which an expired lease is noticed.
+    # The maximum delay in detecting an expired lease.
     housekeeping_s: float = 0.1
 
     disk_space_s: float = 0.25
@@ -188,7 +192,7 @@ class TaskIntervals:
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """What the parts of a node share."""
+    """The objects that all components of a node share."""
 
     config: Config
     identity: NodeIdentity

@@ -16,7 +16,7 @@ _REPEAT_INTERVAL_S = 60.0
 
 def log_machine_error(message: str, error: CustomMachineError) -> None:
     """Log ``message`` with the original traceback, to stderr if the program hasn't configured logging."""
-    # The loggers of ``get_logger`` would be silent in that case.
+    # Avoid ``get_logger``, whose loggers are silent unless logging is configured.
     logging.getLogger(__name__).error("%s", message, exc_info=error.__cause__)
 
 
@@ -30,9 +30,10 @@ def report_fatal_machine_error(node_id: str, error: CustomMachineError) -> Fatal
 
 
 class SkippedCommandMonitor:
-    """Logs an error repeatedly once a node without a custom state machine has skipped a custom command.
+    """Logs a periodic error once a node without a custom state machine has skipped a custom command.
 
-    The node keeps running. Otherwise, one stray command would stop a cluster of plain nodes for good.
+    The node keeps running, because otherwise one stray command would permanently stop a cluster that has no
+    custom state machine.
     """
 
     def __init__(self, node_id: str, machine: KvMachine) -> None:

@@ -1,4 +1,4 @@
-"""How much memory a node has, and how it is divided (decision 65)."""
+"""Detection of a node's memory limit, and its division into budgets (decision 65)."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ logger = get_logger(__name__)
 
 _MIB = 1 << 20
 
-# The rest of the machine's memory is for the system and its file cache.
+# The share of physical memory that a node may use. The rest is left for the OS and its page cache.
 _MACHINE_SHARE = 0.75
 
-# This is reserved for the interpreter, the libraries and some connections.
+# Reserved for the interpreter, the libraries and some connections.
 _PROGRAM_BYTES = 96 * _MIB
-# The limits of a process also count what its threads reserve without using it: their stacks, and for the
-# address space a heap of 64 MiB each.
+# (name, rlimit, bytes to subtract). These limits also count memory that threads reserve without using it:
+# their stacks and, in the case of the address space limit, a 64 MiB heap per thread.
 _PROCESS_LIMITS = (
     ("ulimit -d", resource.RLIMIT_DATA, 64 * _MIB),
     ("ulimit -v", resource.RLIMIT_AS, 896 * _MIB),
@@ -32,10 +32,11 @@ _LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.lim
 
 
 class MemoryBudget(NamedTuple):
-    """The parts of a node's memory, in bytes.
+    """The division of a node's memory among its main consumers, in bytes.
 
-    A node that receives a snapshot has the store and the history twice, and a request is copied about three
-    times on its way to the log. That leaves an eighth for fragmentation and idempotency keys.
+    The budgets allow for copies: a node that receives a snapshot holds the store and the history twice, and a
+    request is copied about three times on its way to the log. That leaves an eighth of the memory for
+    fragmentation and idempotency keys.
     """
 
     store_bytes: float = inf
@@ -45,7 +46,7 @@ class MemoryBudget(NamedTuple):
 
     @staticmethod
     def from_total(memory_bytes: int) -> MemoryBudget:
-        """Divide ``memory_bytes`` into its parts. 0 means that there is no limit."""
+        """Divide ``memory_bytes`` into budgets. 0 means unlimited."""
         if not memory_bytes:
             return MemoryBudget()
         free_bytes = _subtract_reserve(memory_bytes, _PROGRAM_BYTES)
@@ -53,23 +54,21 @@ class MemoryBudget(NamedTuple):
 
 
 def resolve_memory_limit(configured_bytes: int) -> int:
-    """Return the memory that this process may use: ``configured_bytes``, or the lowest of its limits if that
-    is 0.
-    """
-    size_bytes, source = (
-        (configured_bytes, "--memory-bytes") if configured_bytes else min(detect_memory_limits())
-    )
+    """Return and log the memory limit: ``configured_bytes``, or the lowest detected limit if that is 0."""
+    if configured_bytes:
+        size_bytes = configured_bytes
+        source = "--memory-bytes"
+    else:
+        size_bytes, source = min(detect_memory_limits())
     logger.info("Memory limit", memory_bytes=size_bytes, source=source)
     return size_bytes
 
 
 def detect_memory_limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
-    """Yield each memory limit of this process in bytes, with its source. ``root`` is the file
-    system's root.
-    """
+    """Yield ``(bytes, source)`` for each memory limit of this process. ``root`` is the file system root."""
     yield int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * _MACHINE_SHARE), "machine"
-    for name, kind, reserved_bytes in _PROCESS_LIMITS:
-        soft, _ = resource.getrlimit(kind)
+    for name, rlimit, reserved_bytes in _PROCESS_LIMITS:
+        soft, _ = resource.getrlimit(rlimit)
         if soft != resource.RLIM_INFINITY:
             yield _subtract_reserve(soft, reserved_bytes), name
     for path in _find_cgroup_limit_files(root):
@@ -79,33 +78,35 @@ def detect_memory_limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
 
 
 def _subtract_reserve(size_bytes: int, reserved_bytes: int) -> int:
-    """Subtract a reserve, but leave at least a quarter, so that a node with very little memory is of some
-    use.
-    """
+    """Subtract a reserve, but leave at least a quarter, so that a node with little memory stays usable."""
     return max(size_bytes - reserved_bytes, size_bytes // 4)
 
 
 def _find_cgroup_limit_files(root: Path) -> Iterator[Path]:
-    """Yield the files that may have limits, for this process's control group and the groups above it."""
+    """Yield the possible paths of memory limit files for this process's cgroup and its ancestors."""
     try:
         groups, mounts = (os.fsdecode((root / "proc/self" / name).read_bytes()) for name in _PROC_FILES)
     except OSError:
         # These files exist only on Linux.
         return
 
-    # This process's control group, by the type of the file system.
-    own: dict[str, PurePosixPath] = {}
+    # This process's cgroup, by file system type: "cgroup" (v1) or "cgroup2".
+    cgroup_paths: dict[str, PurePosixPath] = {}
     for line in groups.splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or "memory" in controllers.split(","):
-            own["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+            cgroup_paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
     for line in mounts.splitlines():
-        mount, _, system = line.partition(" - ")
-        if (kind := system.partition(" ")[0]) not in own:
+        mount_fields, _, fs_fields = line.partition(" - ")
+        fs_type = fs_fields.partition(" ")[0]
+        if fs_type not in cgroup_paths:
             continue
 
-        # A container may see only the groups from ``top`` down.
-        top, mounted_at = mount.split(" ")[3:5]
-        below = own[kind].relative_to(top) if own[kind].is_relative_to(top) else PurePosixPath()
-        for group in (below, *below.parents):
-            yield from (root / mounted_at.lstrip("/") / group / name for name in _LIMIT_FILES[kind])
+        # A container may see only the subtree of cgroups at ``mount_root``.
+        mount_root, mount_point = mount_fields.split(" ")[3:5]
+        cgroup = cgroup_paths[fs_type]
+        relative_path = (
+            cgroup.relative_to(mount_root) if cgroup.is_relative_to(mount_root) else PurePosixPath()
+        )
+        for group in (relative_path, *relative_path.parents):
+            yield from (root / mount_point.lstrip("/") / group / name for name in _LIMIT_FILES[fs_type])

@@ -1,4 +1,4 @@
-"""Runs a node as a process: signals, garbage collection, and other settings of the whole process."""
+"""Runs a node as a standalone process: signal handling, GC tuning and other process-wide settings."""
 
 from __future__ import annotations
 
@@ -27,20 +27,22 @@ from raftkv.storage.files import FileLock
 
 logger = get_logger(__name__)
 
-# There are many objects and few cycles, so collect rarely. But keep the middle generation small:
-# it takes up to 5 ms per 10,000 objects.
+# A node has many objects but few reference cycles, so collect rarely. Keep the middle generation small,
+# because collecting it takes up to 5 ms per 10,000 objects.
 _GC_THRESHOLDS = (10_000, 1, 150)
 
 _COLLECT_EVERY_S = 60.0
 
-# The program itself has about half of these. Visiting the other half takes up to about 50 ms.
+# The periodic full collection is skipped above this object count. The program itself accounts for about half
+# of the objects, and scanning the other half takes up to about 50 ms.
 _MAX_GC_OBJECTS = 600_000
 
 # A second signal within this time is ignored, because `timeout` sends its signal twice: to its child and to
 # the process group.
 _SIGNAL_DEBOUNCE_S = 0.5
 
-# With the default interval, the disk thread would wait up to 5 ms for the event loop.
+# With the default switch interval, the disk thread would wait up to 5 ms for the event loop to release the
+# GIL.
 _SWITCH_INTERVAL_S = 0.0005
 
 # The whole stack of each thread counts against `ulimit -d`. With Linux's default of 8 MiB, a node's threads
@@ -61,8 +63,8 @@ def serve(config: Config) -> None:
 
         runner = uvloop.run
 
-    # While the node starts and exits, SIGHUP is ignored. Unlike a handler, that also holds for the process
-    # that restores a backup, and while the interpreter shuts down.
+    # Ignore SIGHUP during startup and exit. Unlike a handler, SIG_IGN is inherited by the subprocess that
+    # restores a backup, and stays in effect while the interpreter shuts down.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         runner(_serve(config, _reload_on_sighup))
@@ -71,11 +73,11 @@ def serve(config: Config) -> None:
 
 
 def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log an error of the event loop, unless it is about a connection that was given up.
+    """Handle an event loop exception, logging errors of abandoned connections only at debug level.
 
     If a request to another group times out during its TLS handshake, uvloop 0.24 may still write to the
-    closed socket (``findings/uvloop-cancelled-tls-connect.sh``), or report that the peer has closed it. The
-    request has its own error by then.
+    closed socket (``findings/uvloop-cancelled-tls-connect.sh``), or report that the peer has closed it. By
+    then, the request has already failed with its own error.
     """
     error = context.get("exception")
     future = context.get("future")
@@ -89,21 +91,21 @@ def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) 
         loop.default_exception_handler(context)
 
 
-async def _serve(config: Config, on_run: Callable[[NodeSecrets], None] = lambda secrets: None) -> None:
-    """``on_run`` is called when the node has loaded its data."""
+async def _serve(config: Config, on_loaded: Callable[[NodeSecrets], None] = lambda secrets: None) -> None:
+    """Lock the data directory and run the node. ``on_loaded`` is called once it has loaded its data."""
     asyncio.get_running_loop().set_exception_handler(report_loop_error)
     secrets = await NodeSecrets.load(config)
     lock = lock_data_dir(OsFileSystem(), config.data_dir)
     notifier = StartupNotifier()
-    notifying = asyncio.create_task(notifier.run())
+    notifier_task = asyncio.create_task(notifier.run())
     try:
         signals = StopSignalHandler(lambda _: None)
         with deduplicate_logs():
-            while await _run_node(config, lock, secrets, signals, on_run, notifier=notifier):
+            while await _run_node(config, lock, secrets, signals, on_loaded, notifier=notifier):
                 pass
         logger.info("Stopped")
     finally:
-        notifying.cancel()
+        notifier_task.cancel()
         lock.release()
 
 
@@ -112,52 +114,56 @@ async def _run_node(
     lock: FileLock,
     secrets: NodeSecrets,
     signals: StopSignalHandler,
-    on_run: Callable[[NodeSecrets], None],
+    on_loaded: Callable[[NodeSecrets], None],
     *,
     notifier: StartupNotifier,
 ) -> bool:
-    """Find the cluster, load the data, and run the node. Returns whether that must be repeated."""
+    """Find the cluster, load the data, and run the node. Return True if it must start over to rejoin."""
     files = OsFileSystem()
     notifier.on_discovery()
     discovery = http_discovery(config, secrets)
-    entering = asyncio.ensure_future(restoring.restore_or_join(config, files, discovery, notifier.on_waiting))
-    signals.stop = lambda _: entering.cancel()
+    join_task = asyncio.ensure_future(
+        restoring.restore_or_join(config, files, discovery, notifier.on_waiting)
+    )
+    signals.stop = lambda _: join_task.cancel()
     with suppress(asyncio.CancelledError):
-        identity = await entering
+        identity = await join_task
 
-    # The signal may have come too late to cancel anything, so check for it explicitly.
+    # Check the flag, because a signal may have arrived too late to cancel the task.
     if signals.received:
         return False
 
     notifier.on_loading()
 
-    # The loaded data isn't garbage, and scanning it would double the time for loading.
+    # Loading creates live objects, not garbage, and scanning them would double the load time.
     gc.disable()
-    begin = startup.load_startup_state(config, files, identity)
-    process = NodeRuntime(config, begin, OsEnvironment(config, secrets, lock))
-    signals.stop = process.stop
+    startup_state = startup.load_startup_state(config, files, identity)
+    runtime = NodeRuntime(config, startup_state, OsEnvironment(config, secrets, lock))
+    signals.stop = runtime.stop
     # The loaded data lives as long as the process, so exclude it from garbage collection.
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
     gc.enable()
-    on_run(secrets)
-    collecting = asyncio.create_task(run_periodic_gc(lambda: len(begin.machine.store)))
+    on_loaded(secrets)
+    gc_task = asyncio.create_task(run_periodic_gc(lambda: len(startup_state.machine.store)))
     try:
-        with _measure_gc_pauses(process.metrics.gc_pause):
-            await process.run(lambda: notifier.on_open(process.database))
+        with _measure_gc_pauses(runtime.metrics.gc_pause):
+            await runtime.run(lambda: notifier.on_open(runtime.database))
     finally:
-        collecting.cancel()
-    return process.must_rejoin
+        gc_task.cancel()
+    return runtime.must_rejoin
 
 
 async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
-    """Collect all garbage once a minute, unless that could take long (decision 65). Runs until cancelled.
+    """Run a full garbage collection once a minute until cancelled, unless it could be slow (decision 65).
 
-    aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python counts objects,
-    not bytes, so a quiet node could keep thousands of such connections before its first full collection.
+    aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python triggers
+    collections by object count, not by size, so a quiet node could accumulate thousands of such connections
+    before its first full collection.
     """
-    # A key and its row are two objects. The collector skips their dictionary, but only up to Python 3.13.
+    # Each key accounts for two objects: the key and its row. Up to Python 3.13, the collector skips them,
+    # because it doesn't track a dictionary that contains only bytes.
     skipped_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
     while True:
         await asyncio.sleep(_COLLECT_EVERY_S)
@@ -168,8 +174,10 @@ async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
 
 
 def _reload_on_sighup(secrets: NodeSecrets) -> None:
-    """NB: the event loop's own signal handlers wouldn't do. When it closes, it restores the default action,
-    which ends the process.
+    """Install a SIGHUP handler that reloads the certificates and root tokens.
+
+    ``loop.add_signal_handler`` is unsuitable, because closing the loop would restore the default action,
+    which terminates the process.
     """
     loop = asyncio.get_running_loop()
 
@@ -177,7 +185,7 @@ def _reload_on_sighup(secrets: NodeSecrets) -> None:
         logger.info("Received SIGHUP: reloading certificates and root tokens, if there are any")
         secrets.reload()
 
-    def on_signal(number: int, frame: object) -> None:
+    def on_signal(signum: int, frame: object) -> None:
         if not loop.is_closed():
             loop.call_soon_threadsafe(reload)
 
@@ -185,39 +193,43 @@ def _reload_on_sighup(secrets: NodeSecrets) -> None:
 
 
 class StopSignalHandler:
-    """Calls ``stop`` with the name of each SIGTERM and SIGINT that comes from now on."""
+    """Handles SIGTERM and SIGINT by calling ``stop`` with the signal's name.
+
+    ``stop`` is reassigned as the node moves from startup to serving.
+    """
 
     def __init__(self, stop: Callable[[str], object]) -> None:
         self.stop = stop
         self.received = False
         self._loop = asyncio.get_running_loop()
         self._first_signal_s = 0.0
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._on_signal, number.name)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            self._loop.add_signal_handler(signum, self._on_signal, signum.name)
 
     def _on_signal(self, name: str) -> None:
         now_s = self._loop.time()
         if self.received and now_s - self._first_signal_s < _SIGNAL_DEBOUNCE_S:
             return
         if not self.received:
-            self.received, self._first_signal_s = True, now_s
+            self.received = True
+            self._first_signal_s = now_s
         self.stop(name)
 
 
 @contextmanager
 def _measure_gc_pauses(pauses: Histogram) -> Iterator[None]:
     """Within the block, record the duration of each garbage collection."""
-    began_s = 0.0
+    started_s = 0.0
 
-    def look(phase: str, _: dict[str, Any]) -> None:
-        nonlocal began_s
+    def on_gc_phase(phase: str, _: dict[str, Any]) -> None:
+        nonlocal started_s
         if phase == "start":
-            began_s = perf_counter()
+            started_s = perf_counter()
         else:
-            pauses.observe(perf_counter() - began_s)
+            pauses.observe(perf_counter() - started_s)
 
-    gc.callbacks.append(look)
+    gc.callbacks.append(on_gc_phase)
     try:
         yield
     finally:
-        gc.callbacks.remove(look)
+        gc.callbacks.remove(on_gc_phase)

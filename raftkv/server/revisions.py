@@ -1,5 +1,6 @@
-"""Reads that wait until this node has applied a revision (``min_revision``). They are checked after each
-turn, because revisions don't grow in between.
+"""Support for ``min_revision``: delays a read until this node has applied the requested revision.
+
+Waiting reads are checked after each turn, because the revision only advances during a turn.
 """
 
 from __future__ import annotations
@@ -11,31 +12,34 @@ from itertools import count
 
 from raftkv.errors import RaftkvError, RevisionNotReached, ShardMoved, ShuttingDown, TooManyRequests
 
-# Further reads get 429.
+# Reads beyond this limit are rejected with HTTP 429.
 MAX_WAITING = 20_000
 
 
 class RevisionWaiters:
-    def __init__(self, revision: Callable[[], int], max_waiting: int = MAX_WAITING) -> None:
-        """``revision`` returns the current revision of the state machine."""
-        self._revision = revision
+    """The reads that are waiting for a revision."""
+
+    def __init__(self, get_revision: Callable[[], int], max_waiting: int = MAX_WAITING) -> None:
+        """Create an empty queue. ``get_revision`` returns the state machine's current revision."""
+        self._revision = get_revision
         self._max_waiting = max_waiting
         self._loop = asyncio.get_running_loop()
         self._sequence = count()
 
-        # This is a heap with the lowest revision first. ``_abandoned_count`` of its reads are abandoned: they have timed
-        # out, or their clients have disconnected.
+        # A min-heap of (revision, tie-breaker, future).
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
 
+        # The number of heap items whose read has timed out or whose client has disconnected.
         self._abandoned_count = 0
 
     def __len__(self) -> int:
-        """The number of waiting reads."""
+        """Return the number of reads that are still waiting."""
         return len(self._waiting) - self._abandoned_count
 
     async def wait_for_revision(self, revision: int, deadline: float) -> None:
-        """Wait for ``revision``. Raises ``RevisionNotReached``, ``ShardMoved``, ``TooManyRequests`` or
-        ``ShuttingDown``.
+        """Wait until this node has applied ``revision``.
+
+        Raises ``RevisionNotReached``, ``ShardMoved``, ``TooManyRequests`` or ``ShuttingDown``.
         """
         if self._revision() >= revision:
             return
@@ -60,17 +64,17 @@ class RevisionWaiters:
                 self._on_waiter_abandoned()
 
     def _on_waiter_abandoned(self) -> None:
-        """Remove abandoned reads from the heap when they are more than half of it."""
+        """Count an abandoned read, and prune the heap once more than half of its items are abandoned."""
         self._abandoned_count += 1
         if self._abandoned_count * 2 > len(self._waiting):
-            self._waiting = [each for each in self._waiting if not each[2].done()]
+            self._waiting = [item for item in self._waiting if not item[2].done()]
             heapq.heapify(self._waiting)
             self._abandoned_count = 0
 
     def after_turn(self) -> None:
-        """Complete the reads whose revision is reached."""
-        now = self._revision() if self._waiting else 0
-        while self._waiting and self._waiting[0][0] <= now:
+        """Wake the reads whose revision has been reached."""
+        current_revision = self._revision() if self._waiting else 0
+        while self._waiting and self._waiting[0][0] <= current_revision:
             waiter = heapq.heappop(self._waiting)[2]
             if waiter.done():
                 self._abandoned_count -= 1
@@ -78,15 +82,16 @@ class RevisionWaiters:
                 waiter.set_result(None)
 
     def on_shards_changed(self) -> None:
-        """Have all waiting reads check their shards again: their revisions may be of another group."""
+        """Fail all waiting reads so that they recheck their shard: their revision may be another group's."""
         self._fail_all(lambda: ShardMoved("a shard has moved while this read was waiting", retry_after_ms=10))
 
     def stop(self) -> None:
         """Fail all waiting reads."""
         self._fail_all(lambda: ShuttingDown("this node is stopping; ask another", retry_after_ms=1000))
 
-    def _fail_all(self, error: Callable[[], RaftkvError]) -> None:
+    def _fail_all(self, make_error: Callable[[], RaftkvError]) -> None:
         for _, _, waiter in self._waiting:
             if not waiter.done():
-                waiter.set_exception(error())
-        self._waiting, self._abandoned_count = [], 0
+                waiter.set_exception(make_error())
+        self._waiting = []
+        self._abandoned_count = 0

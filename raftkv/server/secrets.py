@@ -1,4 +1,4 @@
-"""The secrets of a node: its certificates and its root tokens. Their files may be replaced while it runs."""
+"""Loading of a node's TLS certificates and root tokens, whose files may be replaced while it runs."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ logger = get_logger(__name__)
 
 _RETRY_S = 1.0
 
-# At the start, the node retries this often if its certificate isn't valid yet.
+# The number of retries at startup if the certificate isn't valid yet.
 _MAX_RETRIES = 60
 
 
 class NodeSecrets:
+    """A node's current TLS certificates and root tokens."""
+
     def __init__(self, config: Config) -> None:
         """Load the files that ``config`` names. Raises ValueError if a file can't be used."""
-        # This is None without TLS.
+        # None without TLS.
         self.certificates: CertificateReloader | None = None
 
         self.on_new_root_tokens: Callable[[tuple[str, ...]], None] = lambda tokens: None
@@ -37,13 +39,14 @@ class NodeSecrets:
         if config.root_token_file is not None:
             self._root_tokens = _RootTokenFile(config.root_token_file, self)
         self.files: list[ReloadableSecret[Any]] = [
-            each for each in (self.certificates, self._root_tokens) if each
+            secret for secret in (self.certificates, self._root_tokens) if secret
         ]
 
     @classmethod
     async def load(cls, config: Config) -> Self:
-        """Load the secrets, and wait up to a minute for a certificate that isn't valid yet. Raises
-        ``FatalNodeError`` (78).
+        """Load the secrets, waiting up to a minute for a certificate that isn't valid yet.
+
+        Raises ``FatalNodeError`` (exit code 78).
         """
         retries = 0
         while True:
@@ -58,21 +61,22 @@ class NodeSecrets:
             await asyncio.sleep(_RETRY_S)
 
     def root_tokens(self) -> tuple[str, ...]:
-        """Return the root tokens. All are accepted, and the first is sent to other nodes. There are none
-        without ``--root-token-file``.
+        """Return the root tokens, or an empty tuple without ``--root-token-file``.
+
+        The node accepts any of the tokens, and uses the first to authenticate to other nodes.
         """
         return () if self._root_tokens is None else self._root_tokens.current
 
     def reload(self) -> None:
-        """Load the files again now, as on SIGHUP."""
-        for each in self.files:
-            each.request_reload()
+        """Request an immediate reload of the files, for example on SIGHUP."""
+        for secret in self.files:
+            secret.request_reload()
 
     async def watch_files(self) -> None:
-        """Load the files again whenever they change, until cancelled."""
+        """Reload the files whenever they change, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            for each in self.files:
-                tasks.create_task(each.watch_files())
+            for secret in self.files:
+                tasks.create_task(secret.watch_files())
 
 
 class _RootTokenFile(ReloadableSecret[tuple[str, ...]]):

@@ -15,14 +15,15 @@ from raftkv.server.bootstrap.restoring import RestoreInProgress
 
 logger = get_logger(__name__)
 
-# Without this limit, starting the first node of a cluster would block whoever must start the second.
+# Without this timeout, starting a cluster's first node would block the operator or script that has to start
+# the second node.
 _QUORUM_TIMEOUT_S = 30.0
 _POLL_S = 0.1
 
 # The status is cleared, because nothing updates it after startup.
 _READY = "READY=1\nSTATUS="
 
-# These states end without outside help, so the timeout doesn't apply to them.
+# These states resolve without intervention, so the timeout doesn't apply to them.
 _TRANSIENT_STATES = ("restoring", "loading", "behind", "stopping")
 
 
@@ -36,9 +37,9 @@ def notify(address: str, message: str) -> None:
 
 
 class StartupNotifier:
-    """Sends ``READY=1`` when ``/readyz`` passes, or after 30 s in a state that needs outside help.
+    """Sends ``READY=1`` when ``/readyz`` passes, or after 30 s in a state that needs intervention.
 
-    The ``on_`` methods announce the phases of startup.
+    The caller reports each startup phase through the ``on_*`` methods.
     """
 
     def __init__(self) -> None:
@@ -48,8 +49,8 @@ class StartupNotifier:
     def on_discovery(self) -> None:
         self._phase = "opening the data directory, or looking for the cluster"
 
-    def on_waiting(self, waiting: BootstrapPhase) -> None:
-        self._phase = waiting
+    def on_waiting(self, phase: BootstrapPhase) -> None:
+        self._phase = phase
 
     def on_loading(self) -> None:
         self._phase = "loading"
@@ -60,7 +61,7 @@ class StartupNotifier:
         self._reset_deadline()
 
     async def run(self) -> None:
-        """Report the node's state until it counts as started. Does nothing without ``NOTIFY_SOCKET``."""
+        """Report the node's state until ``READY=1`` is sent. Does nothing without ``NOTIFY_SOCKET``."""
         address = os.environ.get("NOTIFY_SOCKET")
         if not address:
             return
@@ -99,5 +100,5 @@ class StartupNotifier:
                 except RaftkvError as error:
                     # The node is overloaded or shutting down.
                     return str(error)
-            case waiting:
-                return "ready" if waiting.is_ready else "waiting for members"
+            case bootstrap:
+                return "ready" if bootstrap.is_ready else "waiting for members"

@@ -1,4 +1,4 @@
-"""A thread for calls that wait for a disk, so that neither the event loop nor the log's thread waits."""
+"""A worker thread for disk I/O that must block neither the event loop nor the WAL writer thread."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ _Job = tuple[Callable[[], Any], "asyncio.Future[Any] | None"]
 
 
 class ThreadWorker:
-    """Implements ``server.environment.IoThread``. The thread is a daemon, so that a hung disk doesn't keep the
-    process from exiting.
+    """Runs calls in order on a dedicated thread. Implements ``server.environment.IoThread``.
+
+    The thread is a daemon, so that a hung disk can't prevent the process from exiting.
     """
 
     def __init__(self, name: str) -> None:
@@ -24,19 +25,20 @@ class ThreadWorker:
         threading.Thread(target=self._process_queue, name=name, daemon=True).start()
 
     async def run(self, call: Callable[[], _Result]) -> _Result:
-        """Run ``call`` on the thread, and return its result or raise its error. The call is made even if this
-        coroutine is cancelled.
+        """Run ``call`` on the thread, and return its result or raise its exception.
+
+        Cancelling this coroutine doesn't cancel the call.
         """
         future: asyncio.Future[_Result] = self._loop.create_future()
         self._queue.put((call, future))
         return await future
 
     def submit(self, call: Callable[[], object]) -> None:
-        """Make ``call`` without waiting for it. It must not raise."""
+        """Queue ``call`` without waiting for its result. The call must not raise."""
         self._queue.put((call, None))
 
     def close(self) -> None:
-        """End the thread after the calls that were already requested."""
+        """Stop the thread once it has finished the queued calls."""
         self._queue.put(None)
 
     def _process_queue(self) -> None:
@@ -46,9 +48,9 @@ class ThreadWorker:
             error: BaseException | None = None
             try:
                 result = call()
-            except BaseException as raised:
+            except BaseException as exception:
                 # The error is raised in the caller of ``run``.
-                error = raised
+                error = exception
             if future is not None:
                 # RuntimeError means that the event loop is already closed.
                 with suppress(RuntimeError):

@@ -1,1 +1,1 @@
-"""How a node starts: from its data directory, by creating a cluster, or by joining one."""
+"""Node startup: loading the data directory, and bootstrapping, restoring or joining a cluster."""

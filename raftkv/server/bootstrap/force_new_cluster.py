@@ -1,7 +1,8 @@
-"""Reads the data of a surviving node after the permanent loss of a majority, without changing it.
+"""Disaster recovery: reads a surviving node's data after a majority is permanently lost.
 
-All entries of its log are applied, even if the node doesn't know that they are committed: some of them may
-have been acknowledged, and no other node can tell. Writes after its last entry are lost.
+The data directory isn't modified. Every log entry is applied, even if the node doesn't know it to be
+committed, because it may have been acknowledged to a client and no other node is left to check with. Writes
+after the node's last entry are lost.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ from raftkv.storage.startup import choose_snapshot, recover_complete_log
 
 @dataclass(frozen=True, slots=True)
 class SurvivingNodeState:
+    """The result of replaying a surviving node's snapshot and log."""
+
     owner: FileOwner
 
     # The ids of the node's cluster, and of the clusters that its data came from.
@@ -44,9 +47,12 @@ class SurvivingNodeState:
 def read_surviving_node(
     files: FileSystem, directory: Path, *, allow_shortened_log: bool = False
 ) -> SurvivingNodeState:
-    """Read a data directory that the caller has locked. Raises ``FatalNodeError``: 65 for damage, 73 or 74,
-    and 78 for a cluster with a state machine of its own. With ``allow_shortened_log``, a log that has lost
-    its end doesn't count as damaged.
+    """Replay a data directory, which the caller must have locked.
+
+    With ``allow_shortened_log``, a log that has lost its tail isn't treated as corrupt.
+
+    Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 for disk errors, and 78 if the
+    cluster has a custom state machine.
     """
     try:
         return _replay_data_dir(files, directory, allow_shortened_log)
@@ -61,8 +67,8 @@ def read_surviving_node(
 def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bool) -> SurvivingNodeState:
     identity = read_identity(files, directory)
     if identity is None or not identity.cluster_id:
-        what = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
-        raise FatalNodeError(f"{directory}: {what}", EXIT_CORRUPT)
+        problem = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
+        raise FatalNodeError(f"{directory}: {problem}", EXIT_CORRUPT)
     owner = identity.owner
     if allow_shortened_log:
         recovery = recover(files, directory, owner)
@@ -95,8 +101,9 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
 
 
 def _entries_after_snapshot(log: RecoveredLog, applied: SnapshotMeta) -> Sequence[Entry]:
-    """Return the entries after the snapshot, as a start would use them. There are none if the log lacks the
-    snapshot's last entry.
+    """Return the entries that a normal startup would keep after the snapshot.
+
+    The result is empty if the log doesn't contain the snapshot's last entry.
     """
     if log.summary.term_at(applied.index) != applied.term:
         return ()

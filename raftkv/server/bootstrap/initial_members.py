@@ -1,5 +1,8 @@
-"""An initial member's part in creating the cluster: it asks the others, answers them, and starts with them.
-The rules are in ``rules.py``.
+"""The bootstrap protocol, as run by each initial member (a node listed in ``--cluster``).
+
+Each initial member polls the others and responds to their polls. Once all are ready, the *creator* (the
+member with the lowest id) creates the cluster and announces it to the others. See ``rules.py`` for the
+decision logic and the safety argument.
 """
 
 from __future__ import annotations
@@ -36,8 +39,9 @@ from raftkv.storage.segment import EXIT_CORRUPT
 logger = get_logger(__name__)
 
 QueryMember = Callable[[str, bytes], Awaitable[bytes]]
-"""Sends a question to the initial member at an address, and returns its answer. Raises OSError (including
-TimeoutError) or ValueError if there is none within seconds.
+"""A function that sends a request to the initial member at an address, and returns the response.
+
+Raises OSError (including TimeoutError) or ValueError if no response arrives within a few seconds.
 """
 
 MIN_BACKOFF_S = 0.05
@@ -45,37 +49,39 @@ MAX_BACKOFF_S = 1.0
 
 
 class BootstrapPhase(Protocol):
-    """A node that doesn't belong to a cluster yet, as its ports show it."""
+    """The state that a node exposes to peers, clients and probes before it belongs to a cluster."""
 
     @property
     def waiting_for(self) -> Mapping[Any, str]:
-        """The name of each thing that delays the node, with the reason."""
+        """The members (or the backup) that the node is waiting for, each mapped to the reason."""
         ...
 
     @property
     def is_ready(self) -> bool:
-        """Whether a rolling restart should go on with the next node."""
+        """Whether a rolling restart should proceed to the next node."""
         ...
 
     def handle_bootstrap_request(self, request: bytes) -> bytes | None:
-        """Answer another initial member. See ``ClusterBootstrap.handle_bootstrap_request``."""
+        """Respond to another initial member. See ``ClusterBootstrap.handle_bootstrap_request``."""
         ...
 
 
 class ClusterExistsError(FatalNodeError):
-    """The cluster exists already, and doesn't accept this node as an initial member."""
+    """The cluster already exists, and has rejected this node as an initial member."""
 
-    def __init__(self, answer: BootstrapRejected, own: InitialMember, former_ids: Sequence[str] = ()) -> None:
-        super().__init__(format_rejection_advice(answer, own, former_ids), EXIT_CORRUPT)
-        self.cluster_id = answer.cluster_id
+    def __init__(
+        self, rejection: BootstrapRejected, local_member: InitialMember, former_ids: Sequence[str] = ()
+    ) -> None:
+        super().__init__(format_rejection_advice(rejection, local_member, former_ids), EXIT_CORRUPT)
+        self.cluster_id = rejection.cluster_id
 
 
 class RestorePointMismatch(Exception):
-    """This node must restore ``moment`` to get the same data as the other initial members."""
+    """This node must restore the backup at ``restore_time`` to match the other initial members' data."""
 
-    def __init__(self, moment: str) -> None:
-        super().__init__(moment)
-        self.restore_time = moment
+    def __init__(self, restore_time: str) -> None:
+        super().__init__(restore_time)
+        self.restore_time = restore_time
 
 
 class ClusterBootstrap:
@@ -92,131 +98,155 @@ class ClusterBootstrap:
         restore_point: RestorePoint | None = None,
         replaces: tuple[str, ...] = (),
     ) -> None:
-        """``create_log`` makes this node's log begin, durably, and returns its identity in the new cluster.
-        ``new_id`` returns a random id. ``moment`` is set if the node has restored a backup by itself.
-        ``replaces`` has the clusters that this node belonged to before that restore, newest first. Only the
-        creator's list is used, because nodes of 0.3.0 reject new fields in bootstrap messages.
+        """Prepare the bootstrap without starting it.
+
+        ``create_log`` durably initializes this node's log, and returns its identity in the new cluster.
+        ``new_id`` returns a random id.
+
+        ``restore_point`` is set if the node restored a backup at startup. ``replaces`` lists the clusters
+        that the node belonged to before that restore, newest first. Only the creator's list is used, because
+        0.3.0 nodes reject new fields in bootstrap messages.
         """
         self._local_member = build_local_member(config, identity, restore_point)
         self._restore_point = restore_point
         self._restores_latest = config.restores_latest
-        self._addresses = {node: str(at) for node, at in config.cluster.items() if node != config.node_id}
-        data = identity.starting_data
+        self._addresses = {
+            node: str(address) for node, address in config.cluster.items() if node != config.node_id
+        }
+        starting_data = identity.starting_data
 
         # The ids of the clusters that the restored data comes from.
-        self._former_ids = data.cluster_ids if data else ()
+        self._former_ids = starting_data.cluster_ids if starting_data else ()
         self._replaced_ids = replaces
 
-        self._min_revision = data.min_revision if data else 0
+        self._min_revision = starting_data.min_revision if starting_data else 0
         self._send_request = query_member
         self._create_log = create_log
         self._new_id = new_id
 
-        # The last question from each initial member.
+        # The latest request from each initial member.
         self._last_requests: dict[NodeId, InitialMember] = {}
 
-        # The initial members that answered the last round of questions.
+        # The initial members that responded to the latest poll.
         self._responding_members: list[InitialMember] = []
 
         self._wakeup = asyncio.Event()
 
-        # The new cluster, once this node has been told of it.
+        # The new cluster, once another member has reported it.
         self._announced_cluster: InitialClusterState | None = None
 
         self._pending_poll: asyncio.Future[InitialClusterState | None] | None = None
         self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._addresses, "not asked yet")
-        """For each initial member that delays the creation of the cluster, the reason."""
+        """The initial members that are blocking the bootstrap, each mapped to the reason."""
         self.is_ready = False
-        """Whether this node has restored a backup, and waits for members that haven't. A rolling restart
-        only tells those to restore once this node is ready."""
+        """Whether this node has restored a backup and is waiting for members that haven't.
+
+        The node must report ready in that state, or a rolling restart would never reach those members to make
+        them restore.
+        """
 
     async def run(self) -> NodeIdentity:
-        """Return this node's identity when the cluster is created, and its log exists. Raises ``ClusterExistsError``
-        and ``RestorePointMismatch``.
+        """Wait until the cluster is created and the local log is initialized. Return this node's identity.
+
+        Raises ``ClusterExistsError`` or ``RestorePointMismatch``.
         """
-        pause_s = MIN_BACKOFF_S
+        backoff_s = MIN_BACKOFF_S
         while True:
             self._wakeup.clear()
-            beginning = await self._poll_for_new_cluster()
-            if beginning is not None:
-                identity = await self._create_log(beginning)
-                logger.info("Joined the new cluster", cluster_id=beginning.cluster_id)
+            new_cluster = await self._poll_for_new_cluster()
+            if new_cluster is not None:
+                identity = await self._create_log(new_cluster)
+                logger.info("Joined the new cluster", cluster_id=new_cluster.cluster_id)
                 return identity
             if not self.waiting_for and cluster_creator_id(self._local_member) == self._local_member.node:
                 return await self._create_cluster()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(backoff_s):
                     await self._wakeup.wait()
-            pause_s = min(2 * pause_s, MAX_BACKOFF_S)
+            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
     def handle_bootstrap_request(self, request: bytes) -> bytes | None:
-        """Return the answer to another initial member, or None if it must ask again. Raises ValueError for an
-        invalid question.
+        """Return the response to another initial member, or None if that member must retry.
 
-        NB: once this node was told how the cluster begins, it must not call itself empty. A creator that has
-        lost its disk meanwhile would create a second cluster.
+        Once this node has learned of the new cluster, it must not describe itself as empty. Otherwise, a
+        creator that has since lost its disk would create a second cluster.
+
+        Raises ValueError for an invalid request.
         """
-        asked = decode_bootstrap_message(request)
-        heard = self._last_requests
+        message = decode_bootstrap_message(request)
+        last_requests = self._last_requests
         if self._announced_cluster is not None:
             return None
-        if isinstance(asked, InitialClusterState) and self._can_accept_cluster(asked):
-            self._announced_cluster = asked
+        if isinstance(message, InitialClusterState) and self._can_accept_cluster(message):
+            self._announced_cluster = message
             self._wakeup.set()
             if self._pending_poll is not None:
                 self._pending_poll.cancel()
         elif (
-            isinstance(asked, InitialMember)
-            and asked.node in self._addresses
-            and heard.get(asked.node) != asked
+            isinstance(message, InitialMember)
+            and message.node in self._addresses
+            and last_requests.get(message.node) != message
         ):
-            heard[asked.node] = asked
+            last_requests[message.node] = message
             self._wakeup.set()
         return encode_bootstrap_message(self._local_member)
 
-    def _can_accept_cluster(self, beginning: InitialClusterState) -> bool:
-        """Whether the creator's ``beginning`` lists this node, and the data directory from which the creator
-        asked last. Otherwise it is a late message from before the creator lost its disk: the creator has
-        heard since that this node is empty, and may create another cluster.
+    def _can_accept_cluster(self, new_cluster: InitialClusterState) -> bool:
+        """Return whether ``new_cluster`` lists both this node's and the creator's current data directory.
+
+        The creator's directory is taken from its latest request, if any. A mismatch means that the message is
+        a delayed one from before the creator lost its disk. The creator has since been told that this node is
+        empty, and may create another cluster.
         """
         creator = self._last_requests.get(cluster_creator_id(self._local_member))
-        return is_listed_in_cluster(beginning, self._local_member) and (
-            creator is None or is_listed_in_cluster(beginning, creator)
+        return is_listed_in_cluster(new_cluster, self._local_member) and (
+            creator is None or is_listed_in_cluster(new_cluster, creator)
         )
 
     async def _poll_for_new_cluster(self) -> InitialClusterState | None:
-        """Ask all other initial members. Return early if one of them reports the new cluster by itself."""
+        """Poll the other initial members once, and return the new cluster, or None if none is reported.
+
+        An incoming announcement of the cluster ends the poll early.
+        """
         if self._announced_cluster is not None:
             return self._announced_cluster
         self._pending_poll = asyncio.ensure_future(self._query_all_members())
         try:
-            # NB: awaiting the future directly would raise the same error whether ``answer`` cancels it, or
-            # this task is cancelled.
+            # Don't await the future directly: cancellation of the poll by ``handle_bootstrap_request`` would
+            # be indistinguishable from cancellation of this task.
             await asyncio.wait({self._pending_poll})
         finally:
             self._pending_poll.cancel()
         return self._announced_cluster if self._pending_poll.cancelled() else self._pending_poll.result()
 
     async def _query_all_members(self) -> InitialClusterState | None:
-        question = encode_bootstrap_message(self._local_member)
-        answers = await asyncio.gather(*(self._query_member(node, question) for node in self._addresses))
-        heard: dict[NodeId, InitialMember | str] = {}
-        for node, answer in zip(self._addresses, answers, strict=True):
-            if isinstance(answer, BootstrapRejected):
-                if answer.cluster_id.startswith(self._local_member.restore):
-                    raise ClusterExistsError(answer, self._local_member, self._former_ids)
-                heard[node] = f"it is still in cluster {answer.cluster_id}: restart it with the same options"
-            elif isinstance(answer, InitialClusterState):
-                if node != cluster_creator_id(self._local_member) or self._can_accept_cluster(answer):
-                    self._announced_cluster = answer
-                    return answer
-                heard[node] = "it has another data directory now"
-            elif isinstance(answer, InitialMember) and answer.node != node:
-                heard[node] = f"{self._addresses[node]} is another node"
+        """Return the new cluster if a member reports it. Otherwise, update ``waiting_for``."""
+        request = encode_bootstrap_message(self._local_member)
+        responses = await asyncio.gather(*(self._query_member(node, request) for node in self._addresses))
+        # Each member's description of itself, or the reason why it is unavailable.
+        member_states: dict[NodeId, InitialMember | str] = {}
+        for node, response in zip(self._addresses, responses, strict=True):
+            if isinstance(response, BootstrapRejected):
+                # During a restore, only a cluster created by that restore counts. Without a restore, the
+                # prefix is empty and every cluster matches.
+                if response.cluster_id.startswith(self._local_member.restore):
+                    raise ClusterExistsError(response, self._local_member, self._former_ids)
+                member_states[node] = (
+                    f"it is still in cluster {response.cluster_id}: restart it with the same options"
+                )
+            elif isinstance(response, InitialClusterState):
+                if node != cluster_creator_id(self._local_member) or self._can_accept_cluster(response):
+                    self._announced_cluster = response
+                    return response
+                member_states[node] = "it has another data directory now"
+            elif isinstance(response, InitialMember) and response.node != node:
+                member_states[node] = f"{self._addresses[node]} is another node"
             else:
-                heard[node] = answer
-        self._responding_members = [answer for answer in heard.values() if isinstance(answer, InitialMember)]
-        waiting_for = find_blocking_members(self._local_member, heard)
+                member_states[node] = response
+        self._responding_members = [
+            state for state in member_states.values() if isinstance(state, InitialMember)
+        ]
+        waiting_for = find_blocking_members(self._local_member, member_states)
         if waiting_for != self.waiting_for and waiting_for:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
@@ -224,42 +254,48 @@ class ClusterBootstrap:
             self._compare_restore_points(self._restore_point)
         return None
 
-    def _compare_restore_points(self, own: RestorePoint) -> None:
-        """Update ``is_ready``, and raise ``RestorePointMismatch`` if this node must restore another moment."""
-        restored = [each for each in self._responding_members if each.restore == self._local_member.restore]
+    def _compare_restore_points(self, restore_point: RestorePoint) -> None:
+        """Update ``is_ready``. Raises ``RestorePointMismatch`` if this node must restore a different time."""
+        restored = [
+            member for member in self._responding_members if member.restore == self._local_member.restore
+        ]
         self.is_ready = len(restored) < len(self._addresses)
         if self.is_ready:
             return
-        if moment := choose_common_restore_time(
-            [self._local_member, *restored], own, latest=self._restores_latest
-        ):
-            raise RestorePointMismatch(moment)
+        restore_time = choose_common_restore_time(
+            [self._local_member, *restored], restore_point, latest=self._restores_latest
+        )
+        if restore_time:
+            raise RestorePointMismatch(restore_time)
 
     async def _query_member(
-        self, node: NodeId, question: bytes
+        self, node: NodeId, request: bytes
     ) -> InitialMember | InitialClusterState | BootstrapRejected | str:
-        """Return the answer of ``node``, or the reason why there is none."""
+        """Return the response from ``node``, or an error message if the request failed."""
         try:
-            return decode_bootstrap_message(await self._send_request(self._addresses[node], question))
+            return decode_bootstrap_message(await self._send_request(self._addresses[node], request))
         except (OSError, ValueError) as error:
             return format_one_line(error)
 
     async def _create_cluster(self) -> NodeIdentity:
+        """Create the cluster, persist it locally, and only then announce it. Runs on the creator only."""
         min_revision = self._min_revision
 
         # Another restored cluster may have run, and used revisions, since this directory was restored.
         if min_revision:
             min_revision = max(min_revision, choose_unused_revision(0, time.time()))
         initial_members = [self._local_member, *self._responding_members]
+        # After a restore at startup, the restore's fingerprint replaces the start of the random id.
         cluster_id = self._local_member.restore + self._new_id()[len(self._local_member.restore) :]
-        beginning = build_new_cluster(
+        new_cluster = build_new_cluster(
             initial_members, cluster_id, self._former_ids, min_revision, self._replaced_ids
         )
-        identity = await self._create_log(beginning)
-        # The cluster exists now. An initial member that doesn't receive this will ask any member.
+        identity = await self._create_log(new_cluster)
+        # The cluster now exists. An initial member that misses the announcement learns of it by polling any
+        # member.
         logger.info(
             "Cluster created",
-            cluster_id=beginning.cluster_id,
+            cluster_id=new_cluster.cluster_id,
             members=list(self._local_member.initial_members),
         )
         if self._restore_point is not None and not self._replaced_ids:
@@ -267,6 +303,6 @@ class ClusterBootstrap:
                 "This node had no data, so it doesn't know which cluster the restore replaces. Restart "
                 "clients that have used a later cluster than the backup's, such as that of a previous restore"
             )
-        told = encode_bootstrap_message(beginning)
-        await asyncio.gather(*(self._query_member(node, told) for node in self._addresses))
+        announcement = encode_bootstrap_message(new_cluster)
+        await asyncio.gather(*(self._query_member(node, announcement) for node in self._addresses))
         return identity

@@ -1,9 +1,13 @@
-"""How a starting node finds its cluster: the data directory names it, or the node creates it together with
-the other initial members in ``--cluster``, or it asks the members in ``--join``. With both options, it joins
-the cluster if that exists, and creates it otherwise.
+"""Determines at startup which cluster a node belongs to.
 
-This happens once. Afterwards, the cluster is in the data directory, and the members are in the log. Only a
-node that has received nothing yet asks again, and follows ``--join`` to another cluster.
+- If the data directory already belongs to a cluster, the node uses that cluster.
+- With ``--cluster``, the node bootstraps a cluster together with the other initial members.
+- With ``--join``, the node fetches the cluster's id and members from the given URLs.
+- With both options, the node joins the cluster if it exists, and bootstraps it otherwise.
+
+Discovery normally runs only once. Afterwards, the cluster id is stored in the data directory, and the
+membership in the log. Only a node that hasn't received any data yet repeats it, and switches clusters if
+``--join`` now points to a different one.
 """
 
 from __future__ import annotations
@@ -50,56 +54,62 @@ async def join_or_bootstrap(
     discovery: AbstractAsyncContextManager[ClusterDiscovery],
     on_waiting: Callable[[BootstrapPhase], None] = lambda bootstrap: None,
 ) -> NodeIdentity:
-    """Return the identity of the data directory (locked by the caller) once it belongs to a cluster.
-    ``on_waiting`` is called when the node waits for other initial members. Raises ``FatalNodeError``.
+    """Join or bootstrap a cluster if necessary, and return the node's identity in it.
+
+    The caller must have locked the data directory. ``on_waiting`` is called when the node starts waiting for
+    other initial members. Raises ``FatalNodeError``.
     """
     check_no_conflict(files, config.data_dir)
     identity = load_or_create_identity(files, config.data_dir, config.node_id)
     if identity.cluster_id and not _may_change_cluster(config, files, identity):
         return identity
-    async with discovery as others:
-        # Without other initial members, no node would tell this node that the cluster exists already.
+    async with discovery as network:
+        # A sole initial member must prefer joining, because it has no peer to report that the cluster already
+        # exists.
         can_create = len(config.cluster) > 1 and not identity.cluster_id
-        # Joining would delete the data that raftkv restore has left for a new cluster.
+        # Joining would delete the data that ``raftkv restore`` has prepared for a new cluster.
         may_join = bool(config.join) and not (config.cluster and identity.starting_data)
-        if may_join and (not can_create or await _discover_cluster(config.join, others, None)):
-            return await _join_via_urls(config, files, identity, others)
+        if may_join and (not can_create or await _discover_cluster(config.join, network, None)):
+            return await _join_via_urls(config, files, identity, network)
         try:
             return await bootstrap_cluster(
-                config, files, identity, others, on_waiting, directory=config.data_dir
+                config, files, identity, network, on_waiting, directory=config.data_dir
             )
-        except ClusterExistsError as rejected:
+        except ClusterExistsError as error:
             if not may_join:
                 raise
-            return join_existing_cluster(config, files, identity, rejected.cluster_id, config.data_dir)
+            return join_existing_cluster(config, files, identity, error.cluster_id, config.data_dir)
 
 
 def _may_change_cluster(config: Config, files: FileSystem, identity: NodeIdentity) -> bool:
-    # A node that has added itself may have learned a term, and then waited in vain for the data.
+    """Return whether the node has received no data yet, so that ``--join`` may select another cluster."""
+    # With --add-self, a node may have learned a term without ever receiving the data.
     return bool(config.join) and has_empty_log(files, config.data_dir, identity, any_term=config.add_self)
 
 
 def join_existing_cluster(
     config: Config, files: FileSystem, identity: NodeIdentity, cluster_id: str, directory: Path
 ) -> NodeIdentity:
-    """Let ``directory`` wait to be added to the cluster that runs at the addresses in ``config.cluster``."""
+    """Initialize ``directory`` for a node that waits to be added to the cluster at ``config.cluster``."""
     contacts = {node: str(address) for node, address in config.cluster.items() if node != config.node_id}
     logger.info("Found the cluster to join", cluster_id=cluster_id, members=contacts)
     return initialize_log(files, directory, identity, InitialClusterState(cluster_id, contacts))
 
 
 async def _join_via_urls(
-    config: Config, files: FileSystem, identity: NodeIdentity, others: ClusterDiscovery
+    config: Config, files: FileSystem, identity: NodeIdentity, discovery: ClusterDiscovery
 ) -> NodeIdentity:
-    """Ask the nodes in ``config.join`` for their cluster and its members. A node that was told already, but
-    was never added, asks them once: the option may have been corrected.
+    """Fetch the cluster id and members from the ``--join`` URLs, and record them in the data directory.
+
+    A new node retries until a member responds. A node that already has a cluster id but was never added tries
+    only once, in case ``--join`` has been corrected.
     """
-    logged: dict[str, str] = {}
-    while (answer := await _discover_cluster(config.join, others, logged)) is None:
+    logged_errors: dict[str, str] = {}
+    while (cluster := await _discover_cluster(config.join, discovery, logged_errors)) is None:
         if identity.cluster_id:
             return identity
         await asyncio.sleep(_RETRY_DELAY_S)
-    cluster_id, contacts = answer
+    cluster_id, contacts = cluster
     contacts.pop(config.node_id, None)
     if cluster_id == identity.cluster_id:
         identity = replace(identity, contacts=contacts)
@@ -114,86 +124,91 @@ async def bootstrap_cluster(
     config: Config,
     files: FileSystem,
     identity: NodeIdentity,
-    others: ClusterDiscovery,
+    discovery: ClusterDiscovery,
     on_waiting: Callable[[BootstrapPhase], None],
     *,
     directory: Path,
     restore_point: RestorePoint | None = None,
     replaces: tuple[str, ...] = (),
 ) -> NodeIdentity:
-    """Create the cluster of ``config.cluster`` with the other initial members, in ``directory``. For
-    ``restore_point``, ``replaces`` and the errors, see ``ClusterBootstrap``.
+    """Bootstrap a cluster with the other initial members, and initialize the local log in ``directory``.
+
+    See ``ClusterBootstrap`` for ``restore_point``, ``replaces`` and the exceptions.
     """
 
-    async def begin(beginning: InitialClusterState) -> NodeIdentity:
-        def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
-            return (
-                convert_for_new_cluster(chunks, beginning.min_revision) if beginning.min_revision else chunks
-            )
+    async def create_log(new_cluster: InitialClusterState) -> NodeIdentity:
+        def bump_revision(chunks: Iterable[bytes]) -> Iterable[bytes]:
+            if new_cluster.min_revision:
+                return convert_for_new_cluster(chunks, new_cluster.min_revision)
+            return chunks
 
         return await run_in_thread_shielded(
-            lambda: initialize_log(files, directory, identity, beginning, raised)
+            lambda: initialize_log(files, directory, identity, new_cluster, bump_revision)
         )
 
     bootstrap = ClusterBootstrap(
         config,
         identity,
-        query_member=others.query_initial_member,
-        create_log=begin,
+        query_member=discovery.query_initial_member,
+        create_log=create_log,
         new_id=lambda: random_id(files),
         restore_point=restore_point,
         replaces=replaces,
     )
     if len(config.cluster) == 1:
         return await bootstrap.run()
-    async with others.serve_while_waiting(bootstrap):
+    async with discovery.serve_while_waiting(bootstrap):
         on_waiting(bootstrap)
         return await bootstrap.run()
 
 
 async def run_in_thread_shielded(work: Callable[[], _Result]) -> _Result:
-    """Run ``work`` in a thread. If this is cancelled, wait for it anyway: it uses the data directory."""
-    working = asyncio.ensure_future(asyncio.to_thread(work))
+    """Run ``work`` in a thread. On cancellation, still wait for it, because it uses the data directory."""
+    task = asyncio.ensure_future(asyncio.to_thread(work))
     try:
-        return await asyncio.shield(working)
+        return await asyncio.shield(task)
     except asyncio.CancelledError:
-        await asyncio.wait({working})
+        await asyncio.wait({task})
         raise
 
 
 async def _discover_cluster(
-    urls: Sequence[str], others: ClusterDiscovery, logged: dict[str, str] | None
+    urls: Sequence[str], discovery: ClusterDiscovery, logged_errors: dict[str, str] | None
 ) -> tuple[str, dict[NodeId, str]] | None:
-    """Return the cluster id and the peer addresses from the first node that answers. ``logged`` has the last
-    logged failure of each URL. If it is None, nothing is logged.
+    """Return the cluster id and peer addresses from the first URL that responds, or None if all fail.
+
+    ``logged_errors`` holds the last error logged for each URL, to avoid repeating it. None disables logging.
     """
     for url in urls:
         try:
-            cluster_id, members = parse_cluster_response(await others.fetch_cluster(url))
+            cluster_id, members = parse_cluster_response(await discovery.fetch_cluster(url))
         except (OSError, ValueError) as error:
             reason = format_one_line(error)
-            if logged is not None and logged.get(url) != reason:
+            if logged_errors is not None and logged_errors.get(url) != reason:
                 logger.warning("Can't reach the cluster to join, retrying", url=url, reason=reason)
-                logged[url] = reason
+                logged_errors[url] = reason
             continue
-        if logged is not None:
+        if logged_errors is not None:
             logger.info("Found the cluster to join", by=url, cluster_id=cluster_id, members=members)
         return cluster_id, members
     return None
 
 
 def parse_cluster_response(raw: bytes) -> tuple[str, dict[NodeId, str]]:
-    """Decode a response to ``GET /v1/cluster``. Raises ValueError."""
+    """Return the cluster id and peer addresses in a ``GET /v1/cluster`` response. Raises ValueError."""
     try:
         document = msgspec.json.decode(raw)
         cluster_id = document["cluster_id"]
         members = document["members"]
-        found: Mapping[NodeId, str] = {NodeId(each["node"]): each["peer_address"] for each in members}
+        addresses: Mapping[NodeId, str] = {
+            NodeId(member["node"]): member["peer_address"] for member in members
+        }
+        # Constructed only to validate the cluster id.
         FileOwner(cluster_id, NodeId("any"))
-        for node, address in found.items():
+        for node, address in addresses.items():
             Address.parse(address, f"the address of {node}")
     except (KeyError, TypeError, AttributeError, RecursionError, FatalNodeError) as error:
         raise ValueError(f"the response is not from a raftkv node: {error!r}") from None
-    if not found:
+    if not addresses:
         raise ValueError("it knows no members; it may be waiting to be added itself")
-    return cluster_id, dict(found)
+    return cluster_id, dict(addresses)

@@ -1,14 +1,16 @@
-"""How a node with ``--restore-from`` finds its cluster: it creates it from a backup, but only once.
+"""Restore at startup (``--restore-from``): bootstraps a cluster from a backup, but only once.
 
-- The id of a cluster that a restore has created begins with a mark (``base/restore_fingerprint.py``). So each
-  member knows that the restore is done, even one that has joined later. A node without that data hears it
-  from any member.
-- If no member has the mark any more, a receipt next to the backup (``backup/receipts.py``) or the data that a
-  later restore has replaced shows that the restore was done. The node then refuses to start.
-- The backup is restored next to the old data (``storage/staging.py``), which stays as it is until all initial
-  members have the same restored data, and have created the cluster.
-- An age, or the end of a backup that grows, is another moment for each member. If their data differs, they
-  restore a common moment (``rules.choose_common_restore_time``).
+- The id of a restored cluster starts with the restore's fingerprint, also called its *mark*
+  (``base/restore_fingerprint.py``). Every member can therefore tell that the restore is done, even if it
+  joined later. A node without that cluster's data finds out from any member.
+- If no member has the fingerprint any more, the restore is still recognized as done by a receipt file next to
+  the backup (``backup/receipts.py``), or by the old data that a later restore has replaced. The node then
+  refuses to start.
+- The backup is restored into a staging directory (``storage/staging.py``). The old data stays untouched until
+  all initial members have the same restored data and have created the cluster.
+- A relative time, or the end of a backup that is still growing, resolves to a different point in time on each
+  member. If their data differs, the members restore again at a common time
+  (``rules.choose_common_restore_time``).
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ _RECEIPT_TIMEOUT_S = 20.0
 
 
 class _RestoreMarker(msgspec.Struct, frozen=True):
-    """What the staged data was restored from. It is written last."""
+    """The file that records the staged data's restore fingerprint and restore point. It is written last."""
 
     mark: str
     moment: RestorePoint
@@ -72,7 +74,7 @@ class _SubprocessFailed(ChildProcessError):
 
 
 class RestoreInProgress:
-    """What the node tells others while it reads the backup."""
+    """The ``BootstrapPhase`` of a node that is reading the backup."""
 
     is_ready = False
 
@@ -87,31 +89,36 @@ async def restore_or_join(
     config: Config,
     files: FileSystem,
     discovery: AbstractAsyncContextManager[ClusterDiscovery],
-    on_waiting: Callable[[BootstrapPhase], None] = lambda waiting: None,
+    on_waiting: Callable[[BootstrapPhase], None] = lambda phase: None,
 ) -> NodeIdentity:
-    """Like ``joining.join_or_bootstrap``, after the restore that ``config`` asks for, unless that is done already."""
+    """Run the restore that ``config`` requests, and return the node's identity in the restored cluster.
+
+    If no restore is requested, or it is already done, delegate to ``joining.join_or_bootstrap``.
+    """
     maybe_install_staged(files, config.data_dir)
     identity = read_identity(files, config.data_dir)
     if not config.restore_from or (identity and identity.cluster_id.startswith(config.restore_mark)):
         discard_staged(config.data_dir)
         return await joining.join_or_bootstrap(config, files, discovery, on_waiting)
-    async with discovery as others:
-        identity = await _StartupRestore(config, files, others, on_waiting).run()
+    async with discovery as network:
+        identity = await _StartupRestore(config, files, network, on_waiting).run()
     maybe_install_staged(files, config.data_dir)
     return identity
 
 
-async def restore_in_subprocess(config: Config, directory: Path, moment: str) -> str:
-    """Fill ``directory`` from the backup at ``moment``; "" means its end. Returns the restored moment, or ""
-    if the backup has only one. Raises ``FatalNodeError``: 73 if the disk is full, else 66.
+async def restore_in_subprocess(config: Config, directory: Path, restore_time: str) -> str:
+    """Restore the backup into ``directory`` as of ``restore_time``, where "" means the end of the backup.
 
-    It runs ``raftkv restore``, because a process can be stopped at any time, and returns all its memory.
+    Return the time that was restored, or "" if the backup covers only a single point in time. This runs
+    ``raftkv restore`` as a subprocess, which can be killed at any time and releases all its memory on exit.
+
+    Raises ``FatalNodeError`` with exit code 73 if the disk is full, and 66 otherwise.
     """
     options = {
         "data-dir": directory,
         "id": config.node_id,
         "cluster": ",".join(f"{node}={address}" for node, address in config.cluster.items()),
-        "to": moment or None,
+        "to": restore_time or None,
         "group": config.restore_group or None,
         "bump-revision": config.restore_bump_revision,
         "unless-receipt": _receipt_name(config),
@@ -123,11 +130,11 @@ async def restore_in_subprocess(config: Config, directory: Path, moment: str) ->
     except _SubprocessFailed as error:
         is_disk_full = error.exit_code == EXIT_UNUSABLE
         raise _restore_error(str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP) from None
-    done = msgspec.json.decode(output)
-    for warning in done["warnings"]:
+    result = msgspec.json.decode(output)
+    for warning in result["warnings"]:
         text = warning.replace("--bump-revision", "--restore-bump-revision")
         logger.warning("The restore has a warning", warning=text)
-    return str(done["backup"].get("moment", ""))
+    return str(result["backup"].get("moment", ""))
 
 
 async def write_restore_receipt(config: Config) -> None:
@@ -144,28 +151,30 @@ async def write_restore_receipt(config: Config) -> None:
 
 
 def _receipt_name(config: Config) -> str:
-    """Return the name of this restore's receipt. It includes the first member's address, which tells apart
-    clusters that restore the same backup, also after scaling.
+    """Return the name of this restore's receipt.
+
+    The name includes a hash of the first member's address, which distinguishes clusters that restore the same
+    backup, even after they have been scaled.
     """
     address = str(config.cluster[min(config.cluster)])
     return f"{config.restore_mark}-{crc32(address.encode()):08x}"
 
 
 async def _run_python_module(module: str, *arguments: str) -> bytes:
-    """Return the output of a Python module. Raises ``_SubprocessFailed`` with its message if it fails."""
+    """Run a Python module in a subprocess, and return its stdout. Raises ``_SubprocessFailed``."""
     command = [sys.executable, "-P", "-m", module, *arguments]
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
     try:
-        output, errors = await child.communicate()
+        stdout, stderr = await child.communicate()
     finally:
         with suppress(ProcessLookupError):
             child.kill()
         await child.wait()
     if child.returncode:
-        reason = errors.decode(errors="replace").strip().rpartition("Error: ")[2]
+        reason = stderr.decode(errors="replace").strip().rpartition("Error: ")[2]
         raise _SubprocessFailed(reason or f"{module} ended with status {child.returncode}", child.returncode)
-    return output
+    return stdout
 
 
 def _restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> FatalNodeError:
@@ -176,28 +185,30 @@ def _restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> FatalNodeErr
 
 
 class _StartupRestore:
+    """Restores a backup into the staging directory, and bootstraps a cluster from it."""
+
     def __init__(
         self,
         config: Config,
         files: FileSystem,
-        others: ClusterDiscovery,
+        discovery: ClusterDiscovery,
         on_waiting: Callable[[BootstrapPhase], None],
     ) -> None:
         self._config = config
         self._files = files
-        self._discovery = others
+        self._discovery = discovery
         self._on_waiting = on_waiting
         self._staging_dir = config.data_dir / STAGING_NAME
 
     async def run(self) -> NodeIdentity:
-        """Return the identity of the staged directory, once it belongs to the restored cluster."""
+        """Create or join the restored cluster, and return the identity stored in the staging directory."""
         config = self._config
         files = self._files
         replaces = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
         try:
-            moment = self._read_staged_restore_point() or await self._restore_to_staging(
-                await self._choose_restore_time()
-            )
+            restore_point = self._read_staged_restore_point()
+            if restore_point is None:
+                restore_point = await self._restore_to_staging(await self._choose_restore_time())
             while True:
                 identity = load_or_create_identity(files, self._staging_dir, config.node_id)
                 try:
@@ -208,84 +219,87 @@ class _StartupRestore:
                         self._discovery,
                         self._on_waiting,
                         directory=self._staging_dir,
-                        restore_point=moment,
+                        restore_point=restore_point,
                         replaces=replaces,
                     )
-                except RestorePointMismatch as other:
-                    moment = await self._restore_to_staging(other.restore_time)
+                except RestorePointMismatch as mismatch:
+                    restore_point = await self._restore_to_staging(mismatch.restore_time)
                 else:
                     await write_restore_receipt(config)
                     return identity
-        except ClusterExistsError as rejected:
+        except ClusterExistsError as error:
             logger.info("The restore was done earlier, so this node joins its cluster")
             discard_staged(config.data_dir)
             with translate_disk_errors(self._staging_dir, "creating the directory"):
                 files.make_directory(self._staging_dir)
             identity = load_or_create_identity(files, self._staging_dir, config.node_id)
-            return joining.join_existing_cluster(
-                config, files, identity, rejected.cluster_id, self._staging_dir
-            )
+            return joining.join_existing_cluster(config, files, identity, error.cluster_id, self._staging_dir)
 
     def _read_staged_restore_point(self) -> RestorePoint | None:
-        """Return the moment of the data that an earlier start has staged for this restore, or None."""
+        """Return the restore point of data that an earlier startup staged for this restore, or None."""
         with suppress(OSError, ValueError):
-            note = msgspec.json.decode(
+            marker = msgspec.json.decode(
                 self._files.read(self._staging_dir / _MARKER_NAME), type=_RestoreMarker
             )
-            if note.mark == self._config.restore_mark and read_identity(self._files, self._staging_dir):
-                return note.moment
+            if marker.mark == self._config.restore_mark and read_identity(self._files, self._staging_dir):
+                return marker.moment
         return None
 
     async def _choose_restore_time(self) -> str:
-        """Return the moment to restore, or "" for the end. Raises ``ClusterExistsError`` if the restored cluster
-        exists.
+        """Return the point in time to restore, or "" for the end of the backup.
+
+        Unless the end is requested, prefer the earliest time that another initial member has already
+        restored. Raises ``ClusterExistsError`` if the restored cluster already exists.
         """
         config = self._config
-        mark = self._config.restore_mark
-        own = build_local_member(config, NodeIdentity(config.node_id, random_id(self._files)))
+        fingerprint = self._config.restore_mark
+        local_member = build_local_member(config, NodeIdentity(config.node_id, random_id(self._files)))
 
-        async def ask(address: str) -> BootstrapMessage | None:
+        async def query_member(address: str) -> BootstrapMessage | None:
             try:
                 return decode_bootstrap_message(
-                    await self._discovery.query_initial_member(address, encode_bootstrap_message(own))
+                    await self._discovery.query_initial_member(
+                        address, encode_bootstrap_message(local_member)
+                    )
                 )
             except (OSError, ValueError):
                 return None
 
-        moments = []
-        addresses = [str(address) for node, address in config.cluster.items() if node != own.node]
-        for answer in await asyncio.gather(*map(ask, addresses)):
-            if isinstance(answer, BootstrapRejected) and answer.cluster_id.startswith(mark):
-                raise ClusterExistsError(answer, own)
-            if isinstance(answer, InitialMember) and answer.restore == mark and answer.moment:
-                moments.append(answer.moment)
-        return "" if config.restores_latest else min(moments, default=config.restore_at)
+        peer_times = []
+        addresses = [str(address) for node, address in config.cluster.items() if node != local_member.node]
+        for response in await asyncio.gather(*map(query_member, addresses)):
+            if isinstance(response, BootstrapRejected) and response.cluster_id.startswith(fingerprint):
+                raise ClusterExistsError(response, local_member)
+            if isinstance(response, InitialMember) and response.restore == fingerprint and response.moment:
+                peer_times.append(response.moment)
+        return "" if config.restores_latest else min(peer_times, default=config.restore_at)
 
-    async def _restore_to_staging(self, wanted: str) -> RestorePoint:
+    async def _restore_to_staging(self, restore_time: str) -> RestorePoint:
+        """Replace the staged data with the backup as of ``restore_time``, and then write the marker file."""
         config = self._config
-        reading = RestoreInProgress()
-        replaced = replaced_cluster_ids(self._files, config.data_dir)
-        if any(each.startswith(config.restore_mark) for each in replaced):
+        phase = RestoreInProgress()
+        replaced_ids = replaced_cluster_ids(self._files, config.data_dir)
+        if any(cluster_id.startswith(config.restore_mark) for cluster_id in replaced_ids):
             raise _restore_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
                 "to a new value on all members"
             )
-        logger.info("Restoring the backup", backup=config.restore_from, moment=wanted or "latest")
+        logger.info("Restoring the backup", backup=config.restore_from, moment=restore_time or "latest")
         discard_staged(config.data_dir)
-        async with self._discovery.serve_while_waiting(reading):
-            self._on_waiting(reading)
-            moment = RestorePoint(
-                await restore_in_subprocess(config, self._staging_dir, wanted), is_end=not wanted
+        async with self._discovery.serve_while_waiting(phase):
+            self._on_waiting(phase)
+            restore_point = RestorePoint(
+                await restore_in_subprocess(config, self._staging_dir, restore_time), is_end=not restore_time
             )
         path = self._staging_dir / _MARKER_NAME
         with translate_disk_errors(path, "writing the file"):
             file = self._files.create(path)
             try:
-                file.append(msgspec.json.encode(_RestoreMarker(config.restore_mark, moment)))
+                file.append(msgspec.json.encode(_RestoreMarker(config.restore_mark, restore_point)))
                 file.sync()
             finally:
                 file.close()
             self._files.sync_directory(self._staging_dir)
-        logger.info("Restored the backup", moment=moment.time or "its only one")
-        return moment
+        logger.info("Restored the backup", moment=restore_point.time or "its only one")
+        return restore_point

@@ -1,19 +1,20 @@
-"""The rules by which initial members create a cluster. This module does no I/O.
+"""The messages and decision logic of the cluster bootstrap protocol. This module does no I/O.
 
-The initial members are the nodes in ``--cluster``. The first of them by id is the *creator*. When all initial
-members have told it that they are empty, or restored from the same data, it draws the cluster's id and
-creates the first log entries: the members with their data directories, and the feature level. It also sets
-the first revision of restored data, which depends on its clock.
+The initial members are the nodes in ``--cluster``, and the one with the lowest id is the *creator*. Once all
+of them have reported that they are empty, or restored from the same data, the creator generates the cluster
+id and the first log entries. These contain the membership, including each member's data directory id, and the
+feature level. For restored data, the creator also chooses the first revision, based on its clock.
 
-Why the same data directories never form two clusters:
+The same data directories never form two clusters, because:
 
-- The creator has the first entries on its own disk before it sends them, and a directory belongs to one
-  cluster for ever.
-- An initial member only accepts first entries that list its own directory. A creator that lost its disk has
-  another directory, and a member that accepted its first attempt isn't empty any more.
+- The creator persists the first entries before it sends them, and a directory belongs to its cluster
+  permanently.
+- An initial member accepts the first entries only if they list its own directory. A creator that lost its
+  disk has a new directory id, and any member that accepted its first attempt is no longer empty.
 
-An initial member that comes late asks the same question, and any member answers: with the first entries if
-its directory is listed and was never started in the cluster, else with why it is rejected.
+An initial member that is late sends the same request, and any running member can respond. The response
+contains the first entries if the requester's directory is listed and has never been started in the cluster.
+Otherwise, it is a rejection with a reason.
 """
 
 from __future__ import annotations
@@ -46,75 +47,75 @@ _MAX_TEXT_CHARS = 2048
 
 @dataclass(frozen=True, slots=True)
 class InitialMember:
-    """An initial member that doesn't belong to a cluster yet, as it describes itself."""
+    """The message in which an initial member that doesn't belong to a cluster yet describes itself."""
 
     node: NodeId
 
-    # The random id of its data directory.
+    # The random id of the member's data directory.
     directory: str
 
-    # Its peer address.
+    # The member's peer address.
     address: str
 
-    # The ids in its --cluster, sorted.
+    # The node ids in the member's --cluster option, sorted.
     initial_members: tuple[NodeId, ...]
 
-    # The checksum of the data that it was restored from, or "" if it is empty.
+    # The checksum of the member's restored data, or "" if the member is empty.
     checksum: str
 
-    # The highest feature level that it supports.
+    # The highest feature level that the member supports.
     level: int
 
     restore: str = ""
-    """The mark of the restore that it has made by itself (``restoring.py``), or ""."""
+    """The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none."""
     moment: str = ""
     """The ``time`` of that restore's ``RestorePoint``."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePoint:
-    """The moment of a backup that a node has restored by itself."""
+    """The point in time to which a node has restored a backup at startup."""
 
     time: str
-    """The time in UTC, as text that sorts by time. It is "" if the backup has only one moment."""
+    """A UTC timestamp that sorts chronologically, or "" if the backup covers a single point in time."""
     is_end: bool
     """Whether the backup was restored to its end, which may include writes after ``time``."""
 
 
 @dataclass(frozen=True, slots=True)
 class BootstrapRejected:
-    """The cluster exists already, and doesn't accept the initial member as it is."""
+    """The response to an initial member that an existing cluster doesn't accept in its current state."""
 
     cluster_id: str
     reason: str
 
-    # The URL of the member that answered, as other nodes reach it.
+    # The responding member's client URL, as reachable from other nodes.
     client_url: str
 
-    # Whether the initial member's id belongs to a member that has joined.
+    # Whether a member with the requester's node id has already joined the cluster.
     is_member: bool
 
 
 BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
 
 
-# -- initial members among themselves --------------------------------------------------------------------
+# -- creating the cluster ----------------------------------------------------------------------------------
 
 
 def build_local_member(
-    config: Config, identity: NodeIdentity, moment: RestorePoint | None = None
+    config: Config, identity: NodeIdentity, restore_point: RestorePoint | None = None
 ) -> InitialMember:
     """Return the description of this node for the other initial members."""
-    data = identity.starting_data
+    starting_data = identity.starting_data
     return InitialMember(
         node=config.node_id,
         directory=identity.directory,
         address=config.peer_address,
         initial_members=tuple(sorted(config.cluster)),
-        checksum="" if data is None else data.checksum,
+        checksum="" if starting_data is None else starting_data.checksum,
         level=FEATURE_LEVEL,
-        restore="" if moment is None else config.restore_mark,
-        moment="" if moment is None else moment.time,
+        restore="" if restore_point is None else config.restore_mark,
+        moment="" if restore_point is None else restore_point.time,
     )
 
 
@@ -123,24 +124,25 @@ def cluster_creator_id(initial_member: InitialMember) -> NodeId:
 
 
 def find_blocking_members(
-    own: InitialMember, answers: Mapping[NodeId, InitialMember | str]
+    local_member: InitialMember, responses: Mapping[NodeId, InitialMember | str]
 ) -> dict[NodeId, str]:
-    """Return the reason for each initial member that delays the creation of the cluster. ``answers`` has each
-    other member's answer, or the reason why there is none.
+    """Return the initial members that are blocking the bootstrap, each mapped to the reason.
+
+    ``responses`` maps each other member to its response, or to the reason why there is none.
     """
     reasons: dict[NodeId, str] = {}
-    for node in own.initial_members:
-        answer = own if node == own.node else answers.get(node, "not asked yet")
-        if isinstance(answer, str):
-            reasons[node] = answer
-        elif answer.initial_members != own.initial_members:
-            theirs = ", ".join(answer.initial_members)
-            reasons[node] = f"its --cluster lists other members ({theirs}): use the same list on all nodes"
-        elif answer.restore != own.restore:
+    for node in local_member.initial_members:
+        response = local_member if node == local_member.node else responses.get(node, "not asked yet")
+        if isinstance(response, str):
+            reasons[node] = response
+        elif response.initial_members != local_member.initial_members:
+            listed = ", ".join(response.initial_members)
+            reasons[node] = f"its --cluster lists other members ({listed}): use the same list on all nodes"
+        elif response.restore != local_member.restore:
             reasons[node] = "its --restore options differ from this node's: use the same on all nodes"
-        elif answer.checksum != own.checksum and answer.moment != own.moment:
+        elif response.checksum != local_member.checksum and response.moment != local_member.moment:
             reasons[node] = "it has restored another moment: the members will agree on one"
-        elif answer.checksum != own.checksum:
+        elif response.checksum != local_member.checksum:
             reasons[node] = (
                 "its restored data differs from this node's: restore the same backup, with the same options, "
                 "to empty directories of all members"
@@ -149,17 +151,19 @@ def find_blocking_members(
 
 
 def choose_common_restore_time(
-    initial_members: Sequence[InitialMember], own: RestorePoint, *, latest: bool
+    initial_members: Sequence[InitialMember], local_point: RestorePoint, *, latest: bool
 ) -> str | None:
-    """Return the moment that this node must restore instead of its ``own``, or None. ``initial_members`` are
-    all initial members, which have made the same restore. With ``latest``, the restore is of the backup's
-    end, and the latest moment wins. Otherwise the earliest wins, because an age counts from when the first
-    member began.
+    """Return the time that this node must restore instead of ``local_point``, or None to keep its data.
+
+    ``initial_members`` must contain all initial members, and they must have run the same restore. If the
+    restore targets the end of the backup (``latest``), the latest time wins. Otherwise the earliest time
+    wins, because a relative time is measured from when the first member started restoring.
     """
-    common = (max if latest else min)(each.moment for each in initial_members)
-    if not common or len({each.checksum for each in initial_members}) == 1:
+    times = [member.moment for member in initial_members]
+    common_time = max(times) if latest else min(times)
+    if not common_time or len({member.checksum for member in initial_members}) == 1:
         return None
-    return common if own.is_end or own.time != common else None
+    return common_time if local_point.is_end or local_point.time != common_time else None
 
 
 def build_new_cluster(
@@ -169,40 +173,44 @@ def build_new_cluster(
     min_revision: int = 0,
     replaces: Sequence[str] = (),
 ) -> InitialClusterState:
-    """Return the new cluster of all ``initial_members``, with its first entries. ``former_ids`` is the
-    lineage of their starting data. ``replaces`` has the clusters that ran on these nodes, newest first.
+    """Build the initial state of a cluster of ``initial_members``, including its first log entries.
+
+    ``former_ids`` lists the clusters that the members' restored data descends from. ``replaces`` lists the
+    clusters that previously ran on these nodes, newest first.
     """
-    addresses = {str(each.node): each.address for each in initial_members}
-    plain = Membership.from_voters(*addresses, addresses=addresses)
+    addresses = {str(member.node): member.address for member in initial_members}
+    base_membership = Membership.from_voters(*addresses, addresses=addresses)
     membership = Membership(
-        plain.voters,
-        addresses=plain.addresses,
+        base_membership.voters,
+        addresses=base_membership.addresses,
         incarnations=tuple(
-            sorted((each.node, Incarnation(each.directory, 0, "")) for each in initial_members)
+            sorted((member.node, Incarnation(member.directory, 0, "")) for member in initial_members)
         ),
         cluster_ids=new_lineage(cluster_id, former_ids, replaces),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
-    level = min(each.level for each in initial_members)
+    level = min(member.level for member in initial_members)
 
-    # The batch is named after the creator's directory before its first start, so that no other batch can have
-    # the same id.
-    name = BatchId(min(initial_members, key=lambda each: each.node).directory, 0, 1, 1)
-    entries.append((EntryKind.BATCH, encode_batch(name, [encode(Level(level))])))
-    return InitialClusterState(cluster_id, dict(plain.addresses), tuple(entries), min_revision)
+    # The id uses the creator's directory with incarnation 0, which precedes its first startup, so no other
+    # batch can have the same id.
+    creator = min(initial_members, key=lambda member: member.node)
+    batch_id = BatchId(creator.directory, 0, 1, 1)
+    entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(Level(level))])))
+    return InitialClusterState(cluster_id, dict(base_membership.addresses), tuple(entries), min_revision)
 
 
-def is_listed_in_cluster(beginning: InitialClusterState, initial_member: InitialMember) -> bool:
-    """Whether ``initial_member`` may accept ``beginning``: either the first entries name its directory, or
-    there are no entries, which leaves that check to the members.
+def is_listed_in_cluster(new_cluster: InitialClusterState, initial_member: InitialMember) -> bool:
+    """Return whether the first entries of ``new_cluster`` list the data directory of ``initial_member``.
+
+    If there are no entries, return True, which leaves the check to the running members.
     """
-    if not beginning.entries:
+    if not new_cluster.entries:
         return True
-    run = decode_membership(beginning.entries[0][1]).get_incarnation(initial_member.node)
-    return run is not None and run.directory == initial_member.directory
+    incarnation = decode_membership(new_cluster.entries[0][1]).get_incarnation(initial_member.node)
+    return incarnation is not None and incarnation.directory == initial_member.directory
 
 
-# -- a member, asked by an initial member ----------------------------------------------------------------
+# -- admitting a late initial member -----------------------------------------------------------------------
 
 
 def decide_admission(
@@ -214,87 +222,90 @@ def decide_admission(
     has_started: bool,
     log: Log,
 ) -> InitialClusterState | BootstrapRejected | None:
-    """Return a member's answer to an initial member. ``memberships`` are those that may be the committed
-    membership, with the latest last. ``has_started`` says whether the member has met the initial member's
-    directory in this cluster.
+    """Return a running member's response to a bootstrap request, or None if the requester must retry.
 
-    Returns None if the initial member must ask again. A rejected node stops, so a membership that may still
-    be undone isn't enough to reject it.
+    ``memberships`` lists every membership that may be the committed one, oldest first. A rejected node stops,
+    so the requester is rejected only if all of them reject it: the latest may still be rolled back.
+
+    ``has_started`` is whether the requester has already connected from its data directory as a node of this
+    cluster.
     """
     membership = memberships[-1]
-    found = _find_rejection_reason(initial_member, membership, has_started=has_started)
-    if found is not None:
+    rejection = _find_rejection_reason(initial_member, membership, has_started=has_started)
+    if rejection is not None:
         if any(
-            _find_rejection_reason(initial_member, each, has_started=has_started) is None
-            for each in memberships
+            _find_rejection_reason(initial_member, possible, has_started=has_started) is None
+            for possible in memberships
         ):
             return None
-        reason, is_member = found
+        reason, is_member = rejection
         return BootstrapRejected(cluster_id, reason, client_url, is_member=is_member)
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
     if not log.boundary.index and not initial_member.checksum:
-        first = log.slice(Index(1), _MAX_TEXT_CHARS * 16)
-        entries = tuple((each.kind, each.data) for each in first if each.term == first[0].term)
+        first_entries = log.slice(Index(1), _MAX_TEXT_CHARS * 16)
+        entries = tuple(
+            (entry.kind, entry.data) for entry in first_entries if entry.term == first_entries[0].term
+        )
     return InitialClusterState(cluster_id, dict(membership.addresses), entries)
 
 
 def _find_rejection_reason(
     initial_member: InitialMember, membership: Membership, *, has_started: bool
 ) -> tuple[str, bool] | None:
-    """Return why an initial member can't join, and whether its id is a member's. Returns None if
-    it can join.
-    """
+    """Return ``(reason, is_member)`` for a ``BootstrapRejected``, or None if the initial member may join."""
     node = initial_member.node
-    known = membership.get_incarnation(initial_member.node)
+    incarnation = membership.get_incarnation(initial_member.node)
     if node not in membership.members:
         return f"{node} is not a member of it", False
 
-    # Started with --cluster, this node would wait for initial members that no longer answer.
-    if known is None:
+    # A node that was added later can't use --cluster: it would wait for initial members that no longer
+    # respond.
+    if incarnation is None:
         return f"{node} was added to it later", False
-    if known.directory != initial_member.directory:
+    if incarnation.directory != initial_member.directory:
         return f"another data directory is registered for {node}", True
-    if known.number or has_started:
+    if incarnation.number or has_started:
         return f"{node} has started in it before, and its data directory is empty or an older copy now", True
     return None
 
 
 def format_rejection_advice(
-    rejected: BootstrapRejected, initial_member: InitialMember, former_ids: Sequence[str] = ()
+    rejection: BootstrapRejected, initial_member: InitialMember, former_ids: Sequence[str] = ()
 ) -> str:
-    """Return what the operator of a rejected initial member must do. ``former_ids`` are the ids of the
-    clusters that its data comes from.
+    """Return the message that tells the operator of a rejected initial member what to do.
+
+    ``former_ids`` lists the clusters that the node's restored data descends from.
     """
     node = initial_member.node
-    url = rejected.client_url
+    url = rejection.client_url
     address = initial_member.address
-    if rejected.cluster_id in former_ids:
+    if rejection.cluster_id in former_ids:
         return (
-            f"This node was restored from a backup of cluster {rejected.cluster_id}, which is still running "
+            f"This node was restored from a backup of cluster {rejection.cluster_id}, which is still running "
             f"at {url} . Stop all nodes of that cluster, then start this node again. Nothing was changed"
         )
-    text = f"Cluster {rejected.cluster_id} exists already, and {rejected.reason}. "
+    text = f"Cluster {rejection.cluster_id} exists already, and {rejection.reason}. "
 
     # Without --cluster, a node that listens on all interfaces doesn't know its own address.
-    join = f"--join {url} instead of --cluster, set --advertise-peer {address}"
-    if rejected.is_member:
-        new = f"{node}-{initial_member.directory[:4]}"
+    join_options = f"--join {url} instead of --cluster, set --advertise-peer {address}"
+    if rejection.is_member:
+        new_id = f"{node}-{initial_member.directory[:4]}"
         text += (
             f"If {node} has run before, start it with its former --data-dir. "
-            f"If the data of {node} is lost, replace the member: start this node with --id {new} and "
-            f"{join}, and run: raftkv member replace {node} {new} {address} --endpoints {url} . "
+            f"If the data of {node} is lost, replace the member: start this node with --id {new_id} and "
+            f"{join_options}, and run: raftkv member replace {node} {new_id} {address} --endpoints {url} . "
             f"If it must keep its id, keep --cluster, and add --join {url} --add-self . "
             "Both ways need a quorum of the others. If that is lost for good, see raftkv recover --help"
         )
     else:
         text += (
-            f"To let it join, start this node with {join}, and run: "
+            f"To let it join, start this node with {join_options}, and run: "
             f"raftkv member add {node} {address} --endpoints {url}"
         )
     return f"{text} . To create a new cluster instead, stop that one and use empty data directories"
 
 
-# -- as bytes ----------------------------------------------------------------------------------------------
+# -- wire format -------------------------------------------------------------------------------------------
 
 
 # These names are sent to other nodes, so never change them.
@@ -305,20 +316,20 @@ _MESSAGE_KINDS: dict[type, str] = {
 }
 
 
-def encode_bootstrap_message(answer: BootstrapMessage) -> bytes:
-    document: dict[str, Any] = {"kind": _MESSAGE_KINDS[type(answer)], **asdict(answer)}
-    if isinstance(answer, InitialClusterState):
-        document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in answer.entries]
-        if not answer.min_revision:
+def encode_bootstrap_message(message: BootstrapMessage) -> bytes:
+    document: dict[str, Any] = {"kind": _MESSAGE_KINDS[type(message)], **asdict(message)}
+    if isinstance(message, InitialClusterState):
+        document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in message.entries]
+        if not message.min_revision:
             # The released format omits this field if it is 0.
             del document["min_revision"]
-    elif isinstance(answer, InitialMember) and not answer.restore:
+    elif isinstance(message, InitialMember) and not message.restore:
         del document["restore"], document["moment"]
     return msgspec.json.encode(document)
 
 
 def decode_bootstrap_message(data: bytes) -> BootstrapMessage:
-    """Decode an answer. Raises ValueError for anything that ``encode_bootstrap_message`` doesn't write."""
+    """Decode a message. Raises ValueError for anything that ``encode_bootstrap_message`` can't produce."""
     try:
         document = msgspec.json.decode(data)
         kind = document.pop("kind")
@@ -344,16 +355,21 @@ def _parse_initial_member(
     restore: str = "",
     moment: str = "",
 ) -> InitialMember:
-    known = tuple(_validate_name(each) for each in initial_members)
-    if type(level) is not int or not known or list(known) != sorted(set(known)) or node not in known:
+    member_ids = tuple(_validate_name(member_id) for member_id in initial_members)
+    if (
+        type(level) is not int
+        or not member_ids
+        or list(member_ids) != sorted(set(member_ids))
+        or node not in member_ids
+    ):
         raise ValueError("an initial member names all initial members, sorted, and its level")
-    text = _validate_text(checksum)
+    valid_checksum = _validate_text(checksum)
     return InitialMember(
         _validate_name(node),
         _validate_name(directory),
         _validate_address(address),
-        known,
-        text,
+        member_ids,
+        valid_checksum,
         level,
         _validate_text(restore),
         _validate_text(moment),
@@ -371,14 +387,14 @@ def _parse_new_cluster(
 ) -> InitialClusterState:
     if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:
         raise ValueError("not a revision")
-    found = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
-    if found and found[0][0] is not EntryKind.CONFIG:
+    decoded_entries = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
+    if decoded_entries and decoded_entries[0][0] is not EntryKind.CONFIG:
         raise ValueError("a log begins with its members")
-    for kind, data in found:
+    for kind, data in decoded_entries:
         if kind is EntryKind.CONFIG:
             decode_membership(data)
-    known = {_validate_name(node): _validate_address(address) for node, address in contacts.items()}
-    return InitialClusterState(_validate_name(cluster_id), known, found, min_revision)
+    valid_contacts = {_validate_name(node): _validate_address(address) for node, address in contacts.items()}
+    return InitialClusterState(_validate_name(cluster_id), valid_contacts, decoded_entries, min_revision)
 
 
 def _validate_name(value: Any) -> NodeId:

@@ -1,6 +1,4 @@
-"""Loads the data that a node starts with: it recovers the log from disk, and restores the state machine from
-the newest snapshot.
-"""
+"""Loads a node's data at startup: recovers the log, and restores the newest snapshot."""
 
 from __future__ import annotations
 
@@ -52,9 +50,9 @@ logger = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class StartupState:
-    """The data that a node starts with."""
+    """The state that a node has recovered from its data directory."""
 
-    # The node's identity, which already includes this start.
+    # The node's identity, with the new incarnation already recorded.
     identity: NodeIdentity
 
     files: FileSystem
@@ -80,19 +78,22 @@ class StartupState:
     # The size of the loaded snapshot's file, or 0 without a snapshot.
     snapshot_bytes: int
 
-    # Where the log ended before it was damaged. See ``storage/repair.py``.
+    # Where the log ended before it lost entries to corruption. See ``storage/repair.py``.
     lost_end: LogEnd
 
-    # The damage that this start has found, each with its file, offset and problem.
+    # The corruption detected during this startup. Each finding names the file, the offset and the problem.
     corruption_findings: tuple[str, ...]
 
 
 def load_startup_state(
     config: Config, files: FileSystem, identity: NodeIdentity, machine: KvMachine | None = None
 ) -> StartupState:
-    """Recover the data directory, which the caller has locked, into ``machine``, which must be empty. This
-    takes seconds for a million keys, so don't block an event loop. Raises ``FatalNodeError`` or
-    ``CustomMachineError``.
+    """Recover the data directory, load its snapshot into ``machine``, and record a new incarnation.
+
+    The caller must have locked the directory, and ``machine`` must be empty. This call blocks for seconds
+    with a million keys, so don't make it on an event loop that must stay responsive.
+
+    Raises ``FatalNodeError`` or ``CustomMachineError``.
     """
     directory = config.data_dir
     owner = identity.owner
@@ -105,60 +106,62 @@ def load_startup_state(
             f"{replace_member_advice(owner.node_id)}",
             EXIT_CORRUPT,
         )
-    opened, repaired = _open_or_repair_storage(config, files, identity)
-    for where in opened.quarantined:
-        logger.error("Snapshot is damaged: renamed it, using an older one", where=where)
-    findings = (repaired,) if repaired else opened.quarantined
-    if opened.manifest_corruption:
-        logger.error("The manifest is damaged: replaced it. Check the disk", where=opened.manifest_corruption)
-        findings += (opened.manifest_corruption,)
+    storage, repaired_finding = _open_or_repair_storage(config, files, identity)
+    for finding in storage.quarantined:
+        logger.error("Snapshot is damaged: renamed it, using an older one", where=finding)
+    findings = (repaired_finding,) if repaired_finding else storage.quarantined
+    if storage.manifest_corruption:
+        logger.error(
+            "The manifest is damaged: replaced it. Check the disk", where=storage.manifest_corruption
+        )
+        findings += (storage.manifest_corruption,)
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
-    applied = opened.snapshot or NO_SNAPSHOT
-    durable = opened.recovery.log
-    entries = len(durable.entries)
-    log = Log(durable.entries, durable.boundary)
-    begin = min(applied.index, log.find_compaction_index(config.snapshot_margin_bytes))
-    if begin > log.boundary.index:
-        log.compact(begin)
+    applied = storage.snapshot or NO_SNAPSHOT
+    recovered_log = storage.recovery.log
+    entry_count = len(recovered_log.entries)
+    log = Log(recovered_log.entries, recovered_log.boundary)
+    compaction_index = min(applied.index, log.find_compaction_index(config.snapshot_margin_bytes))
+    if compaction_index > log.boundary.index:
+        log.compact(compaction_index)
 
         # Free these entries before the snapshot is loaded, so that it reuses their memory.
-        del durable.entries[: begin - durable.boundary.index]
+        del recovered_log.entries[: compaction_index - recovered_log.boundary.index]
 
     # Without a snapshot, the members come from the log's first entry.
     membership = NO_MEMBERS
-    size_bytes = 0
-    if opened.snapshot is not None:
+    snapshot_bytes = 0
+    if storage.snapshot is not None:
         try:
-            membership, size_bytes = restore_machine(machine, opened.snapshots, opened.snapshot)
+            membership, snapshot_bytes = restore_machine(machine, storage.snapshots, storage.snapshot)
         except Exception:
-            opened.wal.close()
+            storage.wal.close()
             raise
-    _log_recovery_summary(config, opened, applied, entries)
-    registered = MembershipHistory(membership, applied.index, durable.entries).current.get_incarnation(
-        owner.node_id
-    )
-    # NB: until a new member has caught up, its log may have a former member with the same id.
-    number = registered.number if registered and registered.directory == identity.directory else 0
+    _log_recovery_summary(config, storage, applied, entry_count)
+    latest_membership = MembershipHistory(membership, applied.index, recovered_log.entries).current
+    registered = latest_membership.get_incarnation(owner.node_id)
+    # Compare directories, because until a new member has caught up, its log may list a former member with the
+    # same node id.
+    registered_number = registered.number if registered and registered.directory == identity.directory else 0
     try:
-        identity = record_incarnation(files, directory, identity, opened.wal.incarnation, number)
+        identity = record_incarnation(files, directory, identity, storage.wal.incarnation, registered_number)
     except FatalNodeError:
-        opened.wal.close()
+        storage.wal.close()
         raise
     return StartupState(
         identity=identity,
         files=files,
-        wal=opened.wal,
-        incarnation=opened.wal.incarnation,
-        hard_state=durable.hard_state,
+        wal=storage.wal,
+        incarnation=storage.wal.incarnation,
+        hard_state=recovered_log.hard_state,
         log=log,
-        wal_boundary=durable.boundary,
+        wal_boundary=recovered_log.boundary,
         machine=machine,
-        snapshots=opened.snapshots,
+        snapshots=storage.snapshots,
         applied=applied,
         membership=membership,
-        snapshot_bytes=size_bytes,
-        lost_end=durable.lost_end,
+        snapshot_bytes=snapshot_bytes,
+        lost_end=recovered_log.lost_end,
         corruption_findings=findings,
     )
 
@@ -166,7 +169,10 @@ def load_startup_state(
 def _open_or_repair_storage(
     config: Config, files: FileSystem, identity: NodeIdentity
 ) -> tuple[OpenedStorage, str]:
-    """Open the log and the snapshots, after a repair if needed. Also returns the damage, or ""."""
+    """Open the log and the snapshots, repairing them first if necessary.
+
+    Return the storage, and a description of the corruption that was repaired ("" if there was none).
+    """
     directory = config.data_dir
     owner = identity.owner
     open_files = partial(
@@ -185,80 +191,82 @@ def _open_or_repair_storage(
             raise
 
         # Drop the traceback, because it holds all entries that were read.
-        damage = error.with_traceback(None)
-    is_discarded = isinstance(damage, DiscardedLogError)
+        corruption = error.with_traceback(None)
+    is_discarded = isinstance(corruption, DiscardedLogError)
     if is_discarded:
         remove_discarded_files(files, directory, owner)
     try:
         repair = plan_repair(files, directory, identity)
-    except NotRepairable as obstacle:
-        logger.error("The damage can't be repaired", reason=str(obstacle))
-        raise damage from None
+    except NotRepairable as repair_error:
+        logger.error("The damage can't be repaired", reason=str(repair_error))
+        raise corruption from None
     if is_discarded:
         logger.warning("The log was discarded because the disk was full: getting the data from the leader")
     else:
         logger.error(
             "The data is damaged, repairing it. Check the disk",
-            where=damage.finding,
+            where=corruption.finding,
             kept_index=repair.retained_log_end.last_index,
             needs_other_nodes=repair.needs_peers,
         )
     execute_repair(files, directory, owner, repair, config.segment_bytes)
     del repair
-    return open_files(), "" if is_discarded else damage.finding
+    return open_files(), "" if is_discarded else corruption.finding
 
 
 def make_consensus_node(
-    config: Config, begin: StartupState, environment: NodeEnvironment, limits: RaftLimits
+    config: Config, state: StartupState, environment: NodeEnvironment, limits: RaftLimits
 ) -> ConsensusNode:
-    """Create the consensus node that continues from ``begin``."""
+    """Create a consensus node that resumes from the recovered ``state``."""
     return ConsensusNode(
         config.node_id,
-        begin.membership,
+        state.membership,
         uniform=environment.random.uniform,
         now_ms=environment.clock() * 1000,
-        hard_state=begin.hard_state,
-        log=begin.log,
-        applied=begin.applied.index,
+        hard_state=state.hard_state,
+        log=state.log,
+        applied=state.applied.index,
         timing=config.timing,
         limits=limits,
         election=PaxosElection if config.consensus == "paxos" else RaftElection,
-        directory=begin.identity.directory,
-        lost_end=begin.lost_end,
+        directory=state.identity.directory,
+        lost_end=state.lost_end,
     )
 
 
 def restore_machine(
     machine: KvMachine, snapshots: SnapshotStore, meta: SnapshotMeta
 ) -> tuple[Membership, int]:
-    """Load the snapshot into ``machine``. Returns the membership at its end, and the file's size in bytes."""
-    restoring = machine.create_restorer()
+    """Load a snapshot into ``machine``. Return the snapshot's membership and its file size in bytes."""
+    restorer = machine.create_restorer()
     with snapshots.open(meta) as reader:
         offset = reader.offset
         try:
             membership = decode_membership(reader.extra)
             for chunk in reader:
-                restoring.feed(chunk)
+                restorer.feed(chunk)
                 offset = reader.offset
-            restoring.finish()
+            restorer.finish()
         except StateMachineMismatch as error:
             raise FatalNodeError(f"{reader.path}: {error}. The data is intact", EXIT_CONFIG) from error
         except UnknownSnapshotVersion as error:
             raise newer_format_error(reader.path, offset, str(error)) from error
         except ValueError as error:
-            # The checksums are right, so the file was written with this content.
+            # The checksums matched, so the content was already invalid when it was written.
             raise corruption_error(reader.path, offset, str(error)) from error
         return membership, reader.offset
 
 
-def _log_recovery_summary(config: Config, opened: OpenedStorage, applied: SnapshotMeta, entries: int) -> None:
-    recovery = opened.recovery
+def _log_recovery_summary(
+    config: Config, storage: OpenedStorage, applied: SnapshotMeta, entry_count: int
+) -> None:
+    recovery = storage.recovery
     logger.info(
         "Data loaded",
         version=__version__,
         data_dir=str(config.data_dir),
         snapshot_index=applied.index,
-        entries=entries,
+        entries=entry_count,
         log_bytes=recovery.total_bytes,
     )
     if recovery.torn_tail_bytes:

@@ -1,1 +1,1 @@
-"""Background tasks that watch a running node: its members, disk space, log and state."""
+"""Background checks of a running node's membership, disk space, log and state."""

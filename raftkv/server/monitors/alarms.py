@@ -1,4 +1,4 @@
-"""Logs the alarms of etcd's API on every node: when they are raised and disarmed, and after a restart."""
+"""Logging of etcd API alarms. Every node logs them when raised or disarmed, and again after a restart."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ class AlarmMonitor:
         self._logged: dict[str, str] = {}
 
     def after_turn(self) -> None:
-        """Log the alarms that have changed. This runs after each turn, not at intervals, because an alarm
-        must be logged even if the node is stopped at once.
+        """Log the alarms that were raised or disarmed since the last call.
+
+        This runs after each turn rather than periodically, so that an alarm is logged even if the node is
+        stopped immediately afterwards.
         """
         if not (self._machine.etcd.alarms or self._logged):
             return

@@ -1,7 +1,8 @@
-"""Detects that this node has bootstrapped a second cluster, and warns about options that allow that.
+"""Detects that this node has accidentally bootstrapped a second cluster, and warns about risky options.
 
-A node whose ``--cluster`` lists only itself has no peer to ask whether its cluster exists. After the loss of
-its disk, the only evidence is that the other members keep connecting to it (decision 16).
+A node whose ``--cluster`` lists only itself has no peer to check whether its cluster already exists, so it
+bootstraps a new one after losing its disk. The only evidence is that the members of the original cluster keep
+connecting to it (decision 16).
 """
 
 from __future__ import annotations
@@ -19,20 +20,22 @@ logger = get_logger(__name__)
 
 
 class ClusterConflictMonitor:
+    """Stops a newly bootstrapped single-node cluster if another cluster treats the node as its member."""
+
     def __init__(
         self,
-        core: NodeContext,
+        context: NodeContext,
         files: FileSystem,
         on_conflict: Callable[[FatalNodeError], None],
         *,
         is_first_start: bool,
     ) -> None:
-        """``on_conflict`` must stop the node. It is called at most once."""
-        self._config = core.config
-        self._node = core.replica.node
+        """Create the monitor. ``on_conflict`` must stop the node, and is called at most once."""
+        self._config = context.config
+        self._node = context.replica.node
         self._files = files
         self._on_conflict = on_conflict
-        self._should_warn = len(core.config.cluster) == 1 and not core.config.join
+        self._should_warn = len(context.config.cluster) == 1 and not context.config.join
 
         # A recovered or restored cluster is meant to replace its predecessor, whose members may still run.
         has_predecessor = len(self._node.membership.cluster_ids) > 1
@@ -43,7 +46,10 @@ class ClusterConflictMonitor:
         return self._node.membership.members == (self._node.node_id,)
 
     def check_membership(self) -> None:
-        """Handle the growth of the cluster. Called at startup, and after each membership change."""
+        """Once the cluster has other members, disable conflict detection and warn if ``--join`` is needed.
+
+        Called at startup and after each membership change.
+        """
         if self._is_only_member:
             return
         self._stops_on_conflict = False
@@ -56,7 +62,7 @@ class ClusterConflictMonitor:
             )
 
     def on_foreign_hello(self, hello: Hello) -> None:
-        """Handle a hello that another cluster has addressed to this node's id."""
+        """Handle a handshake that a member of another cluster has addressed to this node's id."""
         if not self._stops_on_conflict:
             return
         self._stops_on_conflict = False

@@ -1,8 +1,9 @@
-"""Looks for damage in this node's files while it runs (*scrubbing*), and follows a repair from its start.
+"""Scrubbing: periodically checks a running node's files for corruption, and replaces corrupt files.
 
-A running node has everything in memory, so it needs no other node to replace a damaged file: it takes a
-snapshot, and removes the files that this replaces. Damage that is found only at a start is repaired from the
-other nodes (``storage/repair.py``).
+A running node has all its data in memory, so it can replace a corrupt file without its peers: it takes a
+snapshot, and removes the files that the snapshot supersedes. Corruption that is only detected at startup is
+repaired from other nodes instead (``storage/repair.py``). This module waits for such a repair to finish, and
+then deletes the old log.
 """
 
 from __future__ import annotations
@@ -26,31 +27,40 @@ from raftkv.storage.segment import translate_disk_errors
 
 logger = get_logger(__name__)
 
+# The read rate limit for scrubbing.
 BYTES_PER_S = 4 << 20
 _POLL_S = 0.25
 
-# If a damaged file is left, the next pass begins after at most this time.
+# The maximum delay before the next scrub while a corrupt file remains.
 _RETRY_S = 60.0
 
 
 class CorruptionMonitor:
+    """Scrubs the data directory, and cleans up after a repair."""
+
     def __init__(
-        self, core: NodeContext, begin: StartupState, snapshots: SnapshotCoordinator, worker: IoThread
+        self,
+        context: NodeContext,
+        startup_state: StartupState,
+        snapshots: SnapshotCoordinator,
+        worker: IoThread,
     ) -> None:
-        """``worker`` makes the calls that read files."""
-        self._core = core
-        self._node = core.replica.node
-        self._files = begin.files
-        self._wal = begin.wal
-        self._directory = core.config.data_dir
+        """Create the monitor. File I/O runs on ``worker``."""
+        self._core = context
+        self._node = context.replica.node
+        self._files = startup_state.files
+        self._wal = startup_state.wal
+        self._directory = context.config.data_dir
         self._snapshots = snapshots
         self._worker = worker
 
-        # The damaged files that haven't been replaced yet.
+        # The corrupt files that haven't been replaced yet.
         self._corrupt_paths: set[Path] = set()
 
-        self._finding_count = len(begin.corruption_findings)
-        self._last_finding = begin.corruption_findings[-1] if begin.corruption_findings else None
+        self._finding_count = len(startup_state.corruption_findings)
+        self._last_finding = (
+            startup_state.corruption_findings[-1] if startup_state.corruption_findings else None
+        )
         self._scrub_count = 0
 
         # Whether the log from before a repair may still be on the disk.
@@ -64,7 +74,7 @@ class CorruptionMonitor:
         return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
 
     def status(self) -> ScrubStatus:
-        """Return the part of the status about scrubbing."""
+        """Return the scrubbing section of the node's status."""
         return {
             "found": self._finding_count,
             "last_found": self._last_finding,
@@ -93,13 +103,13 @@ class CorruptionMonitor:
                 "them. Until then it can't lead, and votes only for nodes that have them",
                 last_index=self._node.log.last_index,
             )
-            while self._node.is_repairing:  # noqa: ASYNC110 - nothing tells it
+            while self._node.is_repairing:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(_POLL_S)
             logger.info("Repair complete", last_index=self._node.log.last_index)
         await self._remove_replaced_log()
 
     async def _remove_replaced_log(self) -> None:
-        """Remove the log that a repair has replaced. After a failure, each pass of scrubbing tries again."""
+        """Remove the old log that a repair has replaced. A failed removal is retried before each scrub."""
         try:
             await self._worker.run(lambda: remove_replaced_segments(self._files, self._directory))
             self._has_replaced_log = False
@@ -107,27 +117,30 @@ class CorruptionMonitor:
             logger.error("Can't remove the damaged log", reason=str(error))
 
     async def _scrub(self) -> None:
+        """Check all files once, at a limited rate, and update the set of corrupt files."""
+        # Each step yields either a ``CorruptFile`` or the number of bytes that it checked.
         steps = scrub(self._files, self._snapshots.files, self._wal.durable_position)
         bucket = TokenBucket(BYTES_PER_S)
-        damaged = set()
+        corrupt_paths = set()
         while (step := await self._worker.run(lambda: next(steps, None))) is not None:
             if isinstance(step, CorruptFile):
-                damaged.add(step.path)
+                corrupt_paths.add(step.path)
                 self._record_corruption(step)
             else:
                 self._checked_bytes += step
                 await bucket.acquire(step)
-        self._corrupt_paths = damaged
+        self._corrupt_paths = corrupt_paths
         self._scrub_count += 1
 
     def _record_corruption(self, finding: CorruptFile) -> None:
         if finding.path not in self._corrupt_paths:
             self._corrupt_paths.add(finding.path)
-            self._finding_count, self._last_finding = self._finding_count + 1, finding.problem
+            self._finding_count += 1
+            self._last_finding = finding.problem
             logger.error("A file is damaged, replacing it. Check the disk", where=finding.problem)
 
     async def _replace_corrupt_files(self) -> None:
-        """Replace the damaged files. Raises ``FatalNodeError`` or ``SnapshotFailed``."""
+        """Replace the corrupt files. Raises ``FatalNodeError`` or ``SnapshotFailed``."""
         files = self._files
         directory = self._directory
         paths = sorted(self._corrupt_paths)
@@ -136,7 +149,7 @@ class CorruptionMonitor:
             if path.name == IDENTITY_NAME:
                 await self._worker.run(lambda: write_identity(files, directory, self._core.identity))
             elif path.name == MANIFEST_NAME:
-                # Only the log's thread writes the manifest, and it does so with each new segment.
+                # Only the WAL writer thread writes the manifest. Force a new segment, which makes it do so.
                 self._wal.retire_segment(self._wal.durable_position[0])
                 await self._wait_for_disk()
             elif path not in segments:
@@ -151,22 +164,23 @@ class CorruptionMonitor:
             logger.info("Damaged files replaced", files=[path.name for path in paths])
 
     async def _discard_log_through(self, segment: Path) -> None:
-        """Remove the log up to the end of ``segment``."""
+        """Replace the log up to the end of ``segment`` with a snapshot."""
         replica = self._core.replica
         log = self._node.log
         self._wal.retire_segment(segment)
 
-        # After this wait, a new segment has the term and the vote.
+        # Wait until the current term and vote have been written to a new segment.
         await self._wait_for_disk()
-        end = log.last_index
-        while replica.last_applied < min(end, log.last_index):  # noqa: ASYNC110 - nothing tells it
+        end_index = log.last_index
+        while replica.last_applied < min(end_index, log.last_index):  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(_POLL_S)
         await self._snapshots.replace_log_with_snapshot()
         await self._wait_for_disk()
 
     async def _wait_for_disk(self) -> None:
-        """Wait for what the log's thread was asked to do so far."""
+        """Wait until the WAL writer thread has finished all operations queued so far."""
         done = asyncio.Event()
+        # Index 0 drops no entries, so this call serves as a barrier.
         self._core.disk.drop_before(Index(0), done.set)
         await done.wait()
 

@@ -1,8 +1,10 @@
-"""Stops a node whose data directory or current log file was deleted, moved or replaced.
+"""Stops a node whose data directory or current log segment was deleted, moved or replaced.
 
-Writes to an open file succeed even if it has lost its name, so the node would acknowledge what its next start
-can't find. The check runs in a thread of its own: it adds nothing to a write, and waits for no other work.
-``LOCK`` is created again here, and other missing files are left to ``corruption.py``.
+Writes to an open file succeed even after it is unlinked, so the node would otherwise acknowledge entries that
+are missing after a restart. The check runs on a dedicated thread, so that it neither slows down writes nor
+waits behind other work.
+
+This monitor also recreates a missing ``LOCK`` file. ``corruption.py`` handles other missing files.
 """
 
 from __future__ import annotations
@@ -22,9 +24,9 @@ _INTERVAL_S = 1.0
 
 
 class DataDirMonitor:
-    def __init__(self, core: NodeContext, wal: Wal, lock: FileLock, worker: IoThread) -> None:
-        self._driver = core.driver
-        self._directory = core.config.data_dir
+    def __init__(self, context: NodeContext, wal: Wal, lock: FileLock, worker: IoThread) -> None:
+        self._driver = context.driver
+        self._directory = context.config.data_dir
         self._wal = wal
         self._lock = lock
         self._worker = worker
@@ -41,6 +43,6 @@ class DataDirMonitor:
                 return
 
     def _check_wal_and_lock(self) -> None:
-        # The log comes first, so that no LOCK is created in a directory that is being removed.
+        # Check the log first, to avoid recreating LOCK in a directory that is being removed.
         self._wal.check_files_not_replaced()
         renew_data_dir_lock(self._lock, self._directory)

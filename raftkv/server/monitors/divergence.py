@@ -1,9 +1,11 @@
-"""Compares the checksums of the members' state machines: the same log must lead to the same state.
+"""Detects state machine divergence by comparing checksums: the same log must produce the same state.
 
-Checksums come with the status reports, and can only be compared at the same revision. Busy nodes hardly ever
-report the same revision, so each report also has the checksum of the last *mark*, which all nodes set at the
-same revisions (``state_machine/store/history.py``). If a majority agrees on another checksum than this node's, this node
-stops. Otherwise the difference is only reported.
+Members exchange checksums in their status reports. Checksums are only comparable at the same revision, and
+busy nodes rarely report the same revision. Each report therefore also includes the latest checksum checkpoint
+(the ``mark`` field), which all nodes record at the same revisions (``state_machine/store/history.py``).
+
+This node stops if a majority agrees on a checksum that differs from its own. Any other mismatch is only
+reported.
 """
 
 from __future__ import annotations
@@ -23,24 +25,24 @@ from raftkv.server.environment import NodeContext
 
 logger = get_logger(__name__)
 
-# A node exits with this code (EX_PROTOCOL of sysexits) if its data differs from the cluster's.
+# The exit code of a node whose data differs from the majority's (EX_PROTOCOL in sysexits.h).
 EXIT_DIVERGED = 76
 
-# This many checksums are kept for each node.
+# The number of checksums retained per node.
 _RETAINED_CHECKSUMS = 64
 
 ChecksumsByRevision = dict[int, int]
-"""Checksums by revision, in the order of their arrival."""
+"""Checksums by revision, in arrival order."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChecksumMismatch:
-    """Members that have another checksum than this node at ``revision``."""
+    """The members whose checksum at ``revision`` differs from this node's."""
 
     revision: int
     members: tuple[NodeId, ...]
 
-    # The largest number of members that agree on another checksum.
+    # The size of the largest set of members that agree on a different checksum.
     opposing_count: int
 
     # The number of members with this node's checksum, including this node.
@@ -48,35 +50,41 @@ class ChecksumMismatch:
 
 
 def find_checksum_mismatch(
-    own: ChecksumsByRevision, others: Mapping[NodeId, ChecksumsByRevision], members: Collection[NodeId]
+    local_checksums: ChecksumsByRevision,
+    peer_checksums: Mapping[NodeId, ChecksumsByRevision],
+    members: Collection[NodeId],
 ) -> ChecksumMismatch | None:
-    """Return the difference at the revision where most ``members`` disagree with this node, or None if all
-    agree.
-    """
-    found: ChecksumMismatch | None = None
-    for revision, checksum in own.items():
-        heard = {node: points.get(revision) for node, points in others.items() if node in members}
-        against = sorted(node for node, its in heard.items() if its not in {None, checksum})
-        if against:
-            most = max(Counter(heard[node] for node in against).values())
-            agree = 1 + sum(its == checksum for its in heard.values())
-            if found is None or found.opposing_count < most:
-                found = ChecksumMismatch(revision, tuple(against), most, agree)
-    return found
+    """Return the mismatch with the highest ``opposing_count``, or None if no member's checksum differs."""
+    worst: ChecksumMismatch | None = None
+    for revision, local_checksum in local_checksums.items():
+        reported = {
+            node: checksums.get(revision) for node, checksums in peer_checksums.items() if node in members
+        }
+        differing = sorted(
+            node for node, checksum in reported.items() if checksum not in {None, local_checksum}
+        )
+        if differing:
+            opposing_count = max(Counter(reported[node] for node in differing).values())
+            agreeing_count = 1 + list(reported.values()).count(local_checksum)
+            if worst is None or worst.opposing_count < opposing_count:
+                worst = ChecksumMismatch(revision, tuple(differing), opposing_count, agreeing_count)
+    return worst
 
 
 class DivergenceMonitor:
-    """Compares this node's checksums with those of its peers. ``alarm`` describes the difference that was
-    found, or is None. It stays while the nodes that it names are members.
+    """Compares this node's checksums with its peers' checksums.
+
+    ``alarm`` describes the detected mismatch, or is None. It stays set until one of the nodes that differ
+    from this node leaves the cluster.
     """
 
-    def __init__(self, core: NodeContext, on_diverged: Callable[[FatalNodeError], None]) -> None:
-        self._node = core.replica.node
-        self._machine = core.machine
+    def __init__(self, context: NodeContext, on_diverged: Callable[[FatalNodeError], None]) -> None:
+        self._node = context.replica.node
+        self._machine = context.machine
         self._on_diverged = on_diverged
         self._checksums: dict[NodeId, ChecksumsByRevision] = {}
 
-        # The members that the alarm names.
+        # The differing members named in ``alarm``.
         self._alarm_members: tuple[NodeId, ...] = ()
 
         # Whether a majority has shown that this node's data is wrong.
@@ -85,7 +93,7 @@ class DivergenceMonitor:
         self.alarm: str | None = None
 
     def status_fields(self) -> ChecksumReport:
-        """Return the part of the status report about the state machine's checksum."""
+        """Return the checksum fields of this node's status report."""
         history = self._machine.store.history
         return {
             "revision": self._machine.store.revision,
@@ -94,56 +102,65 @@ class DivergenceMonitor:
         }
 
     def compare_checksums(self, peers: Sequence[PeerView]) -> None:
-        """Compare the latest reports with each other and with earlier ones."""
-        me = self._node.node_id
+        """Record the latest reports, and check all retained checksums for a mismatch."""
+        local_id = self._node.node_id
         members = frozenset(self._node.membership.members)
-        self._record_checksums(me, self.status_fields())
+        self._record_checksums(local_id, self.status_fields())
         for peer in peers:
             self._record_checksums(peer.node, peer.status or {})
-        others = {node: points for node, points in self._checksums.items() if node in members and node != me}
-        self._checksums = {me: self._checksums[me], **others}
+        peer_checksums = {
+            node: checksums
+            for node, checksums in self._checksums.items()
+            if node in members and node != local_id
+        }
+        self._checksums = {local_id: self._checksums[local_id], **peer_checksums}
         if not members.issuperset(self._alarm_members):
-            self.alarm, self._alarm_members = None, ()
-        found = find_checksum_mismatch(self._checksums[me], others, members)
-        if found is not None:
-            self._handle_mismatch(found, majority(len(members)))
+            self.alarm = None
+            self._alarm_members = ()
+        mismatch = find_checksum_mismatch(self._checksums[local_id], peer_checksums, members)
+        if mismatch is not None:
+            self._handle_mismatch(mismatch, majority(len(members)))
 
-    def _handle_mismatch(self, found: ChecksumMismatch, needed: int) -> None:
-        me = self._node.node_id
-        who = ", ".join(found.members)
-        what = f"the data of {me} and {who} differs at revision {found.revision}"
-        if found.opposing_count >= needed:
+    def _handle_mismatch(self, mismatch: ChecksumMismatch, quorum: int) -> None:
+        local_id = self._node.node_id
+        peer_names = ", ".join(mismatch.members)
+        problem = f"the data of {local_id} and {peer_names} differs at revision {mismatch.revision}"
+        if mismatch.opposing_count >= quorum:
             if self._is_divergence_confirmed:
                 self._on_diverged(
                     FatalNodeError(
-                        f"{what}, and a majority of the members agrees that {me} is wrong. Keep a copy of "
-                        "its data directory, report this problem, and replace the node: "
-                        f"raftkv member replace {me} NEW_ID HOST:PORT",
+                        f"{problem}, and a majority of the members agrees that {local_id} is wrong. Keep a "
+                        "copy of its data directory, report this problem, and replace the node: "
+                        f"raftkv member replace {local_id} NEW_ID HOST:PORT",
                         EXIT_DIVERGED,
                     )
                 )
 
-            # Stop only at the next report, so that the others still receive this report.
+            # Defer stopping until the next check, so that the peers still receive the current status report.
             self._is_divergence_confirmed = True
-            verdict = f"a majority agrees that {me} is wrong"
-        elif found.agreeing_count >= needed:
-            verdict = f"a majority agrees that {me} is right"
+            verdict = f"a majority agrees that {local_id} is wrong"
+        elif mismatch.agreeing_count >= quorum:
+            verdict = f"a majority agrees that {local_id} is right"
         else:
             verdict = "no majority agrees on either"
         if self.alarm is None:
-            self.alarm, self._alarm_members = f"{what}; {verdict}", found.members
+            self.alarm = f"{problem}; {verdict}"
+            self._alarm_members = mismatch.members
             logger.error("This node's data differs from another member's", alarm=self.alarm)
 
     def _record_checksums(self, node: NodeId, report: Mapping[str, Any]) -> None:
-        """Record the checksums in a node's report. NB: a peer's report may contain any JSON."""
-        points = self._checksums.setdefault(node, {})
-        mark = report.get("mark")
-        said = [[report.get("revision"), report.get("checksum")], mark if isinstance(mark, list) else []]
-        for point in said:
-            match point:
+        """Record the checksums in a status report, ignoring invalid fields, as a peer may send any JSON."""
+        checksums = self._checksums.setdefault(node, {})
+        checkpoint = report.get("mark")
+        pairs = [
+            [report.get("revision"), report.get("checksum")],
+            checkpoint if isinstance(checkpoint, list) else [],
+        ]
+        for pair in pairs:
+            match pair:
                 case [revision, checksum] if type(revision) is int and type(checksum) is int:
-                    points[revision] = checksum
+                    checksums[revision] = checksum
                 case _:
                     pass
-        while len(points) > _RETAINED_CHECKSUMS:
-            del points[next(iter(points))]
+        while len(checksums) > _RETAINED_CHECKSUMS:
+            del checksums[next(iter(checksums))]

@@ -1,4 +1,4 @@
-"""Warns if other machines can use a node that isn't protected."""
+"""The warning about a node that is exposed to the network without TLS or authentication."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ logger = get_logger(__name__)
 
 
 def warn_if_exposed(config: Config, *, requires_credentials: bool) -> None:
-    """Log a warning if the node is exposed. ``requires_credentials`` says whether clients must
-    authenticate.
+    """Log a warning if the node listens on a non-loopback address without TLS or without authentication.
+
+    ``requires_credentials`` is whether clients must authenticate. ``--insecure`` suppresses the warning.
     """
     requires_credentials = requires_credentials or config.client_cert_auth
     options = {"listen": config.listen, "peer_listen": config.peer_listen, "grpc_listen": config.grpc_listen}

@@ -1,6 +1,10 @@
-"""Periodic commands of the leader: raise the feature level when all members support the next one, advance the
-time so that leases expire and the history is dated, and trim the history in memory. Every node also frees
-what was trimmed.
+"""Housekeeping commands that the leader proposes periodically.
+
+- ``Level`` raises the feature level once all members support a higher level.
+- ``Tick`` advances the time, so that leases expire and the history gets timestamps.
+- ``Trim`` trims the in-memory history.
+
+The loop runs on followers too, because every node must free the memory of trimmed history.
 """
 
 from __future__ import annotations
@@ -30,8 +34,10 @@ _RESTART_GRACE_S = 30.0
 
 
 class LeaderHousekeeper:
+    """Proposes the housekeeping commands while this node is the leader."""
+
     def __init__(self, core: NodeContext) -> None:
-        # The history in memory may take this many bytes. ``monitors/memory.py`` sets the limit.
+        # The size limit of the in-memory history. Set by ``monitors/memory.py``.
         self.max_history_bytes = float("inf")
 
         self._core = core
@@ -39,12 +45,12 @@ class LeaderHousekeeper:
         self._machine = core.machine
         self._level = core.machine.feature_level
 
-        # Whether the history is dropped because the disks are full.
+        # Whether to drop the entire in-memory history because the disks are full.
         self._drops_history = False
 
         self._low_space_since_s: float | None = None
 
-        # The history up to this revision is trimmed, so that a snapshot fits on a member's full disk.
+        # Trim the history at least up to this revision, so that a snapshot fits on a member's full disk.
         self.trim_revision = 0
 
     def after_turn(self) -> None:
@@ -54,9 +60,11 @@ class LeaderHousekeeper:
             logger.info("Enabled the features that all members support", feature_level=self._level)
 
     def on_disk_space(self, *, is_low: bool) -> None:
-        """Decide whether to drop the history, which is done if no majority of the members has disk space for
-        writes (``is_low``). If members are disconnected, it is done only after a while: the restart of one
-        member, while the disk of another is full, must not cost the history.
+        """Decide whether to drop the history to save disk space.
+
+        The history is dropped while ``is_low``, which means that no majority of the members has disk space
+        for writes. If a voter is disconnected, a grace period applies first, so that restarting one member
+        while another member's disk is full doesn't lose the history.
         """
         now_s = asyncio.get_running_loop().time()
         if not is_low:
@@ -65,19 +73,21 @@ class LeaderHousekeeper:
             self._low_space_since_s = now_s
         since_s = self._low_space_since_s
         voters = self._node.membership.voters
-        is_away = any(
+        has_disconnected_voter = any(
             not view.connected for view in self._core.network.get_peer_views() if view.node in voters
         )
-        self._drops_history = since_s is not None and (not is_away or now_s - since_s >= _RESTART_GRACE_S)
+        self._drops_history = since_s is not None and (
+            not has_disconnected_voter or now_s - since_s >= _RESTART_GRACE_S
+        )
 
     async def run(self, interval_s: float) -> None:
-        """Propose the commands that are due every ``interval_s``, until cancelled."""
+        """Every ``interval_s``, propose the commands that are due. Runs until cancelled."""
         machine = self._machine
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(interval_s)
 
-            # Applying an entry frees some history, too, but there may be no entries.
+            # Applying entries also frees trimmed history, but an idle cluster has no entries to apply.
             machine.store.history.free_compacted()
             try:
                 while (command := self._next_command()) is not None:
@@ -90,21 +100,24 @@ class LeaderHousekeeper:
                 logger.debug("Periodic command not committed, retrying", reason=str(error))
 
     def _next_command(self) -> Level | Tick | Trim | None:
-        """Return the next command to propose, if this node is the leader and there is one."""
+        """Return the next command to propose, or None if nothing is due or this node isn't the leader."""
         node = self._node
         machine = self._machine
         now_ms = node.cluster_time_ms
         if now_ms is None:
             return None
         if machine.feature_level < FEATURE_LEVEL:
-            others = [each for each in node.membership.members if each != node.node_id]
+            others = [member for member in node.membership.members if member != node.node_id]
             level = common_feature_level(others, self._core.network.get_peer_views())
             if level > machine.feature_level:
                 return Level(level)
         if _tick_due_ms(machine) <= now_ms:
             return Tick()
-        needs_stamp = machine.timeline.needs_timestamp(machine.wall_clock(), now_ms)
-        return self._next_trim_command(now_ms) or (Tick() if needs_stamp else None)
+        needs_timestamp = machine.timeline.needs_timestamp(machine.wall_clock(), now_ms)
+        trim = self._next_trim_command(now_ms)
+        if trim is not None:
+            return trim
+        return Tick() if needs_timestamp else None
 
     def _next_trim_command(self, now_ms: int) -> Trim | None:
         machine = self._machine
@@ -112,34 +125,37 @@ class LeaderHousekeeper:
         if self._drops_history:
             return Trim(machine.store.revision) if len(history) else None
         config = self._core.config
-        imported = machine.etcd.last_import
-        if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
+        last_import = machine.etcd.last_import
+        if last_import.is_running or (last_import.id and now_ms < last_import.time_ms + config.history_ms):
             # The whole history is needed to compare the imported copy with etcd.
             return None
-        upto = history.compactable_revision(
+        revision = history.compactable_revision(
             config.history_changes, now_ms - config.history_ms, self.max_history_bytes
         )
-        upto = max(upto, self.trim_revision)
-        return Trim(upto) if upto > history.compacted else None
+        revision = max(revision, self.trim_revision)
+        return Trim(revision) if revision > history.compacted else None
 
 
 def _tick_due_ms(machine: KvMachine) -> float:
-    """Return the cluster time at which the log needs an entry just to record the time, or inf without leases.
+    """Return the cluster time at which the next ``Tick`` is due, or infinity if there are no leases.
 
-    If all nodes fail, the time since the last entry is lost (``consensus/clock.py``), and leases live longer
-    by it. So the time is written at least every 10 s, and after a quarter of the time to the next expiry.
+    If all nodes fail, the time elapsed since the last entry is lost (``consensus/clock.py``), which extends
+    leases by that amount. To limit this, a tick is due after a quarter of the time until the next lease
+    expiry, or after 10 s if that is sooner.
     """
-    left_ms = machine.next_expiry_ms - machine.time_ms
-    return machine.time_ms + min(left_ms / 4, _MAX_TIME_LOST_MS) if left_ms < float("inf") else left_ms
+    until_expiry_ms = machine.next_expiry_ms - machine.time_ms
+    if until_expiry_ms < float("inf"):
+        return machine.time_ms + min(until_expiry_ms / 4, _MAX_TIME_LOST_MS)
+    return until_expiry_ms
 
 
 def build_version_report() -> VersionReport:
-    """Return the part of the status report about what this node supports."""
+    """Return the status report fields for this node's version, protocol and supported feature level."""
     return {"version": __version__, "protocol": PROTOCOL_VERSION, "supported_level": FEATURE_LEVEL}
 
 
-def common_feature_level(others: Iterable[NodeId], peers: Sequence[PeerView]) -> int:
-    """Return the highest feature level that this node and ``others``, the other members, all support."""
+def common_feature_level(other_members: Iterable[NodeId], peers: Sequence[PeerView]) -> int:
+    """Return the highest feature level supported by this node and all of ``other_members``."""
     reports = {peer.node: peer.status or {} for peer in peers}
-    levels = [reports.get(node, {}).get("supported_level") for node in others]
+    levels = [reports.get(node, {}).get("supported_level") for node in other_members]
     return min([FEATURE_LEVEL, *(level if type(level) is int else OLDEST_LEVEL for level in levels)])

@@ -1,10 +1,11 @@
-"""Tells the leader whether clients wait for this node's entries (decision 129).
+"""Idle follower detection, which lets the leader send entries less often to unused nodes (decision 129).
 
-- A node is *idle* if it has had no watch, no request that waits for a lock or a revision, and no stale read
-  for ``RaftTiming.idle_after_ms``. Its status report says so, and the leader then sends it entries less often.
-- The first such client ends the idleness at once, with a barrier. Any release understands that.
-- The leader knows of writes and linearizable reads anyway, because they reach it.
-- A node that reports nothing is never idle.
+- A node is *idle* if, for ``RaftTiming.idle_after_ms``, it has served no watch, no stale read, and no request
+  that waits for a lock or a revision. The node announces this in its status report.
+- When such a request arrives, the node immediately notifies the leader by requesting a read barrier, which
+  leaders of every release understand.
+- Writes and linearizable reads need no tracking here, because they reach the leader anyway.
+- A node that sends no report is never considered idle.
 """
 
 from __future__ import annotations
@@ -20,30 +21,30 @@ from raftkv.server.environment import NodeContext
 
 _IDLE_FIELD = "idle"
 
-# By this time, a status report has told the leader, too.
+# No need to wait longer: by then, the leader also knows from a status report that the node isn't idle.
 _BARRIER_TIMEOUT_S = 1.0
 
-# A stale read waits at most this many times ``RaftTiming.pace_ms`` for entries that the leader has held back.
+# How long a stale read may wait for entries that the leader has deferred, in units of ``RaftTiming.pace_ms``.
 _CATCH_UP_PACES = 2
 
 
 class IdleMonitor:
-    """Reports whether this node is idle, and passes the reports of the others to the consensus node."""
+    """Reports whether this node is idle, and tells the consensus node which peers are idle."""
 
     def __init__(self, core: NodeContext, has_waiters: Callable[[], bool]) -> None:
-        """``has_waiters`` returns whether any client waits for changes on this node now."""
+        """``has_waiters`` returns whether any client is currently waiting for changes on this node."""
         self._core = core
         self._node = core.replica.node
         self._has_waiters = has_waiters
         self._loop = asyncio.get_running_loop()
 
-        # Whether the last report said that this node is idle, and no client has come since.
+        # Whether this node last reported itself as idle, and has had no client activity since.
         self._is_idle = False
 
         self._had_client = False
         self._busy_until_s = -inf
 
-        # These are the ends of the log at the last two reports.
+        # The last log index at each of the two most recent reports.
         self._last_indexes = deque([self._node.log.last_index], maxlen=2)
 
         # Stale reads wait for this barrier, until ``_catch_up_until_s``.
@@ -51,7 +52,7 @@ class IdleMonitor:
         self._catch_up_until_s = -inf
 
     def update_and_report(self) -> dict[str, bool]:
-        """Return this node's part of the status report. Call this for each report."""
+        """Update the idle state, and return its status report fields. Call this once per report."""
         timing = self._node.timing
         now_s = self._loop.time()
         if self._had_client or self._has_waiters():
@@ -62,7 +63,7 @@ class IdleMonitor:
         return {_IDLE_FIELD: True} if self._is_idle else {}
 
     def update_idle_peers(self) -> None:
-        """Pass on what the peers have reported."""
+        """Tell the consensus node which peers report being idle, and when those reports arrived."""
         now_ms = self._core.clock() * 1000
         self._node.set_idle_followers(
             {
@@ -73,7 +74,7 @@ class IdleMonitor:
         )
 
     def on_client_activity(self) -> None:
-        """Note that a client needs this node's entries promptly, and tell the leader if that is news."""
+        """Record that a client needs up-to-date data. If this node was idle, notify the leader."""
         self._had_client = True
         if not self._is_idle:
             return
@@ -85,13 +86,14 @@ class IdleMonitor:
             barrier = self._core.driver.barrier(now_s + _BARRIER_TIMEOUT_S)
             barrier.add_done_callback(self._on_caught_up)
 
-            # The leader only holds entries back while it sends some.
+            # The leader defers entries only while it is also sending some, so stale reads need to wait only
+            # if the log has changed recently.
             if self._node.log.last_index != self._last_indexes[0]:
                 self._catch_up_barrier = barrier
                 self._catch_up_until_s = now_s + _CATCH_UP_PACES * self._node.timing.pace_ms / 1000
 
     async def before_stale_read(self, deadline: float) -> None:
-        """See ``UnprivilegedNode.prepare_stale_read``."""
+        """Wait briefly for deferred entries. See ``UnprivilegedNode.prepare_stale_read``."""
         self.on_client_activity()
         if self._catch_up_barrier is None:
             return
@@ -102,5 +104,5 @@ class IdleMonitor:
     def _on_caught_up(self, barrier: asyncio.Future[None]) -> None:
         self._catch_up_barrier = None
 
-        # No client depends on the result. Reading an error keeps asyncio from logging it.
+        # No client depends on the result. Retrieve any exception so that asyncio doesn't log it.
         barrier.exception()

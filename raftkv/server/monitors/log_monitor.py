@@ -1,9 +1,10 @@
-"""Notices that the log is stuck: there is a leader with entries, but none is committed and applied.
+"""Detects a stuck log: the leader has pending entries, but none of them gets committed and applied.
 
-Heartbeats and reads still succeed then, so nothing else tells that all writes time out. The leader detects
-it, and tells the others in its status reports, because they may not even have the entries.
+In this state all writes time out, while heartbeats and reads still succeed, so no other check notices it. The
+leader detects the condition and announces it in its status reports, because the followers may not even have
+the pending entries.
 
-A busy cluster isn't stuck, however far it is behind: any progress counts.
+Any progress resets the timer, so a busy cluster doesn't count as stuck, however large its backlog.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ _MIN_STUCK_S = 5.0
 # Wait for this many election timeouts, because within one timeout another leader may solve the problem.
 _STUCK_TIMEOUTS = 2
 
-# This is a field of a node's status report.
+# A status report field.
 _STUCK_FIELD: Final = "log_stuck"
 
 
 class StuckLogMonitor:
+    """Tracks how long the leader has gone without applying a pending entry."""
+
     def __init__(self, core: NodeContext) -> None:
         self._replica = core.replica
         self._node = core.replica.node
@@ -40,8 +43,9 @@ class StuckLogMonitor:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the log is stuck, as far as this node knows. Without a leader the answer is no, because
-        then the problem is the quorum.
+        """Whether the log is stuck, as far as this node knows.
+
+        False if there is no leader, because the problem is then a lost quorum.
         """
         leader = self._node.leader
         if leader == self._node.node_id:
@@ -53,21 +57,23 @@ class StuckLogMonitor:
         )
 
     def status_fields(self) -> LogStallReport:
-        """Return the part of the status report that says whether the log is stuck."""
+        """Return the status report field that says whether the log is stuck."""
         return {_STUCK_FIELD: self.is_stuck}
 
     def check(self, interval_s: float) -> None:
-        """Check for progress. Call this every ``interval_s``. It reads no clock, so that a pause of this
-        process doesn't count.
+        """Check for progress. Call this every ``interval_s``.
+
+        The intervals are summed instead of reading a clock, so that a process pause doesn't count as waiting.
         """
         node = self._node
         applied = self._replica.last_applied
         was_stuck = self._waited_s >= self._limit_s
-        waits = node.leader == node.node_id and self._applied == applied < node.log.last_index
+        is_waiting = node.leader == node.node_id and self._applied == applied < node.log.last_index
 
         # Each slice of a long entry counts as progress.
-        waits = waits and not self._replica.is_mid_entry
-        self._applied, self._waited_s = applied, self._waited_s + interval_s if waits else 0.0
+        is_waiting = is_waiting and not self._replica.is_mid_entry
+        self._applied = applied
+        self._waited_s = self._waited_s + interval_s if is_waiting else 0.0
         if self._waited_s >= self._limit_s and not was_stuck:
             logger.error(
                 "The log is stuck, so all writes time out: check the disks of the members, and their links",
@@ -75,5 +81,5 @@ class StuckLogMonitor:
                 commit_index=node.commit_index,
                 last_index=node.log.last_index,
             )
-        elif was_stuck and not waits:
+        elif was_stuck and not is_waiting:
             logger.info("The log is no longer stuck", applied_index=applied)

@@ -1,7 +1,7 @@
-"""Logs how to recover if so many voters have lost their data that the rest can't form a quorum.
+"""Logs recovery instructions when so many voters have lost their data that the rest can't form a quorum.
 
-Voters that are only unreachable don't count, because they may return. The node never recovers by itself: it
-may lack acknowledged writes, and only the operator knows whether the others' data still exists.
+Voters that are merely unreachable don't count, because they may return. Recovery is never automatic: this
+node may lack acknowledged writes, and only the operator knows whether the other voters' data still exists.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ logger = get_logger(__name__)
 
 
 class LostMajorityMonitor:
+    """Detects a lost majority by counting the voters that this node rejects for having the wrong data."""
+
     def __init__(self, core: NodeContext) -> None:
         self._config = core.config
         self._node = core.replica.node
@@ -24,29 +26,34 @@ class LostMajorityMonitor:
         self._has_logged = False
 
     def check(self) -> None:
-        """Log the advice, at most once for each time without a leader. Called several times a second."""
+        """Log the instructions if needed, once per leaderless period. Called several times a second."""
         if self._node.leader is not None:
             self._has_logged = False
             return
-        me = self._node.node_id
+        local_id = self._node.node_id
         membership = self._node.membership
         voters = membership.voters
-        lost = [
+        lost_voters = [
             peer.node
             for peer in self._network.get_peer_views()
             if peer.node in voters
-            and peer.rejection_reason.startswith(format_wrong_data_prefix(me, peer.node))
+            and peer.rejection_reason.startswith(format_wrong_data_prefix(local_id, peer.node))
         ]
-        if self._has_logged or me not in voters or len(voters) - len(lost) >= majority(len(voters)):
+        if (
+            self._has_logged
+            or local_id not in voters
+            or len(voters) - len(lost_voters) >= majority(len(voters))
+        ):
             return
         self._has_logged = True
         old_dir = shlex.quote(str(self._config.data_dir))
         new_dir = shlex.quote(str(self._config.data_dir / "recovered"))
+        address = self._config.peer_address or membership.get_address(local_id)
         logger.error(
             "Too many members have lost their data to form a quorum. If that data is gone for good, restore "
             "a backup, or stop all nodes and recover from one survivor. Writes that it lacks are lost",
-            members=lost,
-            run=f"raftkv recover --data-dir {old_dir} --new-data-dir {new_dir} --id {me} "
-            f"--cluster {me}={self._config.peer_address or membership.get_address(me)} --force-new-cluster",
-            then=f"start {me} with --data-dir {new_dir} from now on, and add the others without data",
+            members=lost_voters,
+            run=f"raftkv recover --data-dir {old_dir} --new-data-dir {new_dir} --id {local_id} "
+            f"--cluster {local_id}={address} --force-new-cluster",
+            then=f"start {local_id} with --data-dir {new_dir} from now on, and add the others without data",
         )

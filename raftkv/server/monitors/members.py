@@ -1,13 +1,12 @@
-"""Follows the membership: connects to the members, registers this node's start, and stops the node when it is
-removed.
+"""Membership tracking: connects to the members, registers this node, and stops it once it is removed.
 
-- Connections follow the membership in force, committed or not, as consensus messages do.
-- Only voters check that peers have the data directories in the membership. The log of a new member begins
-  with old memberships, and its leader may have been replaced since.
-- A node registers each start in the log: its address, its memory, and which start it is. It votes and
-  serves meanwhile.
-- A node that has applied its removal rejects requests, and stops soon after. It doesn't stop immediately,
-  because while it catches up, it may apply an old removal, and later its return.
+- Like consensus messages, connections follow the latest membership, whether or not it is committed.
+- Only voters check a peer's data directory against the membership. A new member can't, because its log starts
+  with old memberships, and the member that is now the leader may have been replaced since then.
+- After each startup, a node registers its address, memory size and incarnation in the log. It votes and
+  serves requests without waiting for the registration.
+- A node that has applied its own removal rejects requests, and stops after a grace period. The delay is
+  needed because a node that is catching up may apply an old removal, and then an entry that adds it back.
 """
 
 from __future__ import annotations
@@ -43,6 +42,8 @@ _MAX_REPORT_AGE_MS = 2_000.0
 
 
 class MemberTracker:
+    """Reacts to membership changes on behalf of this node, and builds the member list for clients."""
+
     def __init__(self, core: NodeContext, on_removed: Callable[[], None]) -> None:
         """``on_removed`` is called once, when this node was removed and must stop."""
         self._core = core
@@ -50,27 +51,27 @@ class MemberTracker:
         self._driver = core.driver
         self._network = core.network
 
-        # The address is "" if it isn't known.
+        # Empty if unknown.
         self._peer_address = core.config.peer_address
 
         self._on_removed = on_removed
         self._was_member = _was_ever_member(self._node)
 
-        # While this node seems to be removed, this has its last applied index, and since when it has had that
-        # index.
+        # Set while this node appears to be removed: its last applied index, and the event loop time at which
+        # that index was first seen.
         self._removed_at: tuple[Index, float] | None = None
 
-        # The members that have another data directory by now. See ``find_replaced_members``.
+        # Members whose data directory has changed in a later membership. See ``find_replaced_members``.
         self._replaced: dict[NodeId, Incarnation] = {}
 
         self._has_triggered_stop = False
         self._register_task: asyncio.Task[None] | None = None
         self._logged_roles: dict[str, list[NodeId]] = {}
 
-        # Why the last attempt to register has failed.
+        # Stored to avoid logging the same error on every retry.
         self._last_register_error = ""
 
-        # Whether it was logged that this node's id belongs to a member with another data directory.
+        # Whether ``_warn_if_id_in_use`` has logged its error.
         self._has_warned = False
 
     @property
@@ -79,17 +80,18 @@ class MemberTracker:
 
     @property
     def knows_members(self) -> bool:
-        """Whether the log has reached this node's addition. Until then, the log has no members, or only
-        former members.
+        """Whether the local log has reached the entry that added this node.
+
+        Before that entry, the log's membership is either empty or outdated.
         """
         return self._was_member or self.is_member
 
     def start(self) -> None:
         self._update_peer_connections()
         if not (self.knows_members or self._node.is_repairing or self._core.config.add_self):
-            me = self._node.node_id
+            local_id = self._node.node_id
             logger.info(
-                "Waiting to be added to the cluster", run=f"raftkv member add {me} {self._peer_address}"
+                "Waiting to be added to the cluster", run=f"raftkv member add {local_id} {self._peer_address}"
             )
 
     async def stop(self) -> None:
@@ -98,16 +100,19 @@ class MemberTracker:
             await asyncio.gather(self._register_task, return_exceptions=True)
 
     def after_turn(self, ready: Ready) -> None:
-        """Log a change of the membership in this turn, and update the connections."""
+        """If the membership changed in this turn, log the change and update the peer connections."""
         membership = ready.membership
         if membership is None:
             return
         self._was_member = self._was_member or self.is_member
-        roles = {"voters": list(membership.voters), "learners": [each.node for each in membership.learners]}
+        roles = {
+            "voters": list(membership.voters),
+            "learners": [learner.node for learner in membership.learners],
+        }
         if membership.outgoing:
             roles["outgoing_voters"] = list(membership.outgoing)
 
-        # The roles stay the same if only an address or a start was registered.
+        # The roles are unchanged if the entry only registered an address or an incarnation.
         if roles != self._logged_roles:
             self._logged_roles = roles
             logger.info("Members of the cluster", **roles, index=self._node.membership_index)
@@ -118,8 +123,9 @@ class MemberTracker:
             self._stop_if_removed()
 
     def check(self) -> None:
-        """Follow replacements, check for this node's removal, and register its start. Called several times a
-        second.
+        """Handle replaced members, and this node's removal and registration.
+
+        Called several times a second.
         """
         replaced = find_replaced_members(self._node, self._network.get_peer_views())
         if replaced != self._replaced:
@@ -132,17 +138,19 @@ class MemberTracker:
     def _update_peer_connections(self) -> None:
         membership = self._node.membership
         # A node without a membership only knows the addresses that it received when it joined.
-        listed = dict(membership.addresses if membership.members else self._core.identity.contacts)
-        own_address = listed.pop(self._node.node_id, "")
-        runs = dict(membership.incarnations) | self._replaced if self._node.can_campaign else {}
-        self._network.set_peers(listed, own_address, runs)
+        addresses = dict(membership.addresses if membership.members else self._core.identity.contacts)
+        local_address = addresses.pop(self._node.node_id, "")
+        incarnations = (dict(membership.incarnations) | self._replaced) if self._node.can_campaign else {}
+        self._network.set_peers(addresses, local_address, incarnations)
 
     def _stop_if_removed(self) -> None:
+        """Reject requests while this node appears to be removed, and stop it after the grace period."""
         node = self._node
         applied = self._core.replica.last_applied
         is_removed = self._was_member and not self.is_member and applied >= node.membership_index
 
-        # A damaged log may end between this node's removal and its return, so a repairing node doesn't stop.
+        # A node that is repairing its log doesn't stop, because the corrupt log may end between the node's
+        # removal and the entry that adds it back.
         if not is_removed or node.is_repairing or self._has_triggered_stop:
             if self._removed_at is not None and not self._has_triggered_stop:
                 self._removed_at = None
@@ -164,35 +172,36 @@ class MemberTracker:
             self._on_removed()
 
     def _maybe_register_incarnation(self) -> None:
-        """Register this node's address, start and memory, unless the log has them already."""
+        """Register this node's address, incarnation and memory size, unless the log already has them."""
         node = self._node
-        run = replace(self._core.identity.incarnation, memory_bytes=self._core.memory_bytes)
+        incarnation = replace(self._core.identity.incarnation, memory_bytes=self._core.memory_bytes)
         membership = node.membership
-        listed = membership.get_address(node.node_id)
-        address = self._peer_address or listed
+        registered_address = membership.get_address(node.node_id)
+        address = self._peer_address or registered_address
         if (
-            listed is None
+            registered_address is None
             or address is None
-            or (listed, membership.get_incarnation(node.node_id)) == (address, run)
+            or (registered_address, membership.get_incarnation(node.node_id)) == (address, incarnation)
         ):
             return
         if node.leader is not None and (self._register_task is None or self._register_task.done()):
             self._register_task = asyncio.create_task(
-                self._register_incarnation(RegisterIncarnation(node.node_id, address, run))
+                self._register_incarnation(RegisterIncarnation(node.node_id, address, incarnation))
             )
 
     def _warn_if_id_in_use(self) -> None:
-        """Log once that the members reject this node because its id belongs to another node. With
-        ``--add-self``, the node deals with that itself.
+        """Log an error, once, if the members reject this node because its id belongs to another node.
+
+        Nothing is logged with ``--add-self``, which resolves the conflict automatically.
         """
         if self._has_warned or self.knows_members or self._core.config.add_self:
             return
         if any(code is CloseCode.WRONG_DATA for code, _ in self._network.get_rejections().values()):
-            me = self._node.node_id
+            local_id = self._node.node_id
             self._has_warned = True
             logger.error(
                 "The members reject this node: its id belongs to a member with another data directory",
-                run=f"raftkv member remove {me}; raftkv member add {me} {self._peer_address}",
+                run=f"raftkv member remove {local_id}; raftkv member add {local_id} {self._peer_address}",
             )
 
     async def _register_incarnation(self, change: RegisterIncarnation) -> None:
@@ -210,49 +219,60 @@ class MemberTracker:
 
     # -- status --------------------------------------------------------------------------------------------
 
-    def describe_members(self, own: Mapping[str, Any], peers: list[PeerView]) -> dict[str, Any]:
-        """Return all members as this node sees them, as JSON types. ``own`` is this node's status report."""
+    def describe_members(self, local_report: Mapping[str, Any], peers: list[PeerView]) -> dict[str, Any]:
+        """Return this node's view of all members, as JSON types.
+
+        ``local_report`` is this node's status report.
+        """
         node = self._node
         membership = node.membership
-        known = {peer.node: peer for peer in peers}
+        peers_by_id = {peer.node: peer for peer in peers}
         progress = node.role.progress if isinstance(node.role, Leader) else {}
         now_ms = asyncio.get_running_loop().time() * 1000
         rows = []
         for member in membership.members:
-            peer = known.get(member)
+            peer = peers_by_id.get(member)
             is_self = member == node.node_id
-            report = own if is_self else (peer.status if peer is not None and peer.status else {})
+            if is_self:
+                report = local_report
+            elif peer is not None and peer.status:
+                report = peer.status
+            else:
+                report = {}
 
             # A new leader's match_index is 0 until the member has replied, so fall back on the member's
             # report.
-            match = (member in progress and progress[member].match_index) or report.get("last_index")
-            match = match if type(match) is int else None
-            is_heard = (
+            match_index: int | None
+            if member in progress and progress[member].match_index:
+                match_index = progress[member].match_index
+            else:
+                match_index = report.get("last_index")
+            if type(match_index) is not int:
+                match_index = None
+            is_responsive = (
                 peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
             )
 
             # The leader uses the same criterion as for membership changes.
             if member in progress:
                 silent_ms = now_ms - progress[member].last_contact_ms
-                is_heard = progress[member].has_responded and silent_ms <= node.timing.election_timeout_min_ms
-            rows.append(
-                {
-                    "id": member,
-                    "address": membership.get_address(member)
-                    or (peer.address if peer else self._peer_address),
-                    "role": _member_role(membership, member, node.leader),
-                    "match_index": match,
-                    "lag": None if match is None else max(0, node.commit_index - match),
-                    "healthy": is_self or is_heard,
-                    "version": version if type(version := report.get("version")) is str else None,
-                    **_promotion_fields(membership, member),
-                    **(
-                        {"rejected": peer.rejection_reason}
-                        if peer is not None and peer.rejection_reason
-                        else {}
-                    ),
-                }
-            )
+                is_responsive = (
+                    progress[member].has_responded and silent_ms <= node.timing.election_timeout_min_ms
+                )
+            version = report.get("version")
+            row: dict[str, Any] = {
+                "id": member,
+                "address": membership.get_address(member) or (peer.address if peer else self._peer_address),
+                "role": _member_role(membership, member, node.leader),
+                "match_index": match_index,
+                "lag": None if match_index is None else max(0, node.commit_index - match_index),
+                "healthy": is_self or is_responsive,
+                "version": version if type(version) is str else None,
+                **_promotion_fields(membership, member),
+            }
+            if peer is not None and peer.rejection_reason:
+                row["rejected"] = peer.rejection_reason
+            rows.append(row)
         return {
             "members": rows,
             "leader": node.leader,
@@ -263,14 +283,14 @@ class MemberTracker:
 
 
 def _was_ever_member(node: ConsensusNode) -> bool:
-    """Whether this node was a member in any membership of its log or snapshot."""
-    me = node.node_id
-    if any(me in membership.members for membership in node.possible_memberships):
+    """Return whether this node appears in any membership in its log or snapshot."""
+    local_id = node.node_id
+    if any(local_id in membership.members for membership in node.possible_memberships):
         return True
     log = node.log
     entries = log.slice(Index(log.boundary.index + 1), 1 << 62)
     changes = (entry for entry in entries if entry.kind is EntryKind.CONFIG)
-    return any(me in decode_membership(entry.data).members for entry in changes)
+    return any(local_id in decode_membership(entry.data).members for entry in changes)
 
 
 def _member_role(membership: Membership, member: NodeId, leader: NodeId | None) -> str:

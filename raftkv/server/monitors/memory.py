@@ -1,15 +1,18 @@
-"""Keeps the store, its history and the log within the memory of the smallest member (decision 65).
+"""Memory limits and write backpressure (decision 65).
 
-- Each member registers its memory with its start, in the membership (``members.py``). So all nodes know it,
-  also while that member is down.
-- Without ``--quota-bytes``, the quota is the store's part of that memory.
-- The log can only be removed from memory after a snapshot. If it fills its part before the snapshot is
-  finished, it is *full*, and the node reports that (decision 65).
-- Writes that add data wait while the log of the leader is full, or no majority has room. A member that is
-  catching up has none. They also wait on a node whose own log is full. Other writes continue, such as deletes
-  and renewals of leases.
-- A follower whose full log keeps growing pauses replication until its snapshot is finished. That depends
-  only on its own disk, so members never wait for each other.
+The store, its history and the log must fit on the member with the least memory. Each of the three gets a
+share of that memory (``MemoryBudget``).
+
+- Each member registers its memory size in the membership at startup (``members.py``), so all nodes know the
+  size even while that member is down.
+- Without ``--quota-bytes``, the quota is the store's share.
+- Log entries can be freed only after a snapshot. If the log uses up its share before the snapshot finishes,
+  the log is *full*, which the node announces in its status report.
+- Writes that add data wait while the leader's log is full, or while no majority has log capacity. A member
+  that is catching up counts as having no capacity. Such writes also wait on a node whose local log is full.
+  Other writes, such as deletes and lease renewals, continue.
+- A follower whose full log keeps growing pauses replication until its snapshot finishes. The snapshot depends
+  only on the follower's own disk, so members never wait for each other.
 """
 
 from __future__ import annotations
@@ -33,17 +36,19 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 logger = get_logger(__name__)
 
 
-# This is a field of a node's status report (``MemoryReport``).
+# The status report field that is set while the node's log is full (``MemoryReport``).
 _AT_LIMIT_FIELD: Final = "log_at_limit"
 
-# A report that is older than this is from a member that hangs.
+# A member whose last report is older than this is considered hung.
 _MAX_REPORT_AGE_MS = 2_000.0
 
-# A member is catching up if it lacks entries that were committed so many checks ago, which is two seconds.
+# A member is catching up if it lacks entries that were committed this many checks (two seconds) ago.
 _BEHIND_CHECKS = 8
 
 
 class MemoryMonitor:
+    """Derives the memory limits from the membership, and applies backpressure when logs are full."""
+
     def __init__(
         self, core: NodeContext, snapshots: SnapshotCoordinator, housekeeping: LeaderHousekeeper
     ) -> None:
@@ -53,13 +58,13 @@ class MemoryMonitor:
         self._housekeeping = housekeeping
         self._smallest_member: tuple[int, NodeId] | None = None
 
-        # Whether this node's log was full when the logs were last judged.
+        # Whether the local log was full at the last call to ``_update_backpressure``.
         self._is_log_full = False
 
-        # Whether the writes on all nodes wait for this node.
+        # Whether this node's full log is blocking writes on all nodes.
         self._blocks_writes = False
 
-        # This has the commit index at each of the last checks.
+        # The commit index at each recent check, oldest first.
         self._commit_indexes = deque([Index(0)], _BEHIND_CHECKS + 1)
 
     def check(self) -> None:
@@ -80,42 +85,46 @@ class MemoryMonitor:
         self._snapshots.set_log_budget(budget.log_bytes)
         self._housekeeping.max_history_bytes = budget.history_bytes
         if not self._core.config.quota_bytes:
-            self.quota.limit_bytes, self.quota.limiting_member = budget.store_bytes, member
+            self.quota.limit_bytes = budget.store_bytes
+            self.quota.limiting_member = member
             logger.info("Quota set from the smallest member", quota_bytes=budget.store_bytes, member=member)
 
     def after_turn(self) -> None:
-        """Update the quota's overhead, and whether a log is full. Called when entries were applied."""
+        """Update the quota's overhead estimate and the backpressure. Called after entries are applied."""
         quota = self.quota
         machine = self._core.machine
         if quota.limiting_member is not None:
-            quota.overhead_bytes = KEY_OVERHEAD_BYTES * len(machine.store) + LEASE_OVERHEAD_BYTES * len(
-                machine.leases
-            )
+            key_overhead = KEY_OVERHEAD_BYTES * len(machine.store)
+            lease_overhead = LEASE_OVERHEAD_BYTES * len(machine.leases)
+            quota.overhead_bytes = key_overhead + lease_overhead
         if self._is_log_full or self._snapshots.is_log_full:
             self._update_backpressure()
 
     def _update_backpressure(self) -> None:
-        """Decide which member the writes wait for, and whether this node takes entries and should lead."""
+        """Decide which members block writes, and whether to avoid leadership or pause replication."""
         node = self._core.replica.node
         snapshots = self._snapshots
-        me = node.node_id
+        local_id = node.node_id
         self._is_log_full = snapshots.is_log_full
         reports = {
             **_recent_reports(self._core.network.get_peer_views()),
-            me: {_AT_LIMIT_FIELD: self._is_log_full},
+            local_id: {_AT_LIMIT_FIELD: self._is_log_full},
         }
-        awaited = members_blocking_writes(node.membership, node.leader, reports, self._commit_indexes[0])
-        self._blocks_writes = me in awaited
-        if awaited:
-            self.quota.full_log_members = " and ".join(f"{member} ({why})" for member, why in awaited.items())
+        blocking = members_blocking_writes(node.membership, node.leader, reports, self._commit_indexes[0])
+        self._blocks_writes = local_id in blocking
+        if blocking:
+            self.quota.full_log_members = " and ".join(
+                f"{member} ({reason})" for member, reason in blocking.items()
+            )
         else:
-            self.quota.full_log_members = f"this node ({me})" if self._is_log_full else ""
+            self.quota.full_log_members = f"this node ({local_id})" if self._is_log_full else ""
 
-        # Under heavy load, all logs are full at times. So a leader only resigns if its snapshot is stalled.
-        leads = node.leader == me
-        is_unfit = self._is_log_full and (snapshots.is_stalled or not leads)
-        node.avoid_leadership("memory", "its log is full" if is_unfit else None)
-        self._set_replication_paused(snapshots.is_log_overfull and not leads)
+        # Under heavy load, every log is full at times, so a leader steps down only if its snapshot is
+        # stalled.
+        is_leader = node.leader == local_id
+        is_unhealthy = self._is_log_full and (snapshots.is_stalled or not is_leader)
+        node.avoid_leadership("memory", "its log is full" if is_unhealthy else None)
+        self._set_replication_paused(snapshots.is_log_overfull and not is_leader)
 
     def _set_replication_paused(self, is_paused: bool) -> None:
         if is_paused == self._core.replica.node.is_paused:
@@ -127,7 +136,7 @@ class MemoryMonitor:
             logger.info("Replication resumed")
 
     def status_fields(self) -> MemoryReport:
-        """Return the part of the status report for the other nodes."""
+        """Return the status report fields: whether the local log is full, and whether it blocks writes."""
         report: MemoryReport = {}
         if self._is_log_full:
             report[_AT_LIMIT_FIELD] = True
@@ -136,7 +145,7 @@ class MemoryMonitor:
         return report
 
     def status(self) -> MemoryStatus:
-        """Return the use of memory as JSON types. The result is empty if nothing is limited."""
+        """Return the memory usage and limits as JSON types, or an empty dict if there is no quota."""
         quota = self.quota
         if quota.limit_bytes == inf:
             return {}
@@ -149,25 +158,32 @@ class MemoryMonitor:
 
 
 def members_blocking_writes(
-    membership: Membership, leader: NodeId | None, reports: Mapping[NodeId, Mapping[str, Any]], due: Index
+    membership: Membership,
+    leader: NodeId | None,
+    reports: Mapping[NodeId, Mapping[str, Any]],
+    required_index: Index,
 ) -> dict[NodeId, str]:
-    """Return the members whose full logs all writes wait for, each with the reason. ``reports`` has the
-    status report of each member that responds. A member whose log ends before ``due`` is catching up.
+    """Return the members whose full logs block writes on all nodes, each mapped to the reason.
+
+    ``reports`` has the status report of each responsive member. A member whose log ends before
+    ``required_index`` counts as catching up.
     """
     full = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT_FIELD)]
-    awaited: dict[NodeId, str] = {}
+    blocking: dict[NodeId, str] = {}
 
-    # NB: a member that is catching up can't take the place of a full one. If that one paused, nothing could
-    # be committed.
-    is_current = {node: report.get("last_index", due) >= due for node, report in reports.items()}
-    with_room = [node for node in reports if node not in full and is_current[node]]
+    # A member that is catching up can't substitute for a member with a full log: if the latter paused
+    # replication, nothing could be committed.
+    is_caught_up = {
+        node: report.get("last_index", required_index) >= required_index for node, report in reports.items()
+    }
+    with_capacity = [node for node in reports if node not in full and is_caught_up[node]]
 
     # If no majority responds at all, the logs aren't the problem.
-    if full and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_room):
-        awaited |= {node: "needed for a majority" for node in full if node in membership.all_voters}
+    if full and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_capacity):
+        blocking |= {node: "needed for a majority" for node in full if node in membership.all_voters}
     if leader is not None and reports.get(leader, {}).get(_AT_LIMIT_FIELD):
-        awaited[leader] = "the leader"
-    return awaited
+        blocking[leader] = "the leader"
+    return blocking
 
 
 def _is_quorum(membership: Membership, nodes: Sequence[NodeId]) -> bool:
@@ -184,9 +200,10 @@ def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]
     }
 
 
-def member_with_least_memory(membership: Membership, me: NodeId, own_bytes: int) -> tuple[int, NodeId] | None:
-    """Return the least memory that a member has, and that member. Returns None if no member is known to have
-    a limit.
-    """
-    sizes = {node: run.memory_bytes for node, run in membership.incarnations} | {me: own_bytes}
+def member_with_least_memory(
+    membership: Membership, local_id: NodeId, local_bytes: int
+) -> tuple[int, NodeId] | None:
+    """Return ``(memory size, id)`` of the member with the least memory, or None if none has a known limit."""
+    sizes = {node: incarnation.memory_bytes for node, incarnation in membership.incarnations}
+    sizes[local_id] = local_bytes
     return min(((size_bytes, node) for node, size_bytes in sizes.items() if size_bytes), default=None)

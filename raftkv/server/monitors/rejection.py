@@ -1,9 +1,9 @@
-"""Stops this node if the other members no longer accept it.
+"""Stops this node if the other members reject its data directory, or have removed it in its absence.
 
-- If one peer rejects this node, the node continues and reports it: the peer may be wrong. The node stops
-  (exit code 65) only if a majority of the members rejects its data directory.
-- A member that was down or cut off while it was removed learns it from a peer's later committed membership,
-  and stops like any removed node. It serves no stale reads meanwhile.
+- A rejection by a single peer is only reported, because that peer may be wrong. The node stops (exit code 65)
+  only if a majority of the voters rejects its data directory.
+- A member that was removed while it was down or partitioned learns of its removal from the committed
+  membership in a peer's status report. It then serves no stale reads, and stops like any removed node.
 """
 
 from __future__ import annotations
@@ -27,31 +27,34 @@ from raftkv.transport.hello import CloseCode
 
 logger = get_logger(__name__)
 
-# A node stops after it has been omitted from the membership, without a leader, for this long. If it had been
-# added again, the leader would have contacted it.
+# A node stops once it has had no leader, and has been missing from the reported membership, for this long. If
+# it had been added back, the leader would have contacted it by then.
 _REMOVAL_GRACE_S = 3.0
 
 
 def build_members_report(node: ConsensusNode) -> MembershipReport:
-    """Return the part of the status report from which members that were down learn of removals and
-    replacements.
+    """Return the status report fields that describe the committed membership.
 
-    NB: the report has only the data directories of *voters*. A voter knows of its own addition, so it doesn't
-    vote for a node that lacks that entry. A learner that is still behind might, and its vote would count as
-    that of the previous voter with its id.
+    Members that were down use these fields to learn of removals and replacements.
+
+    Only the data directories of *voters* are reported. A voter has the entry that added it, so it won't vote
+    for a node that lacks that entry. A lagging learner might, and its vote would be counted as that of the
+    previous voter with the same id.
     """
-    since, membership = node.committed_membership
+    index, membership = node.committed_membership
     directories = {
-        member: run.directory for member, run in membership.incarnations if member in membership.all_voters
+        member: incarnation.directory
+        for member, incarnation in membership.incarnations
+        if member in membership.all_voters
     }
-    return {"members_index": since, "members": list(membership.members), "directories": directories}
+    return {"members_index": index, "members": list(membership.members), "directories": directories}
 
 
 def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Incarnation]:
-    """Return the members that have another data directory in a later committed membership than in this
-    node's.
+    """Return the members whose data directory has changed in a committed membership newer than this node's.
 
-    Without this, a member that was down would reject them forever, and one of them may be the leader.
+    Without this, a node that was down during the replacement would reject those members forever, and one of
+    them may be the leader.
     """
     latest = _latest_membership_report(peers)
     directories = latest.get("directories")
@@ -59,12 +62,14 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
         return {}
     return {
         member: Incarnation(directories[member], 0, "")
-        for member, run in node.membership.incarnations
-        if type(directories.get(member)) is str and directories[member] != run.directory
+        for member, incarnation in node.membership.incarnations
+        if type(directories.get(member)) is str and directories[member] != incarnation.directory
     }
 
 
 class RejectionMonitor:
+    """Detects that this node was rejected or removed, and records the index each peer has acknowledged."""
+
     def __init__(
         self, core: NodeContext, on_rejected: Callable[[FatalNodeError], None], on_removed: Callable[[], None]
     ) -> None:
@@ -77,7 +82,7 @@ class RejectionMonitor:
         self._on_rejected = on_rejected
         self._on_removed = on_removed
 
-        # The highest acknowledged and committed index of each data directory.
+        # For each data directory id, the highest committed index that its node has acknowledged.
         self._acknowledged: dict[str, int] = {}
 
         self._omitted_since_s: float | None = None
@@ -86,12 +91,12 @@ class RejectionMonitor:
     def acknowledged_index(self, node: NodeId) -> int:
         """Return the highest committed index that ``node`` has acknowledged to this process."""
         self._record_acknowledgements()
-        run = self._node.membership.get_incarnation(node)
-        return 0 if run is None else self._acknowledged.get(run.directory, 0)
+        incarnation = self._node.membership.get_incarnation(node)
+        return 0 if incarnation is None else self._acknowledged.get(incarnation.directory, 0)
 
     @property
     def rejected_by(self) -> dict[str, str]:
-        """For each peer that rejects this node, the reason."""
+        """The peers that reject this node, each mapped to its reason."""
         return {str(node): reason for node, (_, reason) in sorted(self._network.get_rejections().items())}
 
     def check(self) -> None:
@@ -101,21 +106,23 @@ class RejectionMonitor:
             self._has_triggered_stop = True
 
     def _record_acknowledgements(self) -> None:
-        """On the leader, record what followers have acknowledged and is committed. They can't
-        truncate that.
+        """On the leader, record the highest committed index that each follower has acknowledged.
+
+        Only committed entries count, because a follower never truncates them.
         """
         node = self._node
         if not isinstance(node.role, Leader):
             return
-        runs = dict(node.membership.incarnations)
+        incarnations = dict(node.membership.incarnations)
         for peer, progress in node.role.progress.items():
-            if peer in runs:
-                directory = runs[peer].directory
+            if peer in incarnations:
+                directory = incarnations[peer].directory
                 index = min(progress.match_index, node.commit_index)
                 self._acknowledged[directory] = max(self._acknowledged.get(directory, 0), index)
 
     def _stop_if_rejected(self) -> bool:
-        me = self._node.node_id
+        """Stop this node if a majority of the voters rejects its data. Return whether it is stopping."""
+        local_id = self._node.node_id
         voters = self._node.membership.voters
         reasons = {
             node: reason
@@ -124,16 +131,18 @@ class RejectionMonitor:
         }
         if not voters or len(reasons) < majority(len(voters)):
             return False
-        text = f"a majority of the members rejects this node's data: {'; '.join(reasons.values())}"
-        then = replace_member_advice(me)
+        problem = f"a majority of the members rejects this node's data: {'; '.join(reasons.values())}"
+        advice = replace_member_advice(local_id)
         if any("another process" in reason for reason in reasons.values()):
-            then = (
-                f"If that process is running, it is the member: don't start this one again. Otherwise: {then}"
+            advice = (
+                "If that process is running, it is the member: don't start this one again. "
+                f"Otherwise: {advice}"
             )
-        self._on_rejected(FatalNodeError(f"{text}. {then}", EXIT_CORRUPT))
+        self._on_rejected(FatalNodeError(f"{problem}. {advice}", EXIT_CORRUPT))
         return True
 
     def _stop_if_removed(self) -> bool:
+        """Stop this node if peers keep reporting its removal. Return whether it is stopping."""
         node = self._node
         report = _latest_membership_report(self._network.get_peer_views()) if node.leader is None else {}
         now_s = asyncio.get_running_loop().time()
@@ -151,7 +160,7 @@ class RejectionMonitor:
 
 
 def _latest_membership_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
-    """Return the report with the latest membership. A peer that is behind may not know of later additions."""
+    """Return the report with the newest membership, because a lagging peer may miss recent additions."""
     reports = [peer.status for peer in peers if peer.connected and peer.status]
     return max(reports, key=_members_index, default={})
 
@@ -162,16 +171,16 @@ def _members_index(status: Mapping[str, Any]) -> int:
 
 
 def _report_shows_removal(status: Mapping[str, Any], node: ConsensusNode) -> bool:
-    """Whether a peer's report has a committed membership without this node, from after its addition.
+    """Return whether a peer reports a committed membership that omits this node and postdates its addition.
 
-    NB: the end of this node's log doesn't matter. It may have the removal without knowing that it is
-    committed, or have changes that will never be committed.
+    The end of the local log is deliberately ignored. The log may contain the removal without this node
+    knowing that it is committed, or contain membership changes that will never be committed.
     """
     members = status.get("members")
-    added_at = node.join_index
+    join_index = node.join_index
     return (
-        added_at is not None
-        and _members_index(status) > added_at
+        join_index is not None
+        and _members_index(status) > join_index
         and isinstance(members, list)
         and node.node_id not in members
     )

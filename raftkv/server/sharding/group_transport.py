@@ -1,16 +1,16 @@
-"""Sends all requests to other groups: the requests of users, and the calls that move shards.
+"""The HTTP transport to other groups, for forwarded user requests and for the RPCs that move shards.
 
 Rules (decision 38):
 
-- Each request names its sender and its receiver. A response that doesn't name the receiver as its sender is a
-  failure of that node, whatever its status.
-- Only a node that has answered within the last second gets a request. Others get a health check first. So a
-  node that hangs, or a stranger at its address, costs no more than the writes of one second.
-- Each node is tried once. Nodes that have failed recently are tried last. A request that may have been
-  applied goes to another node only if it is repeatable.
-- A node gets the time that is left, and is responsible for answering by then.
-- A node uses its own permissions only for its own calls. With a user's request, it only proves that it is a
-  node.
+- Each request identifies its sending and receiving group in headers. A response that doesn't identify the
+  intended receiver as its sender counts as a node failure, whatever its status.
+- A node that hasn't responded within the last second must pass a health check before it gets a request. A
+  hung node, or an unrelated server at its address, therefore affects at most one second of writes.
+- Each node is tried once, and recently failed nodes are tried last. A request that may have been applied is
+  retried on another node only if it is idempotent.
+- The remaining time is passed to the receiving node, which is responsible for responding within it.
+- A node uses its own permissions only for its own RPCs. When it forwards a user's request, its credentials
+  only prove that it is a node.
 """
 
 from __future__ import annotations
@@ -63,37 +63,35 @@ _HEALTH_CHECK = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=True)
 # A node needs no health check for this long after its last response.
 _HEALTH_TTL_S = 1.0
 
-# The timeout of a health check.
 _CHECK_TIMEOUT_S = 10.0
 
-# If a health check has no answer after this time, the next node is checked, too.
+# If a health check has no response after this delay, the next node is checked concurrently.
 _NEXT_CHECK_S = 0.1
 
-# Wait this long beyond the deadline, because a node that can't complete a request says so at the deadline.
+# Extra time to wait after the deadline, because a node that times out sends its error only at the deadline.
 _DEADLINE_GRACE_S = 0.1
 
-# If less than this share of the timeout is left, no other node is tried.
+# No other node is tried if less than this fraction of the timeout remains.
 _MIN_SHARE_FOR_RETRY = 0.1
 
-# At most this many health checks run at once. That is never reached, because each node has at most one check.
+# The limit on concurrent health checks. It is never reached, because each node has at most one check running.
 _MAX_CHECKS = 1024
 
 # By default, nodes reject a longer timeout.
 _MAX_CALL_S = 60.0
 
-# A request that ends with one of these statuses may succeed when it is repeated, because its idempotency key
-# isn't used up.
+# These statuses don't consume the request's idempotency key, so a retry may still succeed.
 _RETRYABLE_STATUSES = frozenset({401, 403, 429})
 
 
 @dataclass(slots=True, eq=False)
 class _RemoteNode:
-    """What is known about an address of a group. Times are on the event loop's clock."""
+    """The health state of a node in another group. Times are on the event loop's clock."""
 
     url: str
     group: GroupIdentity | None
 
-    # When the node last answered. A failure resets this to -inf.
+    # When the node last responded. ``record_failure`` resets this to -inf.
     responded_s: float = -inf
 
     failed_s: float = -inf
@@ -101,7 +99,9 @@ class _RemoteNode:
     health_check: asyncio.Task[None] | None = None
 
     def record_failure(self, reason: object) -> None:
-        self.responded_s, self.failed_s, self.failure = -inf, _now(), str(reason)
+        self.responded_s = -inf
+        self.failed_s = _now()
+        self.failure = str(reason)
 
 
 class HttpGroupTransport:
@@ -115,15 +115,18 @@ class HttpGroupTransport:
         root_tokens: Callable[[], Sequence[str]],
         max_connections: int,
     ) -> None:
-        """``tls`` returns the context with this node's certificate, if it has one. ``max_connections`` is the
-        limit for all groups together.
+        """Create the connection pools.
+
+        ``tls`` returns the TLS context with this node's certificate, and is None if there is no certificate.
+        ``max_connections`` is the total limit across all groups.
         """
         self._credentials = Credentials(root_tokens)
         self._has_certificate = tls is not None
 
-        # Calls that move shards have their own connections. Requests that wait get only a part of the rest.
+        # Streams and other waiting requests may occupy only part of the forwarding pool.
         self.max_waiting = max_connections // 2
 
+        # The RPCs that move shards have a separate pool.
         self._rpc_pool = GroupConnectionPool(tls, max(1, max_connections // 4))
         self._forwarding_pool = GroupConnectionPool(tls, max_connections - max_connections // 4)
         self._health_check_pool = GroupConnectionPool(tls, _MAX_CHECKS)
@@ -138,35 +141,40 @@ class HttpGroupTransport:
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
     ) -> GroupResponse:
-        is_call = FORWARDED_HEADER not in request.headers
-        if not is_call and (own := self._credentials.get_headers()):
+        """Send ``request`` to one of the nodes at ``urls``, with failover (see the module docstring)."""
+        is_rpc = FORWARDED_HEADER not in request.headers
+        if not is_rpc and (auth_headers := self._credentials.get_headers()):
             # Send all tokens, because the other node may know only one of them.
-            known = (own, *self._credentials.iter_fallback_headers())
-            tokens = dict.fromkeys(each[AUTHORIZATION].partition(" ")[2] for each in known)
+            all_auth_headers = (auth_headers, *self._credentials.iter_fallback_headers())
+            tokens = dict.fromkeys(headers[AUTHORIZATION].partition(" ")[2] for headers in all_auth_headers)
             request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: " ".join(tokens)})
-        connections = self._rpc_pool if is_call else self._forwarding_pool
+        pool = self._rpc_pool if is_rpc else self._forwarding_pool
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried = sorted(nodes, key=lambda node: node.failed_s)
 
-        # If a node has used up nearly all the time, don't try another: in what remains, a write could only
-        # get an unknown outcome.
-        last_s = deadline - (deadline - _now() - request.remaining_wait_s(_now())) * _MIN_SHARE_FOR_RETRY
-        unknown: RaftkvError | None = None
-        refusal: GroupResponse | None = None
+        # Don't try another node once nearly all the time is used up, because a write sent that late could
+        # only end with an unknown outcome.
+        retry_deadline = (
+            deadline - (deadline - _now() - request.remaining_wait_s(_now())) * _MIN_SHARE_FOR_RETRY
+        )
+
+        # Set once an attempt at a write may have been applied. Later failures must not hide that.
+        unknown_outcome_error: RaftkvError | None = None
+        rejection: GroupResponse | None = None
         while node := await self._find_live_node(
             untried, deadline - request.remaining_wait_s(_now()), _NEXT_CHECK_S
         ):
             untried.remove(node)
             try:
-                answer = await self._send_to_node(node, untried, connections, request, deadline)
+                response = await self._send_to_node(node, untried, pool, request, deadline)
             except RequestNotSent as error:
                 node.record_failure(error)
                 continue
             except Overloaded as error:
-                raise unknown or error from None
+                raise unknown_outcome_error or error from None
             except NoResponse as error:
                 if isinstance(error, IdleConnectionClosed):
-                    # Only the connection has failed, so the node keeps its turn.
+                    # Only the connection failed, so retry the same node first.
                     untried.insert(0, node)
                 else:
                     node.record_failure(error)
@@ -174,23 +182,25 @@ class HttpGroupTransport:
                     f"{node.url}: {error}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN
                 )
             else:
-                if answer.error is not None and answer.error.outcome is Outcome.APPLIED:
-                    return answer
-                if answer.error is None or not _is_node_specific_error(answer.error):
-                    if unknown is not None and not _is_definitive_response(answer):
-                        raise unknown
-                    return answer
-                node.failed_s, refusal, failure = _now(), answer, answer.error
+                if response.error is not None and response.error.outcome is Outcome.APPLIED:
+                    return response
+                if response.error is None or not _is_node_specific_error(response.error):
+                    if unknown_outcome_error is not None and not _is_definitive_response(response):
+                        raise unknown_outcome_error
+                    return response
+                node.failed_s = _now()
+                rejection = response
+                failure = response.error
             if failure.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD"):
-                unknown = failure
+                unknown_outcome_error = failure
                 if not request.is_idempotent:
                     break
-            if _now() >= last_s:
+            if _now() >= retry_deadline:
                 break
-        if unknown is not None:
-            raise unknown
-        if refusal is not None:
-            return refusal
+        if unknown_outcome_error is not None:
+            raise unknown_outcome_error
+        if rejection is not None:
+            return rejection
         reasons = "; ".join(f"{node.url}: {node.failure}" for node in nodes) or "it has no nodes"
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
 
@@ -199,41 +209,43 @@ class HttpGroupTransport:
         for check in checks:
             check.cancel()
         await asyncio.gather(*checks, return_exceptions=True)
-        for connections in (self._rpc_pool, self._forwarding_pool, self._health_check_pool):
-            await connections.close()
+        for pool in (self._rpc_pool, self._forwarding_pool, self._health_check_pool):
+            await pool.close()
 
     # -- one attempt ---------------------------------------------------------------------------------------
 
     async def _send_to_node(
         self,
         node: _RemoteNode,
-        others: Sequence[_RemoteNode],
-        connections: GroupConnectionPool,
+        fallback_nodes: Sequence[_RemoteNode],
+        pool: GroupConnectionPool,
         request: ForwardedRequest,
         deadline: float,
     ) -> GroupResponse:
-        """Send ``request`` to ``node``, and return its answer. Raises ``RequestNotSent``, ``NoResponse`` and
-        ``Overloaded``.
+        """Send ``request`` to ``node``, and return the response.
+
+        An idempotent request is aborted if ``node`` hangs while one of ``fallback_nodes`` is alive. Raises
+        ``RequestNotSent``, ``NoResponse`` or ``Overloaded``.
         """
-        left_s = deadline - _now()
+        remaining_s = deadline - _now()
         wait_s = request.remaining_wait_s(_now())
-        times = f"timeout={_format_duration(left_s - wait_s)}"
+        query = f"timeout={_format_duration(remaining_s - wait_s)}"
         if request.wait_until is not None:
-            times += f"&wait={_format_duration(wait_s)}"
-        path = f"{request.path}{'&' if '?' in request.path else '?'}{times}"
-        sent = request._replace(path=path)
-        head_s = max(0.0, left_s) + _DEADLINE_GRACE_S
-        watching = None
+            query += f"&wait={_format_duration(wait_s)}"
+        path = f"{request.path}{'&' if '?' in request.path else '?'}{query}"
+        timed_request = request._replace(path=path)
+        headers_timeout_s = max(0.0, remaining_s) + _DEADLINE_GRACE_S
+        watchdog = None
         try:
-            async with asyncio.timeout(None) as given_up:
-                if request.is_idempotent and others:
-                    watching = asyncio.create_task(self._abort_if_hung(node, others, given_up))
-                response = await self._send_and_verify_responder(node, connections, sent, head_s)
+            async with asyncio.timeout(None) as attempt:
+                if request.is_idempotent and fallback_nodes:
+                    watchdog = asyncio.create_task(self._abort_if_hung(node, fallback_nodes, attempt))
+                response = await self._send_and_verify_responder(node, pool, timed_request, headers_timeout_s)
         except TimeoutError:
             raise NoResponse("the node doesn't answer health checks") from None
         finally:
-            if watching is not None:
-                watching.cancel()
+            if watchdog is not None:
+                watchdog.cancel()
         status = response.status
         headers = response.headers
         if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
@@ -242,63 +254,73 @@ class HttpGroupTransport:
             body = await response.read()
         error = parse_error(BufferedResponse(node.url, status, headers, body))
 
-        # The response to a HEAD request has no body, so only its header says that the shard has moved.
+        # A HEAD response has no body, so a moved shard can be recognized only by the header.
         if not body and MOVED_HEADER in headers:
             error = ShardMoved("another group serves the shard")
         return GroupResponse(status, headers, _single_chunk_stream(body), lambda: None, error)
 
     async def _send_and_verify_responder(
-        self, node: _RemoteNode, connections: GroupConnectionPool, request: ForwardedRequest, head_s: float
+        self,
+        node: _RemoteNode,
+        pool: GroupConnectionPool,
+        request: ForwardedRequest,
+        headers_timeout_s: float,
     ) -> StreamingResponse:
-        """Send ``request``, and return the response if it comes from the node's group. Raises the same errors
-        as ``GroupConnectionPool.send_request``.
+        """Send ``request``, and verify that the response comes from the expected group.
+
+        Raises the same errors as ``GroupConnectionPool.send_request``.
         """
-        names = {SENDER_HEADER: str(self.get_local_identity())} | (
-            {RECEIVER_HEADER: str(node.group)} if node.group else {}
-        )
-        named = request._replace(headers={**request.headers, **names})
-        response = await connections.send_request(node.url, named, head_s)
+        identity_headers = {SENDER_HEADER: str(self.get_local_identity())}
+        if node.group:
+            identity_headers[RECEIVER_HEADER] = str(node.group)
+        addressed_request = request._replace(headers={**request.headers, **identity_headers})
+        response = await pool.send_request(node.url, addressed_request, headers_timeout_s)
         responder = _parse_responder(response.headers)
         if responder is not None and (node.group is None or node.group.matches(responder)):
             node.responded_s = _now()
             return response
         response.close()
 
-        # The request may have been applied, because the response may be from a proxy that has passed it on.
+        # The request may have been applied, because the response may come from a proxy that forwarded it.
         if responder is None:
             raise NoResponse(f"the response (status {response.status}) isn't from a raftkv node")
-        failure = RequestNotSent if response.status == WRONG_CLUSTER_STATUS else NoResponse
-        raise failure(f"the node belongs to another cluster ({responder.incarnation})")
+        error_type = RequestNotSent if response.status == WRONG_CLUSTER_STATUS else NoResponse
+        raise error_type(f"the node belongs to another cluster ({responder.incarnation})")
 
     # -- health checks -------------------------------------------------------------------------------------
 
     async def _find_live_node(
-        self, nodes: Sequence[_RemoteNode], deadline: float, patience_s: float
+        self, nodes: Sequence[_RemoteNode], deadline: float, stagger_s: float
     ) -> _RemoteNode | None:
-        """Return the first of ``nodes`` that answers, or None if none does. Each node gets ``patience_s``
-        before the next node is checked, too.
+        """Return the first of ``nodes`` that is responsive, or None if none is.
+
+        Health checks are staggered: each node gets up to ``stagger_s`` before the next node's check starts.
         """
-        # The limit is fixed now, so that an answer still counts if this node is too busy to see it at once.
-        since_s = _now() - _HEALTH_TTL_S
+        # Compute the cutoff once, so that a response still counts if the event loop is too busy to handle it
+        # promptly.
+        cutoff_s = _now() - _HEALTH_TTL_S
 
         def is_alive(node: _RemoteNode) -> bool:
-            return node.responded_s > since_s
+            return node.responded_s > cutoff_s
 
-        for asked in count(1):
-            for node in nodes[asked - 1 : asked]:
+        for candidate_count in count(1):
+            # Each round adds one candidate. The slice is empty once all nodes are candidates.
+            for node in nodes[candidate_count - 1 : candidate_count]:
                 if not is_alive(node) and node.health_check is None:
                     node.health_check = asyncio.create_task(self._check_health(node))
-            checks = [node.health_check for node in nodes[:asked] if node.health_check is not None]
-            if checks and not any(map(is_alive, nodes[:asked])):
-                left_s = deadline - _now()
-                wait_s = min(left_s / 2, patience_s) if asked < len(nodes) else left_s
+            checks = [node.health_check for node in nodes[:candidate_count] if node.health_check is not None]
+            if checks and not any(map(is_alive, nodes[:candidate_count])):
+                remaining_s = deadline - _now()
+                wait_s = min(remaining_s / 2, stagger_s) if candidate_count < len(nodes) else remaining_s
                 await asyncio.wait(checks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-            for at, node in enumerate(nodes[:asked]):
+            for position, node in enumerate(nodes[:candidate_count]):
                 if is_alive(node):
-                    for slower in nodes[:at]:
+                    for slower in nodes[:position]:
                         slower.failed_s = _now()
                     return node
-            if asked >= len(nodes) and (_now() >= deadline or not any(node.health_check for node in nodes)):
+            if candidate_count >= len(nodes) and (
+                _now() >= deadline or not any(node.health_check for node in nodes)
+            ):
                 break
         return None
 
@@ -318,12 +340,12 @@ class HttpGroupTransport:
             node.health_check = None
 
     async def _abort_if_hung(
-        self, node: _RemoteNode, others: Sequence[_RemoteNode], attempt: asyncio.Timeout
+        self, node: _RemoteNode, fallback_nodes: Sequence[_RemoteNode], attempt: asyncio.Timeout
     ) -> None:
-        """End ``attempt`` once ``node`` doesn't answer health checks, and another node does."""
+        """Expire ``attempt`` once ``node`` stops responding to health checks while another node responds."""
         while True:
             await asyncio.sleep(_HEALTH_TTL_S)
-            if await self._find_live_node([node, *others], inf, _HEALTH_TTL_S) not in (node, None):
+            if await self._find_live_node([node, *fallback_nodes], inf, _HEALTH_TTL_S) not in (node, None):
                 attempt.reschedule(_now())
                 return
 
@@ -344,29 +366,30 @@ class _HttpGroupApi:
         body = bytes(msgpack.packb((method, *arguments)))
         deadline = min(deadline, _now() + _MAX_CALL_S)
         for credentials in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
-            # The call is repeatable, because the steps of a move tolerate being made twice.
+            # The RPC is idempotent, because every step of a shard move can safely run twice.
             request = ForwardedRequest(
                 "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **credentials}, body, is_idempotent=True
             )
-            answer = await self.groups.send(self.urls, self.identity, request, deadline)
-            if not isinstance(answer.error, Unauthenticated):
+            response = await self.groups.send(self.urls, self.identity, request, deadline)
+            if not isinstance(response.error, Unauthenticated):
                 break
-        if answer.error is not None:
-            raise answer.error
-        return msgpack.unpackb(await answer.read(deadline), strict_map_key=False)
+        if response.error is not None:
+            raise response.error
+        return msgpack.unpackb(await response.read(deadline), strict_map_key=False)
 
 
-def _is_definitive_response(answer: GroupResponse) -> bool:
-    """Whether the answer to a repeated write also holds for its earlier attempts.
+def _is_definitive_response(response: GroupResponse) -> bool:
+    """Return whether the response to a retried write also settles the outcome of the earlier attempts.
 
-    A key that was released may have been applied before. A copy of the client's process can release it.
+    ``IdempotencyKeyReleased`` doesn't, because the write may have been applied before its idempotency key was
+    released, which a copy of the client process can do.
     """
-    is_released = isinstance(answer.error, IdempotencyKeyReleased)
-    return answer.status < 500 and answer.status not in _RETRYABLE_STATUSES and not is_released
+    is_released = isinstance(response.error, IdempotencyKeyReleased)
+    return response.status < 500 and response.status not in _RETRYABLE_STATUSES and not is_released
 
 
 def _is_node_specific_error(error: RaftkvError) -> bool:
-    """Whether the error is specific to the node, so that another node of the group may do better."""
+    """Return whether the error is specific to one node, so that another node of the group may succeed."""
     if isinstance(error, ShardMoved):
         return False
     return isinstance(error, TooManyRequests) or error.status in (NoQuorum.status, TimedOut.status)
@@ -383,8 +406,8 @@ async def _stream_body(
     node: _RemoteNode, request: ForwardedRequest, response: StreamingResponse
 ) -> AsyncIterator[bytes]:
     try:
-        async for piece in response.chunks:
-            yield piece
+        async for chunk in response.chunks:
+            yield chunk
     except NoResponse as error:
         node.record_failure(error)
         outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN

@@ -1,1 +1,1 @@
-"""A node's snapshots: it takes its own, sends them to followers, and receives the leader's."""
+"""Snapshot handling: writing local snapshots, sending them to followers, and receiving the leader's."""

@@ -1,4 +1,4 @@
-"""A backup: the exported state machine, in the format of a snapshot file, and the log that follows it."""
+"""The server side of backups: streams the state machine as a snapshot file, and serves log excerpts."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ _LOOP_SHARE = 0.2
 
 
 class StateMachineBackup(Iterator[bytes]):
-    """Implements ``database.node_interface.StreamingBackup`` for the node ``owner``, which had applied the log up to
-    ``meta``.
+    """An iterator over the chunks of a snapshot file, which are encoded on demand.
+
+    Implements ``database.node_interface.StreamingBackup``. ``owner`` identifies this node, and ``meta`` is
+    the last entry applied to the exported state.
     """
 
     def __init__(
@@ -59,8 +61,9 @@ class StateMachineBackup(Iterator[bytes]):
 
 
 def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine) -> StateMachineBackup:
-    """Return a backup of ``machine``, the state machine of ``replica``, as it is now. Raises the same errors
-    as ``NodeInterface.backup``.
+    """Start a backup of the current state of ``machine``, the state machine of ``replica``.
+
+    Raises the same errors as ``NodeInterface.backup``.
     """
     if machine.has_skipped_custom_command:
         raise BadRequest(
@@ -85,8 +88,10 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
 
 
 def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> LogExcerpt:
-    """Return the applied entries that follow ``after``. Everything that was acknowledged before
-    ``confirmed_ms`` (since 1970) must be applied. Raises the same errors as ``NodeInterface.read_log``.
+    """Return a bounded range of the applied entries that follow the index ``after``.
+
+    The caller must ensure that every write acknowledged before the Unix time ``confirmed_ms`` is applied
+    locally. Raises the same errors as ``NodeInterface.read_log``.
     """
     if isinstance(machine, CompositeMachine) or machine.has_skipped_custom_command:
         raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
@@ -103,10 +108,11 @@ def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirm
     entries = log.slice(Index(after + 1), EXCERPT_BYTES, Index(min(applied, after + EXCERPT_ENTRIES)))
     has_more = after + len(entries) < applied
 
-    # The excerpt is complete only up to just before its last time stamp, because the next entry may have the
-    # same stamp.
+    # A truncated excerpt is complete only until just before its last timestamp, because the next entry may
+    # have the same timestamp.
     if has_more:
-        confirmed_ms = next(filter(None, map(entry_wall_ms, reversed(entries))), 1) - 1
+        timestamps = map(entry_wall_ms, reversed(entries))
+        confirmed_ms = next((wall_ms - 1 for wall_ms in timestamps if wall_ms), 0)
     return LogExcerpt(log.meta_at(after), entries, machine.feature_level, confirmed_ms, has_more)
 
 

@@ -42,8 +42,9 @@ _RESEND_TIMEOUT_S = 10.0
 
 
 class SnapshotCoordinator:
-    """Runs the snapshot task, and tracks the snapshots on disk. Only file access leaves the event loop.
-    ``after_turn`` must be called after every turn.
+    """Runs the snapshot task, and tracks the snapshots on disk.
+
+    Everything except file access runs on the event loop. ``after_turn`` must be called after every turn.
     """
 
     def __init__(self, core: NodeContext, startup: StartupState, worker: IoThread) -> None:
@@ -168,11 +169,14 @@ class SnapshotCoordinator:
         return AsyncSnapshotWriter(self._worker, self.files, meta, extra)
 
     def record_disk_full_rejection(self) -> None:
-        """Note that the leader's snapshot didn't fit on the disk."""
+        """Record that the leader's snapshot didn't fit on the disk."""
         self._rejected_s = asyncio.get_running_loop().time()
 
     def is_rejecting_snapshots(self) -> bool:
-        """Whether the leader keeps sending a snapshot that doesn't fit on the disk. Call it regularly."""
+        """Return whether the leader keeps sending a snapshot that doesn't fit on the disk.
+
+        Call this regularly, because it also expires an old rejection.
+        """
         now_s = asyncio.get_running_loop().time()
         has_expired = self._rejected_s is not None and now_s > self._rejected_s + _RESEND_TIMEOUT_S
         if has_expired and not self.is_receiving:
@@ -183,25 +187,26 @@ class SnapshotCoordinator:
 
     def record_snapshot(self, snapshot: DurableSnapshot) -> None:
         """Make ``snapshot`` the newest, unless it is outdated. Idempotent."""
-        if snapshot is not self.newest and snapshot.meta.index >= (
-            self.discarded_index or self.newest.meta.index
-        ):
+        min_index = self.discarded_index or self.newest.meta.index
+        if snapshot is not self.newest and snapshot.meta.index >= min_index:
             self.older_bytes = self.newest.size_bytes
             self.newest = snapshot
             self.discarded_index = None
             self.policy.schedule_next(snapshot.size_bytes)
 
     async def record_and_prune(self, snapshot: DurableSnapshot) -> None:
-        """Record ``snapshot``, compact the log, and delete obsolete files. Raises ``FatalNodeError`` if the disk
-        fails, which loses no data.
+        """Record ``snapshot``, compact the log, and delete obsolete files.
+
+        Raises ``FatalNodeError`` if the disk fails. No data is lost in that case.
         """
         self.record_snapshot(snapshot)
         compactable = await self._compactor.compact(snapshot.meta.index)
         await self._prune_files(compactable, retain=self.policy.retained_snapshots)
 
     async def reclaim_disk_space(self) -> None:
-        """Delete the files that the newest snapshot replaces, unless a snapshot is being taken. Raises
-        ``FatalNodeError`` if the newest snapshot is corrupt, or the disk fails.
+        """Delete the files that the newest snapshot replaces, unless a snapshot is being taken.
+
+        Raises ``FatalNodeError`` if the newest snapshot is corrupt, or the disk fails.
         """
         if self._task is None:
             await self._verify_newest_and_prune()
@@ -228,8 +233,9 @@ class SnapshotCoordinator:
     # -- recovery from corruption and full disks -----------------------------------------------------------
 
     async def replace_log_with_snapshot(self) -> None:
-        """Take a snapshot, and remove all log files that it covers, because one is corrupt. Raises
-        ``SnapshotFailed``, or ``FatalNodeError`` if the snapshot is corrupt, too.
+        """Recover from a corrupt WAL segment: take a snapshot, and delete the segments that it covers.
+
+        Raises ``SnapshotFailed``, or ``FatalNodeError`` if the snapshot is corrupt too.
         """
         meta = (await self.take_snapshot()).meta
         await self._worker.run(lambda: self.files.verify(meta))
@@ -249,8 +255,10 @@ class SnapshotCoordinator:
         return self.discarded_index is not None
 
     def discard_log(self, index: Index) -> None:
-        """Remove the log up to ``index``, although no snapshot covers it (decision 114). The term, the vote
-        and the log's end stay in the last segment. Until the next snapshot, a restart needs a repair.
+        """Delete the WAL up to ``index``, although no snapshot covers it (decision 114).
+
+        The last segment still records the term, the vote and the end of the log. If the node restarts before
+        the next snapshot, it needs a repair.
         """
         self.discarded_index = index
         self.newest = NO_DURABLE_SNAPSHOT
@@ -280,7 +288,7 @@ class SnapshotCoordinator:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether a snapshot is being taken, and has made no progress for seconds."""
+        """Whether a snapshot is being taken, and has made no progress for ``_STALL_TIMEOUT_S``."""
         if self._task is None:
             return False
         return asyncio.get_running_loop().time() - self.exporter.last_progress_s >= _STALL_TIMEOUT_S
@@ -297,8 +305,9 @@ class SnapshotCoordinator:
         return self.is_taking_snapshot or self.is_receiving
 
     def status(self) -> dict[str, Any]:
-        """Return the state of the snapshots as JSON types. ``age_ms`` is the cluster time between the last
-        entries of the newest snapshot and of the log.
+        """Return the snapshot status as JSON types.
+
+        ``age_ms`` is the cluster time between the newest snapshot's last entry and the log's last entry.
         """
         meta = self.newest.meta
         log = self._replica.node.log

@@ -1,4 +1,4 @@
-"""All that a node does with snapshots: take its own, send them to followers, receive the leader's."""
+"""``SnapshotJobs``, the node's entry point for taking, sending and receiving snapshots."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from raftkv.server.snapshots.sending import SnapshotSender
 
 
 class SnapshotJobs:
-    def __init__(self, core: NodeContext, begin: StartupState, environment: NodeEnvironment) -> None:
+    """Owns the snapshot coordinator, sender and receiver, and their I/O threads."""
+
+    def __init__(self, core: NodeContext, startup: StartupState, environment: NodeEnvironment) -> None:
         writer = environment.create_io_thread("raftkv-snapshots")
         reader = environment.create_io_thread("raftkv-snapshot-reader")
         self._workers = writer, reader
-        self.local = SnapshotCoordinator(core, begin, writer)
+        self.local = SnapshotCoordinator(core, startup, writer)
         self._sender = SnapshotSender(core, self.local, reader)
         self.receiver = SnapshotReceiver(core, self.local)
 
@@ -34,10 +36,10 @@ class SnapshotJobs:
         }
 
     def stop(self) -> None:
-        for each in (self.local, self._sender, self.receiver):
-            each.stop()
+        for job in (self.local, self._sender, self.receiver):
+            job.stop()
 
     def close(self) -> None:
-        """End the worker threads, after they have finished their queued calls."""
+        """Shut down the I/O threads once they have finished their queued calls."""
         for worker in self._workers:
             worker.close()

@@ -1,10 +1,13 @@
-"""Decides which part of the log a leader keeps in memory for members that are behind. Otherwise, a member on
-a slow link would never catch up: when its snapshot has arrived, the entries after it would be gone.
+"""Decides how much of the log a leader retains in memory for lagging members.
 
-A member counts while it makes progress: it is receiving a snapshot, or has acknowledged new entries within
-``STALL_TIMEOUT_S``. A disconnected member doesn't, because it may never come back.
+Without retention, a member on a slow link would never catch up: by the time its snapshot arrived, the entries
+after that snapshot would have been compacted.
 
-Every node does the same for the continuous backup that has last read its log.
+Entries are retained only for a member that is making progress: it is receiving a snapshot, or has
+acknowledged new entries within ``STALL_TIMEOUT_S``. Nothing is retained for a disconnected member, because it
+may never come back.
+
+In the same way, every node retains entries for the continuous backup that most recently read its log.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from raftkv.consensus.types import Index, NodeId
 
 STALL_TIMEOUT_S = 60.0
 
-# No member can have this name.
+# The pseudo peer id of the continuous backup. No member can have this id.
 BACKUP_PEER_ID = NodeId("(backup)")
 
 
@@ -32,6 +35,8 @@ class _InflightSnapshot:
 
 
 class LogRetention:
+    """Tracks the progress of members and the continuous backup, to find the entries they still need."""
+
     def __init__(self, clock: Callable[[], float]) -> None:
         """``clock`` returns the time in seconds."""
         self._clock = clock
@@ -41,32 +46,38 @@ class LogRetention:
         self._last_progress: dict[NodeId, tuple[Index, float]] = {}
 
     def record_backup_progress(self, index: Index) -> None:
-        """Record that a continuous backup has asked for the entries after ``index``."""
+        """Record that a continuous backup has requested the entries after ``index``."""
         if BACKUP_PEER_ID not in self._last_progress or self._last_progress[BACKUP_PEER_ID][0] != index:
             self._last_progress[BACKUP_PEER_ID] = index, self._clock()
 
     @contextmanager
     def retain_while_sending(self, peer: NodeId, index: Index) -> Iterator[None]:
-        """Wraps sending ``peer`` a snapshot up to ``index``. An exception means that it didn't arrive."""
-        sent = _InflightSnapshot(peer, index)
-        self._inflight.append(sent)
+        """Retain the entries after ``index`` while a snapshot up to that index is sent to ``peer``.
+
+        An exception in the block means that the snapshot didn't arrive, and ends the retention. Otherwise,
+        the retention lasts for up to ``STALL_TIMEOUT_S`` more, so that the peer can install the snapshot.
+        """
+        snapshot = _InflightSnapshot(peer, index)
+        self._inflight.append(snapshot)
         try:
             yield
         except BaseException:
-            self._inflight.remove(sent)
+            self._inflight.remove(snapshot)
             raise
-        sent.expires_s = self._clock() + STALL_TIMEOUT_S
+        snapshot.expires_s = self._clock() + STALL_TIMEOUT_S
 
-    def retention_indexes(self, role: Role, begin: Index) -> dict[NodeId, Index]:
-        """Return the index after which each member needs the log, unless it needs a snapshot anyway."""
+    def retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
+        """Return, for each member, the index after which it still needs the log.
+
+        Members that are behind ``log_boundary`` are omitted, because they need a snapshot anyway.
+        """
         now_s = self._clock()
         needed = self._member_retention_indexes(role, now_s) if isinstance(role, Leader) else {}
-        if (
-            BACKUP_PEER_ID in self._last_progress
-            and now_s - self._last_progress[BACKUP_PEER_ID][1] < STALL_TIMEOUT_S
-        ):
-            needed[BACKUP_PEER_ID] = self._last_progress[BACKUP_PEER_ID][0]
-        return {peer: index for peer, index in needed.items() if index >= begin}
+        if BACKUP_PEER_ID in self._last_progress:
+            backup_index, since_s = self._last_progress[BACKUP_PEER_ID]
+            if now_s - since_s < STALL_TIMEOUT_S:
+                needed[BACKUP_PEER_ID] = backup_index
+        return {peer: index for peer, index in needed.items() if index >= log_boundary}
 
     def _member_retention_indexes(self, role: Leader, now_s: float) -> dict[NodeId, Index]:
         needed: dict[NodeId, Index] = {}
@@ -77,8 +88,11 @@ class LogRetention:
             self._last_progress[peer] = progress.match_index, since_s
             if progress.has_responded and now_s - since_s < STALL_TIMEOUT_S:
                 needed[peer] = progress.match_index
-        self._inflight = [sent for sent in self._inflight if now_s < sent.expires_s]
-        for sent in self._inflight:
-            if sent.peer not in role.progress or role.progress[sent.peer].match_index < sent.index:
-                needed[sent.peer] = sent.index
+        self._inflight = [snapshot for snapshot in self._inflight if now_s < snapshot.expires_s]
+        for snapshot in self._inflight:
+            if (
+                snapshot.peer not in role.progress
+                or role.progress[snapshot.peer].match_index < snapshot.index
+            ):
+                needed[snapshot.peer] = snapshot.index
         return needed

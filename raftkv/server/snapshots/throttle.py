@@ -1,4 +1,4 @@
-"""Limits the share of the event loop, and of the network, that long jobs use."""
+"""Throttles for the event loop time and the network bandwidth that long-running jobs use."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from time import perf_counter
 
-# After a pause, this many seconds' worth of bytes may be sent at once.
+# The token bucket's burst size, in seconds' worth of bytes.
 _BURST_S = 0.05
 
 
 class EventLoopThrottle:
-    """Lets a job use at most ``share`` (0 < share <= 1) of the event loop's time. ``clock``
-    returns seconds.
+    """Limits a job to ``share`` of the event loop's time, where 0 < share <= 1.
+
+    The job wraps each step in ``measure_work``, and awaits ``pause`` between steps. ``clock`` returns
+    seconds.
     """
 
     def __init__(self, share: float, clock: Callable[[], float] = perf_counter) -> None:
@@ -21,7 +23,7 @@ class EventLoopThrottle:
         self._pause_ratio = 1 / share - 1
         self._worked_s = 0.0
 
-        # The duration of the longest piece of work.
+        # The duration of the longest step.
         self.longest_s = 0.0
 
     @contextmanager
@@ -30,27 +32,25 @@ class EventLoopThrottle:
         try:
             yield
         finally:
-            seconds = self._clock() - start_s
-            self._worked_s += seconds
-            self.longest_s = max(self.longest_s, seconds)
+            elapsed_s = self._clock() - start_s
+            self._worked_s += elapsed_s
+            self.longest_s = max(self.longest_s, elapsed_s)
 
     async def pause(self, *, is_urgent: bool = False) -> None:
-        """Pause in proportion to the work since the last pause. With ``is_urgent``, only let
-        other tasks run.
-        """
-        rest_s = self._worked_s * self._pause_ratio
+        """Sleep in proportion to the work since the last pause, or just yield if ``is_urgent``."""
+        pause_s = self._worked_s * self._pause_ratio
         self._worked_s = 0.0
-        await asyncio.sleep(0 if is_urgent else rest_s)
+        await asyncio.sleep(0 if is_urgent else pause_s)
 
 
 class TokenBucket:
-    """Limits a bandwidth, in bytes per second, that several senders share."""
+    """A bandwidth limit, in bytes per second, that is shared by several senders."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
         self._loop = asyncio.get_running_loop()
 
-        # When everything so far would have been sent at the limited rate.
+        # The time at which all bytes acquired so far will have been sent at the limited rate.
         self._free_at_s = 0.0
 
     async def acquire(self, size_bytes: int) -> None:
