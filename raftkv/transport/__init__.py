@@ -1,7 +1,11 @@
-"""The connections to peers: one HTTP connection in each direction per pair, upgraded to a WebSocket
-(``docs/internals/protocol.md``).
+"""The network transport between nodes (``docs/internals/protocol.md``).
 
-``network.PeerNetwork`` is the interface for other packages. Its parts: ``hello`` (which nodes may connect),
-``queue`` (messages waiting for a peer), ``link`` (outgoing), ``listener`` (incoming), and ``peers`` (what is
-known of each peer, and when it counts as lost).
+Each pair of nodes has one *link* in each direction: an HTTP connection that is upgraded to a WebSocket. Other
+packages use ``network.PeerNetwork``, which is built from these modules:
+
+- ``hello``: the handshake, which decides which nodes may connect.
+- ``queue``: the send queue for a peer.
+- ``link``: outgoing links.
+- ``listener``: incoming links.
+- ``peers``: per-peer state, and the detection of lost peers.
 """

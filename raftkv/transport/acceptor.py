@@ -1,10 +1,10 @@
-"""Accepts TCP connections, several per pass of the event loop, even when the system is short of resources.
+"""A TCP accept loop that accepts connections in batches, and survives resource exhaustion.
 
-- A node that has no file descriptors left keeps listening, and retries ``accept`` after a moment. (An event
-  loop's own server would close its socket, or fail again and again.)
-- With TLS, it passes on a connection when its handshake is complete (``tls/listener.py``).
-- Closing loses no request. The kernel completes connections before we accept them, and closing the listening
-  socket would reset them. So ``close`` first accepts all completed connections.
+- When file descriptors run out, the acceptor keeps listening, and retries ``accept`` after a short delay. The
+  event loop's built-in server would close its socket, or fail repeatedly.
+- With TLS, a connection is handed to its protocol once the handshake is complete (``tls/listener.py``).
+- Closing loses no requests. The kernel establishes connections before they are accepted, and closing the
+  listening socket would reset them, so ``close`` first accepts the whole backlog.
 """
 
 from __future__ import annotations
@@ -26,31 +26,31 @@ logger = get_logger(__name__)
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 _BACKLOG = 1024
-# One pass of the event loop accepts this many connections. Each takes about 100 microseconds.
+# The maximum number of connections accepted per event loop iteration. Each takes about 100 microseconds.
 _ACCEPT_BATCH_SIZE = 16
 _RETRY_DELAY_S = 0.1
-# While there are too many handshakes, accepting pauses for this long.
+# How long to pause accepting when too many TLS handshakes are in progress.
 _HANDSHAKE_LIMIT_DELAY_S = 0.01
 _WARNING_INTERVAL_S = 60.0
 _EXHAUSTION_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
 class TcpAcceptor:
-    """Listens at a port, and serves each connection with a new ``protocol``.
+    """Listens on a port, and serves each connection with a new protocol from ``protocol_factory``.
 
-    ``on_shortage`` is called if there is no file descriptor or memory for another connection. ``tls`` returns
-    the context with the current certificates, and is None without TLS.
+    ``on_exhaustion`` is called when there is no file descriptor or memory for another connection. ``tls``
+    returns the TLS context with the current certificates, and is None if TLS is disabled.
     """
 
     def __init__(
         self,
-        protocol: ProtocolFactory,
+        protocol_factory: ProtocolFactory,
         on_exhaustion: Callable[[], object] = lambda: None,
         *,
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
-        self._tls_listener = None if tls is None else TlsListener(protocol, tls)
-        self._protocol_factory: ProtocolFactory = self._tls_listener or protocol
+        self._tls_listener = None if tls is None else TlsListener(protocol_factory, tls)
+        self._protocol_factory: ProtocolFactory = self._tls_listener or protocol_factory
         self._on_exhaustion = on_exhaustion
         self._sockets: list[socket.socket] = []
         self._retry_timers: dict[socket.socket, asyncio.TimerHandle] = {}
@@ -60,14 +60,14 @@ class TcpAcceptor:
 
     @property
     def port(self) -> int:
-        """The port; for port 0, the one that the kernel chose."""
+        """The bound port, which the kernel has chosen if ``open`` was called with port 0."""
         port: int = self._sockets[0].getsockname()[1]
         return port
 
     async def open(self, host: str, port: int) -> None:
-        """Listen at all addresses of ``host``. ``::`` includes IPv4.
+        """Listen on all addresses of ``host``. The host ``::`` includes IPv4.
 
-        Raises ``OSError``, also if the name can't be resolved.
+        Raises ``OSError`` if the name can't be resolved, or an address can't be bound.
         """
         loop = asyncio.get_running_loop()
         addresses = await start_lookup(host, port, flags=socket.AI_PASSIVE)
@@ -79,44 +79,44 @@ class TcpAcceptor:
                 # wouldn't match.
                 self._sockets.append(_create_listening_socket(socket.AF_INET, ("0.0.0.0", self.port)))  # noqa: S104
         except OSError:
-            for each in self._sockets:
-                each.close()
+            for listener in self._sockets:
+                listener.close()
             self._sockets = []
             raise
-        for each in self._sockets:
-            loop.add_reader(each, self._accept_connections, each)
+        for listener in self._sockets:
+            loop.add_reader(listener, self._accept_connections, listener)
 
     async def close(self) -> None:
-        """Accept the completed connections, and stop listening. Can be called repeatedly."""
+        """Accept the connections in the backlog, and stop listening. Idempotent."""
         loop = asyncio.get_running_loop()
-        listening, self._sockets = self._sockets, []
-        for each in listening:
-            loop.remove_reader(each)
-            if each in self._retry_timers:
-                self._retry_timers.pop(each).cancel()
+        listeners, self._sockets = self._sockets, []
+        for listener in listeners:
+            loop.remove_reader(listener)
+            if listener in self._retry_timers:
+                self._retry_timers.pop(listener).cancel()
             # The loop ends with BlockingIOError when there are no more connections.
             with suppress(OSError):
                 while True:
-                    self._start_serving(each.accept()[0])
-            each.close()
+                    self._start_serving(listener.accept()[0])
+            listener.close()
         if self._setup_tasks:
             await asyncio.wait(self._setup_tasks)
         if self._tls_listener is not None:
             await self._tls_listener.drain_handshakes()
 
-    def _accept_connections(self, listening: socket.socket) -> None:
+    def _accept_connections(self, listener: socket.socket) -> None:
         for _ in range(_ACCEPT_BATCH_SIZE):
             if self._tls_listener is not None and not self._tls_listener.try_ensure_capacity():
-                self._pause_accepting(listening, _HANDSHAKE_LIMIT_DELAY_S)
+                self._pause_accepting(listener, _HANDSHAKE_LIMIT_DELAY_S)
                 return
             try:
-                connection, _ = listening.accept()
+                connection, _ = listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:
                 if error.errno in _EXHAUSTION_ERRNOS:
                     self._log_accept_failure(error)
-                    self._pause_accepting(listening, _RETRY_DELAY_S)
+                    self._pause_accepting(listener, _RETRY_DELAY_S)
                     self._on_exhaustion()
                     return
                 # This client has disconnected, or was filtered (see accept(2)). Try the next.
@@ -129,15 +129,15 @@ class TcpAcceptor:
             self._warned_at_s = now_s
             logger.warning("Can't accept connections, retrying", reason=error.strerror)
 
-    def _pause_accepting(self, listening: socket.socket, for_s: float) -> None:
-        """Stops watching the socket for a while. It stays readable, and would keep the event loop busy."""
+    def _pause_accepting(self, listener: socket.socket, delay_s: float) -> None:
+        """Stop polling the socket for ``delay_s``, because it stays readable and would cause a busy loop."""
         loop = asyncio.get_running_loop()
-        loop.remove_reader(listening)
-        self._retry_timers[listening] = loop.call_later(for_s, self._resume_accepting, listening)
+        loop.remove_reader(listener)
+        self._retry_timers[listener] = loop.call_later(delay_s, self._resume_accepting, listener)
 
-    def _resume_accepting(self, listening: socket.socket) -> None:
-        del self._retry_timers[listening]
-        asyncio.get_running_loop().add_reader(listening, self._accept_connections, listening)
+    def _resume_accepting(self, listener: socket.socket) -> None:
+        del self._retry_timers[listener]
+        asyncio.get_running_loop().add_reader(listener, self._accept_connections, listener)
 
     def _start_serving(self, connection: socket.socket) -> None:
         connection.setblocking(False)
@@ -154,16 +154,16 @@ class TcpAcceptor:
 
 
 def _create_listening_socket(family: int, address: tuple[Any, ...]) -> socket.socket:
-    listening = socket.socket(family, socket.SOCK_STREAM)
+    listener = socket.socket(family, socket.SOCK_STREAM)
     try:
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             # IPv4 has its own socket.
-            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        listening.bind(address)
-        listening.listen(_BACKLOG)
-        listening.setblocking(False)
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        listener.bind(address)
+        listener.listen(_BACKLOG)
+        listener.setblocking(False)
     except OSError:
-        listening.close()
+        listener.close()
         raise
-    return listening
+    return listener

@@ -1,10 +1,11 @@
-"""The handshake: the hello that each side sends first, and the reasons to reject one.
+"""The peer handshake: validation of the ``Hello`` message that each side sends first.
 
-The connecting node sends its hello. The listening node checks it and answers with its own, or closes the
-connection with a code and a reason. Then the connecting node checks the answer in the same way.
+The connecting node sends its hello. The listening node validates it, and either replies with its own hello or
+closes the connection with a code and a reason. The connecting node then validates the reply in the same way.
 
-A hello describes its sender at the time of writing, and messages on other connections can overtake it. So a
-node notes what it knows before it lets the other side write. Only that is surely older than the hello.
+A hello describes its sender at the time it was sent, and newer messages on other connections can overtake it.
+To distinguish a delayed hello from a sender that has lost data, a node saves its knowledge of the peer
+(``KnownPeer``) before the peer can send the hello. Only that knowledge is guaranteed to predate the hello.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.wire.control_frames import Hello
 
 LINK_PATH = "/raft/v1/link"
-# Large messages use this path (``link.py``).
+# The path of the bulk connection, which carries large messages (``link.py``).
 BULK_PATH = "/raft/v1/bulk"
 
-# A WebSocket close frame has 125 bytes, of which the code takes two.
+# The payload of a WebSocket close frame is at most 125 bytes, two of which hold the code.
 _MAX_REASON_BYTES = 123
 
 
@@ -39,13 +40,13 @@ class CloseCode(IntEnum):
     OWN_ID = 4003
     WRONG_NODE = 4004
     UNKNOWN_NODE = 4005
-    # An envelope is not between the two nodes of this connection.
+    # An envelope's sender or receiver doesn't match the connection.
     FOREIGN_ENVELOPE = 4006
     # No hello has arrived within the timeout.
     NO_HELLO = 4007
     # An internal error has occurred.
     FAULT = 4008
-    # The node has a member's id, but another data directory, or an older copy of the right one.
+    # The node has a member's id, but a different data directory or an outdated copy of the right directory.
     WRONG_DATA = 4009
 
 
@@ -53,31 +54,36 @@ class CloseCode(IntEnum):
 class KnownPeer:
     """What this node knows about the sender of a hello."""
 
-    # This is the sender's last run in the log, or None if it never started as a member.
+    # The sender's latest incarnation in the log, or None if it has never started as a member.
     registered_incarnation: Incarnation | None = None
-    # ``last_incarnation`` is the sender's last run that has connected to this process.
+    # The sender's incarnation that most recently connected to this process.
     last_incarnation: Incarnation | None = None
-    # ``acknowledged_index`` is the highest committed log index that the sender has acknowledged to this process.
+    # The highest committed log index that the sender has acknowledged to this process.
     acknowledged_index: int = 0
-    # This later run connected while the registered run was alive, so it was started from a copy.
+    # A later incarnation that connected while the registered incarnation was still alive, and so must have
+    # been started from a copy of the data directory.
     cloned_incarnation: Incarnation | None = None
 
     def last_incarnation_number(self, directory: str) -> int:
-        """The number of the last known run from ``directory``, or 0."""
-        runs = (self.registered_incarnation, self.last_incarnation)
-        return max((run.number for run in runs if run is not None and run.directory == directory), default=0)
+        """Return the highest known incarnation number for ``directory``, or 0 if there is none."""
+        numbers = [
+            incarnation.number
+            for incarnation in (self.registered_incarnation, self.last_incarnation)
+            if incarnation is not None and incarnation.directory == directory
+        ]
+        return max(numbers, default=0)
 
 
 @dataclass(frozen=True, slots=True)
 class CloseReason:
-    """Why a connection is rejected. ``reason`` is one line for the operator of the *rejected* node."""
+    """Why a connection is closed. ``reason`` is a one-line message for the *rejected* node's operator."""
 
     code: CloseCode
     reason: str
 
     @property
     def message(self) -> bytes:
-        """``reason``, shortened to fit in a close frame."""
+        """``reason`` as UTF-8, truncated at a character boundary to fit in a close frame."""
         return self.reason.encode("utf-8", "replace")[:_MAX_REASON_BYTES].decode("utf-8", "ignore").encode()
 
 
@@ -95,90 +101,105 @@ class LinkRejected(Exception):
 
 def check_hello(
     hello: Hello,
-    own: Hello,
+    local_hello: Hello,
     allowed_nodes: Container[NodeId],
-    known: KnownPeer = KnownPeer(),
-    before: KnownPeer = KnownPeer(),
+    known_now: KnownPeer = KnownPeer(),
+    known_before: KnownPeer = KnownPeer(),
 ) -> CloseReason | None:
-    """Returns why the node with the hello ``own`` rejects the sender of ``hello``, or None.
+    """Return the reason to reject the sender of ``hello``, or None to accept it.
 
-    ``welcome`` has the known peers when listening, and the expected peer when connecting. ``known`` is what
-    the node knows about the sender now, and ``before`` is what it knew before ``hello`` was written.
+    Args:
+        hello: The hello that was received.
+        local_hello: This node's hello.
+        allowed_nodes: The admissible nodes when listening, or the expected peer when connecting.
+        known_now: What this node currently knows about the sender.
+        known_before: What this node knew about the sender before ``hello`` was sent.
     """
-    me = own.node_id
+    local_id = local_hello.node_id
     sender = hello.node_id
-    older, newer = sorted((own.version_range, hello.version_range))
+    older, newer = sorted((local_hello.version_range, hello.version_range))
     # The nodes have no version in common.
     if older[1] < newer[0]:
-        outdated = me if older == own.version_range else sender
+        outdated = local_id if older == local_hello.version_range else sender
         return CloseReason(
             CloseCode.VERSION,
-            f"{me} supports protocol {_format_version_range(own.version_range)}, {sender} {_format_version_range(hello.version_range)}: "
+            f"{local_id} supports protocol {_format_version_range(local_hello.version_range)}, "
+            f"{sender} {_format_version_range(hello.version_range)}: "
             f"upgrade {outdated}, one release at a time",
         )
-    if hello.cluster_id != own.cluster_id:
+    if hello.cluster_id != local_hello.cluster_id:
         return CloseReason(
-            CloseCode.WRONG_CLUSTER, f"{me} belongs to cluster {own.cluster_id}, not {hello.cluster_id}"
+            CloseCode.WRONG_CLUSTER,
+            f"{local_id} belongs to cluster {local_hello.cluster_id}, not {hello.cluster_id}",
         )
-    if sender == me and hello.directory == own.directory and hello.receiver != me:
+    if sender == local_id and hello.directory == local_hello.directory and hello.receiver != local_id:
         former = hello.receiver
         return CloseReason(
             CloseCode.OWN_ID,
-            f"{me} has the address of the member {former}. If it replaces {former}, run: "
+            f"{local_id} has the address of the member {former}. If it replaces {former}, run: "
             f"raftkv member remove {former}",
         )
-    if sender == me:
+    if sender == local_id:
         return CloseReason(
-            CloseCode.OWN_ID, f"{me} is this node's own id: two nodes have it, or it connected to itself"
+            CloseCode.OWN_ID,
+            f"{local_id} is this node's own id: two nodes have it, or it connected to itself",
         )
-    if hello.receiver != me:
-        return CloseReason(CloseCode.WRONG_NODE, f"this is {me}, not {hello.receiver}")
+    if hello.receiver != local_id:
+        return CloseReason(CloseCode.WRONG_NODE, f"this is {local_id}, not {hello.receiver}")
     if sender not in allowed_nodes:
-        return CloseReason(CloseCode.UNKNOWN_NODE, f"{me} doesn't accept {sender}")
+        return CloseReason(CloseCode.UNKNOWN_NODE, f"{local_id} doesn't accept {sender}")
     if (
-        before.last_incarnation_number(hello.directory)
+        known_before.last_incarnation_number(hello.directory)
         <= hello.incarnation
-        < known.last_incarnation_number(hello.directory)
+        < known_now.last_incarnation_number(hello.directory)
     ):
-        # The sender has probably ended since. If it is still running, its next hello shows that.
+        # A newer incarnation appeared during the handshake, so the sender has probably exited. If it is still
+        # running, its next hello will reveal that.
         return CloseReason(CloseCode.STOPPING, f"a later start of {sender} has overtaken this hello")
-    if reason := _find_data_conflict(hello, known, before):
-        return CloseReason(CloseCode.WRONG_DATA, format_wrong_data_prefix(me, sender) + reason)
+    if reason := _find_data_conflict(hello, known_now, known_before):
+        return CloseReason(CloseCode.WRONG_DATA, format_wrong_data_prefix(local_id, sender) + reason)
     return None
 
 
 def format_wrong_data_prefix(node: NodeId, peer: NodeId) -> str:
-    """Return how the reason begins if ``node`` rejects the data directory of ``peer``."""
+    """Return the prefix of the close reason with which ``node`` rejects the data directory of ``peer``."""
     return f"{node} rejects {peer}: "
 
 
-def _find_data_conflict(hello: Hello, known: KnownPeer, before: KnownPeer) -> str:
-    """Returns why the sender may lack votes or entries of the member with its id, or "" if it doesn't."""
-    registered = known.registered_incarnation
-    heard = known.last_incarnation
-    copy = known.cloned_incarnation
-    runs = dict(hello.runs)
-    if registered is not None and (
-        reason := find_incarnation_conflict(registered, hello.current_incarnation, runs)
-    ):
-        return reason
-    if heard is None or heard.directory != hello.directory:
+def _find_data_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownPeer) -> str:
+    """Check whether the sender's data directory may lack votes or entries of the member with its id.
+
+    Return a description of the conflict, or "" if there is none.
+    """
+    registered = known_now.registered_incarnation
+    last_connected = known_now.last_incarnation
+    clone = known_now.cloned_incarnation
+    incarnation_ids = dict(hello.runs)
+    if registered is not None:
+        reason = find_incarnation_conflict(registered, hello.current_incarnation, incarnation_ids)
+        if reason:
+            return reason
+    if last_connected is None or last_connected.directory != hello.directory:
         return ""
-    acknowledged = known.acknowledged_index
-    if hello.current_incarnation == heard:
-        # This run may have another connection, on which it has acknowledged more since it wrote the hello.
-        acknowledged = min(acknowledged, before.acknowledged_index)
+    acknowledged = known_now.acknowledged_index
+    if hello.current_incarnation == last_connected:
+        # Since sending the hello, this incarnation may have acknowledged more entries on another connection.
+        acknowledged = min(acknowledged, known_before.acknowledged_index)
     if hello.last_index < acknowledged:
         return f"older copy of its data directory: it has acknowledged entry {acknowledged}"
-    number = 0 if registered is None else registered.number
-    if copy is not None and number < copy.number and runs.get(copy.number) == copy.id:
+    registered_number = 0 if registered is None else registered.number
+    if (
+        clone is not None
+        and registered_number < clone.number
+        and incarnation_ids.get(clone.number) == clone.id
+    ):
         return "another process was started from a copy of its directory"
-    if number >= heard.number or (
+    if registered_number >= last_connected.number or (
         registered and replace(registered, memory_bytes=0) == hello.current_incarnation
     ):
-        # NB: the log decides which of two copies is the member, not the order in which they connected.
+        # The log decides which of two copies is the member, regardless of the order in which they connected.
         return ""
-    return find_incarnation_conflict(heard, hello.current_incarnation, runs)
+    return find_incarnation_conflict(last_connected, hello.current_incarnation, incarnation_ids)
 
 
 def _format_version_range(versions: tuple[int, int]) -> str:

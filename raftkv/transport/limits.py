@@ -1,4 +1,4 @@
-"""The limits of connections to peers, and the delays between attempts to connect."""
+"""Size limits, timeouts and reconnect backoff for peer connections."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 
 @dataclass(frozen=True, slots=True)
 class LinkLimits:
-    """The sizes and timeouts of connections to peers.
+    """The size limits and timeouts of peer connections.
 
-    All must be positive, and ``target_frame_bytes <= max_frame_bytes <= max_queue_bytes``.
-    The connection to a silent peer is closed within one and a half ``ping_interval_ms``.
+    All values must be positive, and ``target_frame_bytes <= max_frame_bytes <= max_queue_bytes``. The
+    connection to a silent peer is closed within 1.5 times ``ping_interval_ms``.
     """
 
-    # These limit the encoded envelopes that wait for one peer. Further envelopes are dropped.
+    # The capacity of a peer's send queue of encoded envelopes. Further envelopes are dropped.
     max_queue_bytes: int = 32 << 20
     max_queue_messages: int = 16_384
     # A frame is sent once it reaches this size.
     target_frame_bytes: int = 256 << 10
     # A larger envelope isn't sent, and a larger frame closes the connection.
     max_frame_bytes: int = 32 << 20
-    # This is the size of the kernel's buffer for large messages.
+    # The size of the kernel's send buffer for the bulk connection.
     bulk_send_buffer_bytes: int = 256 << 10
-    # This covers the time from resolving the name to receiving the peer's hello.
+    # Covers everything from name resolution to receiving the peer's hello.
     connect_timeout_ms: int = 2_000
-    # The delay between attempts to connect starts at the minimum, and doubles up to the maximum.
+    # Initial and maximum delay between connection attempts. The delay doubles with each attempt.
     backoff_min_ms: int = 20
     backoff_max_ms: int = 1_000
     # A ping is sent after this time without data from the peer, which has half of this time to reply.
     ping_interval_ms: int = 2_000
-    # An orderly close may take this long.
+    # The timeout for a graceful close.
     close_timeout_ms: int = 500
-    # A snapshot may make no progress for this long.
+    # How long a snapshot transfer may go without progress.
     snapshot_idle_timeout_ms: int = 10_000
-    # The answer may come this long after the end of a snapshot, which must become durable first.
+    # How long to wait for the response after sending a snapshot. The receiver must first make it durable.
     snapshot_response_timeout_ms: int = 60_000
 
     def __post_init__(self) -> None:

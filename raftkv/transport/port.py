@@ -1,8 +1,9 @@
-"""The HTTP server of the peer port, which handles every request to it.
+"""The HTTP server of the peer port, and the client functions for its bootstrap and archive endpoints.
 
-Only a few connections may be open without having identified themselves as a peer's. A further connection
-replaces the oldest. Peers identify themselves within milliseconds, so a connection that just stays open can't
-block them or use up the file descriptors.
+A connection is *unidentified* until it has identified itself as coming from a peer. At most
+``MAX_UNIDENTIFIED`` such connections may be open, and a further connection evicts the oldest. Peers identify
+themselves within milliseconds, so idle connections can neither lock them out nor exhaust the file
+descriptors.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @web.middleware
 async def _log_failures(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Log errors of handlers, except those that a client can cause."""
+    """Log exceptions raised by handlers, except those that a client can cause."""
     try:
         return await handler(request)
     except (web.HTTPException, web.RequestPayloadError, ConnectionError):
@@ -49,12 +50,12 @@ async def _log_failures(request: web.Request, handler: Handler) -> web.StreamRes
 
 @web.middleware
 async def _require_node_certificate(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Rejects certificates that aren't a node's. With TLS, each client has one, but it may be a user's."""
+    """Require a node certificate on TLS connections, because the handshake also accepts user certificates."""
     transport = request.transport
     if transport is not None and transport.get_extra_info("sslcontext") is not None:
-        found = transport.get_extra_info("peercert")
-        if not is_node_certificate(found):
-            name = get_common_name(found)
+        certificate = transport.get_extra_info("peercert")
+        if not is_node_certificate(certificate):
+            name = get_common_name(certificate)
             logger.warning("Rejected a certificate that isn't a node's", remote=request.remote, name=name)
             text = f"This port is for raftkv nodes. The certificate of {name!r} isn't a node's: no {NODE_URI}"
             raise web.HTTPForbidden(text=f"{text}\n")
@@ -63,7 +64,7 @@ async def _require_node_certificate(request: web.Request, handler: Handler) -> w
 
 @web.middleware
 async def _reject_browsers_and_clients(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Rejects browsers, and tells clients that have the wrong port where to go.
+    """Reject browsers, and point clients that use the wrong port to the right one.
 
     Browsers send ``Origin`` with every POST and WebSocket handshake, and peers never do. Browsers also send
     ``Sec-Fetch-*`` with requests to this machine or over TLS (Fetch Metadata, section 2).
@@ -78,7 +79,7 @@ async def _reject_browsers_and_clients(request: web.Request, handler: Handler) -
 
 
 class _AdmissionProtocol(asyncio.Protocol):
-    """Reports a new connection, and then passes it on to aiohttp's server."""
+    """Calls ``on_connection`` for a new connection, and then hands the connection to aiohttp's server."""
 
     def __init__(self, on_connection: Callable[[asyncio.Transport], None], server: web.Server) -> None:
         self._on_connection = on_connection
@@ -95,11 +96,11 @@ class PeerHttpServer:
     """Serves HTTP at the peer port. Add routes to ``router`` before calling ``open``."""
 
     def __init__(
-        self, on_question: BootstrapRequestHandler, certificates: CertificateReloader | None = None
+        self, on_bootstrap_request: BootstrapRequestHandler, certificates: CertificateReloader | None = None
     ) -> None:
 
-        async def on_bootstrap(question: bytes) -> bytes | None:
-            return on_question(question)
+        async def on_bootstrap(request_body: bytes) -> bytes | None:
+            return on_bootstrap_request(request_body)
 
         self._certificates = certificates
         self._app = web.Application(
@@ -110,11 +111,14 @@ class PeerHttpServer:
         self.add_request_handler(BOOTSTRAP_PATH, on_bootstrap, "application/json")
         self._runner: web.AppRunner | None = None
         self._acceptor: TcpAcceptor | None = None
-        # The oldest connection comes first.
+        # An ordered set, oldest connection first.
         self._unidentified: dict[asyncio.Transport, None] = {}
 
     async def open(self, host: str, port: int, *, shutdown_timeout_s: float) -> int:
-        """Bind and serve. Returns the port, which the kernel chooses for 0. Raises ``FatalNodeError`` (73)."""
+        """Start serving, and return the bound port, which the kernel chooses if ``port`` is 0.
+
+        Raises ``FatalNodeError`` (exit code 73) if the port can't be bound.
+        """
         runner = web.AppRunner(
             self._app,
             access_log=None,
@@ -125,9 +129,9 @@ class PeerHttpServer:
         await runner.setup()
         assert runner.server is not None
         certificates = self._certificates
-        context = None if certificates is None else lambda: certificates.current.peers
+        get_tls_context = None if certificates is None else lambda: certificates.current.peers
         self._acceptor = TcpAcceptor(
-            partial(_AdmissionProtocol, self._admit_connection, runner.server), tls=context
+            partial(_AdmissionProtocol, self._admit_connection, runner.server), tls=get_tls_context
         )
         try:
             await self._acceptor.open(host, port)
@@ -140,7 +144,9 @@ class PeerHttpServer:
 
     def _admit_connection(self, transport: asyncio.Transport) -> None:
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
-            self._unidentified = {each: None for each in self._unidentified if not each.is_closing()}
+            self._unidentified = {
+                connection: None for connection in self._unidentified if not connection.is_closing()
+            }
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
             oldest = next(iter(self._unidentified))
             del self._unidentified[oldest]
@@ -148,7 +154,7 @@ class PeerHttpServer:
         self._unidentified[transport] = None
 
     def mark_identified(self, request: web.Request) -> None:
-        """Marks the connection of ``request`` as a peer's, so that it isn't closed if there are too many."""
+        """Mark the connection of ``request`` as coming from a peer, which exempts it from eviction."""
         if request.transport is not None:
             self._unidentified.pop(request.transport, None)
 
@@ -163,11 +169,13 @@ class PeerHttpServer:
             self._runner = None
 
     def add_request_handler(
-        self, path: str, answer: ArchiveRequestHandler, content_type: str = "application/msgpack"
+        self, path: str, handler: ArchiveRequestHandler, content_type: str = "application/msgpack"
     ) -> None:
+        """Serve POST requests to ``path`` with ``handler``, which maps a request body to a response body."""
+
         async def respond(request: web.Request) -> web.Response:
             try:
-                body = await answer(await request.read())
+                body = await handler(await request.read())
             except ValueError as error:
                 return web.Response(status=400, text=f"{error}\n")
             if body is None:
@@ -180,18 +188,18 @@ class PeerHttpServer:
 async def send_bootstrap_request(
     session: aiohttp.ClientSession,
     address: str,
-    question: bytes,
+    request_body: bytes,
     timeout_s: float,
     certificates: CertificateReloader | None = None,
 ) -> bytes:
-    """Sends a bootstrap question to the node at ``address``, and returns its answer.
+    """Send a bootstrap request to the node at ``address``, and return the response body.
 
     Raises ``OSError``, ``aiohttp.ClientError`` or ``ValueError``.
     """
     async with (
         asyncio.timeout(timeout_s),
         session.post(
-            **build_request_kwargs(PeerRoute(address), BOOTSTRAP_PATH, certificates), data=question
+            **build_request_kwargs(PeerRoute(address), BOOTSTRAP_PATH, certificates), data=request_body
         ) as response,
     ):
         if response.status != 200:
@@ -200,15 +208,15 @@ async def send_bootstrap_request(
 
 
 async def send_archive_request(
-    route: PeerRoute, question: bytes, certificates: CertificateReloader | None
+    route: PeerRoute, request_body: bytes, certificates: CertificateReloader | None
 ) -> bytes:
-    """Sends a question to a member's archive, and returns its answer. Raises ``OSError``."""
+    """Send a request to a member's archive, and return the response body. Raises ``OSError``."""
     timeout = aiohttp.ClientTimeout(total=60, connect=2)
     try:
         async with (
             new_session() as session,
             session.post(
-                **build_request_kwargs(route, ARCHIVE_PATH, certificates), data=question, timeout=timeout
+                **build_request_kwargs(route, ARCHIVE_PATH, certificates), data=request_body, timeout=timeout
             ) as response,
         ):
             response.raise_for_status()

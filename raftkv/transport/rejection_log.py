@@ -1,4 +1,4 @@
-"""Decides when to log that a connection was rejected: its other end retries every second."""
+"""Rate limiting for log messages about rejected connections, which the remote end retries every second."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ _INTERVAL_S = 60.0
 
 
 class RejectionLogThrottle:
+    """Allows one log message per minute for each combination of remote address and reason."""
+
     def __init__(self) -> None:
         self._logged_at_s: dict[Hashable, float] = {}
 
     def should_log(self, remote: str | None, reason: Hashable) -> bool:
-        """Whether to log this rejection now. Each address and reason is logged once a minute."""
+        """Return whether to log this rejection now. If so, record it as logged."""
         now_s = asyncio.get_running_loop().time()
         key = (remote, reason)
         if now_s - self._logged_at_s.get(key, float("-inf")) < _INTERVAL_S:

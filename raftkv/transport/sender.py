@@ -1,8 +1,8 @@
-"""Sends the frames of a queue on a connection to a peer (decision 129).
+"""``FrameSender`` writes the frames of a ``SendQueue`` to a peer's WebSocket (decision 129).
 
-- On an idle connection, ``flush`` sends at once, without a task and without a pass of the event loop.
-- If the peer doesn't keep up, ``send_bytes`` waits. Only then does a task continue the work. Further messages
-  stay in the bounded queue meanwhile, and share frames afterwards.
+- On an idle connection, ``flush`` sends immediately, without creating a task or yielding to the event loop.
+- A task is created only if ``send_bytes`` has to wait for a slow peer. Meanwhile, new messages accumulate in
+  the bounded queue, and are later batched into frames.
 """
 
 from __future__ import annotations
@@ -16,20 +16,21 @@ from raftkv.transport.queue import SendQueue
 
 
 class FrameSender:
-    """Empties ``queue`` into one connection after another."""
+    """Drains ``queue`` into the current connection. The sender is reused across reconnects."""
 
     def __init__(self, queue: SendQueue) -> None:
         self.queue = queue
-        # This is the connection, while it can take a frame now.
+        # The current connection if it is idle; None while disconnected or sending.
         self._idle_socket: aiohttp.ClientWebSocketResponse | None = None
-        # This is the last task that had to wait for the peer.
+        # The task of the latest flush, if that flush had to wait for the peer.
         self._send_task: asyncio.Task[None] | None = None
-        # This gets the error that ends the connection.
+        # Passes a send error from ``_send_all`` to ``send_until_failure``.
         self._errors: asyncio.Queue[Exception] = asyncio.Queue()
 
     def flush(self) -> None:
-        """Send what is in the queue: now if the connection is idle, or else after the earlier frames. It
-        neither blocks nor raises.
+        """Send the queued frames, without blocking or raising.
+
+        The frames are sent immediately if the connection is idle, and otherwise after the earlier frames.
         """
         socket = self._idle_socket
         if socket is not None:
@@ -37,7 +38,7 @@ class FrameSender:
             self._send_task = start_eagerly(self._send_all(socket))
 
     async def send_until_failure(self, socket: aiohttp.ClientWebSocketResponse) -> str:
-        """Use ``socket`` until sending fails, and return why it did. Nothing is sent after this has ended."""
+        """Use ``socket`` until a send fails, and return the reason. Nothing is sent once this call exits."""
         self._errors = asyncio.Queue()
         self._idle_socket = socket
         try:

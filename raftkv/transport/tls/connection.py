@@ -1,7 +1,9 @@
-"""An accepted TLS connection: a transport for the protocol above it, and a protocol for the socket below.
+"""The server side of a TLS connection, as a layer between a socket transport and an application protocol.
 
-It replaces the event loop's own TLS layer, under which a server can't keep its promises to clients: data that
-a client hasn't read is partly invisible, and closing waits for the client. See decision 36.
+``TlsConnection`` acts as the asyncio protocol of the socket, and as the transport of the application
+protocol. It replaces the event loop's built-in TLS layer, which would break the server's guarantees to
+clients: that layer hides part of the data that a client hasn't read yet, and waits for the client when
+closing. See decision 36.
 """
 
 from __future__ import annotations
@@ -16,41 +18,44 @@ from typing import Any, Protocol
 from raftkv.transport.tls.trust import NodeSslContext
 
 _MAX_RECORD_BYTES = 16_384
-# One pass of the event loop encrypts this much, which takes a millisecond or two.
+# Bytes to encrypt per event loop iteration. A batch takes a millisecond or two.
 _ENCRYPT_BATCH_BYTES = 1 << 20
 # Every TLS connection begins with this byte.
 _HANDSHAKE_RECORD_TYPE = 0x16
 
 
 class HandshakeCallbacks(Protocol):
-    """What a connection reports while it has no protocol yet."""
+    """The callbacks that a ``TlsConnection`` invokes until it has an application protocol."""
 
     def on_handshake_data(self, connection: TlsConnection) -> None:
-        """Handshake data has arrived. The receiver of this event must call ``continue_handshake`` soon."""
+        """Handle the arrival of handshake data. The implementation must call ``continue_handshake`` soon."""
         ...
 
     def on_handshake_complete(self, connection: TlsConnection) -> asyncio.BaseProtocol:
-        """The handshake is complete. Returns the protocol for what follows."""
+        """Return the application protocol for a connection that has completed its handshake."""
         ...
 
     def on_handshake_failed(self, connection: TlsConnection, error: Exception) -> None:
-        """The handshake has failed."""
+        """Handle a failed handshake."""
         ...
 
     def on_plaintext_client(self, connection: TlsConnection) -> bytes:
-        """The other end doesn't use TLS. Returns what to tell it."""
+        """Return the response to send to a client that doesn't use TLS."""
         ...
 
     def on_connection_lost(self, connection: TlsConnection, *, during_handshake: bool) -> None:
-        """The connection has ended without a complete handshake. ``during_handshake`` is true if one was under way."""
+        """Handle a connection that closed without completing a handshake.
+
+        ``during_handshake`` is true if a handshake had started and hadn't been rejected.
+        """
         ...
 
 
 class TlsConnection(asyncio.Transport, asyncio.Protocol):
     """Encrypts and decrypts one accepted connection.
 
-    Encrypted data waits in the socket's transport. Only a large write waits here, for a few passes of the
-    event loop.
+    Encrypted output is buffered by the socket's transport. This class buffers only the plaintext of large
+    writes, which it encrypts over several event loop iterations.
     """
 
     __slots__ = (
@@ -72,34 +77,34 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         "_tls",
     )
 
-    def __init__(self, context: ssl.SSLContext, events: HandshakeCallbacks) -> None:
+    def __init__(self, context: ssl.SSLContext, callbacks: HandshakeCallbacks) -> None:
         super().__init__()
         self._context = context
-        self._events = events
-        # These buffers hold encrypted data.
+        self._events = callbacks
+        # Encrypted data from and to the socket.
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        # This is None once the connection is lost.
+        # None once the connection is lost.
         self._tls: ssl.SSLObject | Any = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        # This is the rest of large writes, to be encrypted in the next passes.
+        # The remainder of large writes, to be encrypted in later event loop iterations.
         self._pending_plaintext: deque[memoryview] | None = None
-        # This counts the reasons why the protocol must not write: a full socket, and data in ``_pending_plaintext``.
+        # The number of active reasons to pause the protocol's writes. The two possible reasons are a full
+        # socket buffer, and data in ``_pending_plaintext``.
         self._pause_count = 0
-        # The socket's transport is below this layer. The protocol is above it, and is set after the
-        # handshake.
+        # The socket transport below this layer, and the application protocol above it. The protocol is None
+        # until the handshake completes.
         self._socket: Any = None
         self._protocol: Any = None
-        # The connection is open if the handshake is complete, and nothing has closed it.
+        # True from the end of the handshake until the connection starts closing.
         self._is_open = False
-        # This caches the other end's certificate, or {} if it has none.
+        # The cached client certificate: None until it is first read, and {} if the client sent none.
         self._certificate: Any = None
-        # This error has ended the connection.
+        # The TLS error that aborted the connection, if any.
         self._error: OSError | None = None
-        # This is true once any data has arrived.
         self._has_received_data = False
-        # This is true if the handshake was refused, and the other end was told why.
+        # Whether we rejected the handshake and sent the reason to the client.
         self._is_rejected = False
-        # The other end has "ended", and this end has "finished", when it sends nothing more.
+        # Each direction of the connection can be closed independently.
         self._has_received_eof = False
         self._has_sent_eof = False
 
@@ -109,19 +114,20 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._socket = transport
 
     def _receive_handshake(self, data: bytes) -> None:
-        is_first = not self._has_received_data
+        is_first_data = not self._has_received_data
         self._has_received_data = True
-        if is_first and data[0] != _HANDSHAKE_RECORD_TYPE:
+        if is_first_data and data[0] != _HANDSHAKE_RECORD_TYPE:
             self._reject_handshake(self._events.on_plaintext_client(self))
             return
         self._incoming.write(data)
-        # After the greeting, reading goes on, so that a client that gives up meanwhile costs no handshake.
-        if not is_first:
+        # Keep reading after the ClientHello, so that we notice if the client disconnects while it is queued,
+        # and can skip its handshake.
+        if not is_first_data:
             self._socket.pause_reading()
         self._events.on_handshake_data(self)
 
     def continue_handshake(self) -> None:
-        """Runs the next step of the handshake, which takes up to a few milliseconds."""
+        """Run the next step of the handshake, which takes up to a few milliseconds."""
         if self._socket.is_closing():
             return
         self._socket.resume_reading()
@@ -133,7 +139,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self.flush()
             return
         except (ssl.SSLError, OSError) as error:
-            # The outgoing buffer has a TLS alert with the reason.
+            # The outgoing buffer contains a TLS alert with the reason.
             self._reject_handshake(self._outgoing.read())
             self._events.on_handshake_failed(self, error)
             return
@@ -141,20 +147,21 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._is_open = True
         self._protocol = self._events.on_handshake_complete(self)
         self._protocol.connection_made(self)
+        # Application data may have arrived together with the end of the handshake.
         if self._incoming.pending:
             self.data_received(b"")
 
-    def _reject_handshake(self, last_words: bytes) -> None:
-        """Sends the reason for a refusal, and leaves it to the other end to close the connection.
+    def _reject_handshake(self, response: bytes) -> None:
+        """Send ``response``, which explains the rejection, and let the client close the connection.
 
-        If we closed it, the other end might see a reset instead of the reason.
+        If we closed the connection, the client might see a TCP reset instead of the response.
         """
         self._is_rejected = True
-        self._socket.write(last_words)
+        self._socket.write(response)
         try:
             self._socket.write_eof()
         except OSError:
-            # The other end has reset the connection.
+            # The client has reset the connection.
             self.abort()
 
     def data_received(self, data: bytes) -> None:
@@ -168,14 +175,16 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             else:
                 view = memoryview(data)
                 size = _MAX_RECORD_BYTES
-                data = b"".join([self._decrypt(view[at : at + size]) for at in range(0, len(view), size)])
+                data = b"".join(
+                    [self._decrypt(view[offset : offset + size]) for offset in range(0, len(view), size)]
+                )
         except OSError as error:
-            # The data is damaged, or the other end rejects our certificate. Send any TLS alert, and abort.
+            # The data is corrupt, or the client rejected our certificate. Send any TLS alert, and abort.
             self._error = error
             self.flush()
             self.abort()
             return
-        # TLS has something to send if the client has asked for new keys.
+        # Reading produces output if the client requested a key update.
         if self._outgoing.pending:
             self.flush()
         if data:
@@ -184,23 +193,23 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._deliver_eof()
 
     def _decrypt(self, data: bytes | memoryview) -> bytes:
-        """Decrypts ``data``, which should be small, because a buffer of ``ssl`` never shrinks."""
+        """Decrypt ``data``, which should be small because an ``ssl.MemoryBIO`` never shrinks."""
         incoming = self._incoming
-        plain = b""
+        plaintext = b""
         incoming.write(data)
         try:
-            # Each read takes a whole record, so no decrypted data stays behind.
-            while piece := self._tls.read(_MAX_RECORD_BYTES):
-                plain += piece
+            # Each read consumes a whole record, so no decrypted data remains buffered in OpenSSL.
+            while chunk := self._tls.read(_MAX_RECORD_BYTES):
+                plaintext += chunk
                 if not incoming.pending:
-                    return plain
+                    return plaintext
             self._has_received_eof = True
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:
-            # ``ssl`` raises this error instead of returning no data if our direction was closed first.
+            # If we closed our direction first, ``ssl`` signals EOF with this error instead of an empty read.
             self._has_received_eof = True
-        return plain
+        return plaintext
 
     def eof_received(self) -> bool:
         if self._protocol is None:
@@ -211,7 +220,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return True
 
     def _deliver_eof(self) -> None:
-        """Tells the protocol that the other end has closed its direction."""
+        """Pass the client's EOF to the protocol, and close unless the protocol keeps the connection open."""
         if self._is_open and not self._protocol.eof_received():
             self.close()
 
@@ -228,9 +237,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             )
 
     def _free_tls(self) -> None:
-        """Frees OpenSSL's memory at once, but keeps the certificate for requests that are still running.
+        """Free OpenSSL's memory immediately, but cache the certificate for requests that are still running.
 
-        A closed connection is often part of a reference cycle, and a node rarely collects old garbage.
+        A closed connection is often part of a reference cycle, and a node rarely garbage-collects old
+        objects.
         """
         # Without a complete handshake, there is no certificate.
         with suppress(ValueError, ssl.SSLError):
@@ -258,25 +268,26 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._encrypt(data)
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
-        pieces = list(list_of_data)
+        chunks = list(list_of_data)
         if self._pending_plaintext is not None:
-            self._pending_plaintext += [memoryview(bytes(each)) for each in pieces]
-        elif sum(map(len, pieces)) <= _ENCRYPT_BATCH_BYTES:
-            for each in pieces:
-                self._encrypt(each)
+            self._pending_plaintext += [memoryview(bytes(chunk)) for chunk in chunks]
+        elif sum(map(len, chunks)) <= _ENCRYPT_BATCH_BYTES:
+            for chunk in chunks:
+                self._encrypt(chunk)
         elif self._is_open and not self._has_sent_eof:
-            self._pending_plaintext = deque([memoryview(bytes(each)) for each in pieces])
+            self._pending_plaintext = deque([memoryview(bytes(chunk)) for chunk in chunks])
             self.pause_writing()
             self._encrypt_next_batch()
 
     def _encrypt_next_batch(self) -> None:
-        left_bytes = _ENCRYPT_BATCH_BYTES
-        while self._pending_plaintext and left_bytes > 0:
+        """Encrypt one batch of the pending plaintext, then schedule the next batch or resume writing."""
+        budget_bytes = _ENCRYPT_BATCH_BYTES
+        while self._pending_plaintext and budget_bytes > 0:
             data = self._pending_plaintext.popleft()
-            if len(data) > left_bytes:
-                self._pending_plaintext.appendleft(data[left_bytes:])
-            self._encrypt(data[:left_bytes])
-            left_bytes -= len(data)
+            if len(data) > budget_bytes:
+                self._pending_plaintext.appendleft(data[budget_bytes:])
+            self._encrypt(data[:budget_bytes])
+            budget_bytes -= len(data)
         if self._pending_plaintext and self._is_open:
             asyncio.get_running_loop().call_soon(self._encrypt_next_batch)
             return
@@ -285,23 +296,24 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self.resume_writing()
 
     def _encrypt(self, data: Any) -> None:
+        """Encrypt ``data`` and write it to the socket, unless the connection is closed for writing."""
         size = len(data)
         if not size or not self._is_open or self._has_sent_eof:
             return
-        sent = self._tls.write(data)
-        if sent == size:
+        consumed = self._tls.write(data)
+        if consumed == size:
             self._socket.write(self._outgoing.read())
             return
         view = memoryview(data)
-        pieces = [self._outgoing.read()]
-        # Encrypt a record at a time, because a buffer of ``ssl`` never shrinks.
-        while sent < size:
-            sent += self._tls.write(view[sent:])
-            pieces.append(self._outgoing.read())
-        self._socket.writelines(pieces)
+        records = [self._outgoing.read()]
+        # Encrypt one record at a time, because an ``ssl.MemoryBIO`` never shrinks.
+        while consumed < size:
+            consumed += self._tls.write(view[consumed:])
+            records.append(self._outgoing.read())
+        self._socket.writelines(records)
 
     def flush(self) -> None:
-        """Sends the encrypted data that is waiting."""
+        """Write any pending encrypted data to the socket."""
         if self._outgoing.pending:
             self._socket.write(self._outgoing.read())
 
@@ -317,13 +329,13 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             while self._pending_plaintext:
                 self._encrypt(self._pending_plaintext.popleft())
             self._has_sent_eof = True
-            # ``unwrap`` raises because it wants the client's own end of TLS, for which we don't wait.
+            # ``unwrap`` raises because it expects the client's close_notify, which we don't wait for.
             with suppress(ssl.SSLError, OSError):
                 self._tls.unwrap()
             self.flush()
 
     def close(self) -> None:
-        """Closes the connection when all data is sent."""
+        """Close the connection once all buffered data is sent."""
         self._send_close_notify()
         self._is_open = False
         self._socket.close()
@@ -362,9 +374,9 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return int(self._socket.get_write_buffer_size()) + sum(map(len, self._pending_plaintext or ()))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Returns the socket's information, or ``sslcontext``, ``ssl_object`` or ``peercert``.
+        """Return ``sslcontext``, ``ssl_object`` or ``peercert``, and delegate other names to the socket.
 
-        ``peercert`` is the other end's certificate, or None.
+        ``peercert`` is the client's certificate, or None.
         """
         if name == "peercert":
             if self._certificate is None:

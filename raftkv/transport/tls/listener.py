@@ -1,10 +1,12 @@
-"""Accepts TLS connections: creates the protocols for an acceptor, and watches over the handshakes.
+"""``TlsListener`` is the protocol factory for a TLS port. It schedules and limits the handshakes.
 
-- A handshake takes up to a few milliseconds of CPU time. If many clients connect at once, their handshakes
-  wait in a queue, so that heartbeats and requests don't wait for them. Clients that give up meanwhile are
-  skipped. Otherwise, a node that has fallen behind could spend all its time on them, and never catch up.
-- Nothing is known of a client before its handshake is complete. So each handshake has a deadline, and their
-  number is limited. At the limit, silent clients are dropped, and further clients wait in the kernel.
+- A handshake takes up to a few milliseconds of CPU time. When many clients connect concurrently, their
+  handshakes are queued, so that they don't delay heartbeats and requests. Clients that disconnect while
+  queued are skipped, because an overloaded node could otherwise spend all its time on them and never catch
+  up.
+- A client is unidentified until its handshake completes, so each handshake has a timeout, and the number of
+  concurrent handshakes is limited. At the limit, idle clients are dropped, and new clients wait in the
+  kernel's accept queue.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ logger = get_logger(__name__)
 
 MAX_HANDSHAKES = 128
 _HANDSHAKE_TIMEOUT_S = 10.0
-# At the limit, a client that has sent nothing for this long is dropped.
+# At ``MAX_HANDSHAKES``, a client that has sent nothing for this long is dropped.
 _MAX_SILENCE_S = 0.25
-# Handshakes get this much time in each pass of the event loop.
+# Time budget for handshakes per event loop iteration.
 _HANDSHAKE_BUDGET_S = 0.002
-# When the node stops, it waits this long for handshakes.
+# How long a shutdown waits for handshakes in progress.
 _DRAIN_TIMEOUT_S = 1.0
 _PLAINTEXT_ERROR = {
     "type": "urn:raftkv:error:bad_request",
@@ -41,51 +43,53 @@ _PLAINTEXT_ERROR = {
 
 
 class TlsListener:
-    """Creates TLS connections, and schedules their handshakes.
+    """Creates TLS connections, and schedules their handshakes. Implements ``HandshakeCallbacks``.
 
-    ``protocol`` creates the protocol of each connection whose handshake is complete. ``context`` returns the
-    context with the current certificates.
+    ``protocol_factory`` creates a connection's application protocol once its handshake completes.
+    ``get_context`` returns the SSL context with the current certificates.
     """
 
     def __init__(
-        self, protocol: Callable[[], asyncio.BaseProtocol], context: Callable[[], ssl.SSLContext]
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], get_context: Callable[[], ssl.SSLContext]
     ) -> None:
-        self._protocol_factory = protocol
-        self._get_context = context
-        # Each unfinished handshake has a timer for its deadline.
+        self._protocol_factory = protocol_factory
+        self._get_context = get_context
+        # All unfinished handshakes, with their timeout timers.
         self._handshakes: dict[TlsConnection, asyncio.TimerHandle] = {}
-        # These handshakes have been waiting for their clients since the given times.
+        # When each handshake started waiting for data from its client, oldest first.
         self._idle_since_s: dict[TlsConnection, float] = {}
-        # These handshakes can continue, in this order.
+        # The handshakes that have data to process. The dict is used as an ordered set.
         self._ready: dict[TlsConnection, None] = {}
         self._log_throttle = RejectionLogThrottle()
 
     def __call__(self) -> TlsConnection:
-        """Returns the protocol of a new connection."""
-        made = TlsConnection(self._get_context(), self)
+        """Create the protocol for a newly accepted socket, and start its handshake timeout."""
+        connection = TlsConnection(self._get_context(), self)
         loop = asyncio.get_running_loop()
-        self._handshakes[made] = loop.call_later(_HANDSHAKE_TIMEOUT_S, self._abort_handshake, made)
-        self._idle_since_s[made] = loop.time()
-        return made
+        self._handshakes[connection] = loop.call_later(
+            _HANDSHAKE_TIMEOUT_S, self._abort_handshake, connection
+        )
+        self._idle_since_s[connection] = loop.time()
+        return connection
 
     def try_ensure_capacity(self) -> bool:
-        """Whether another client may connect now."""
+        """Return whether another client may connect, dropping an idle handshake if that is necessary."""
         if len(self._handshakes) < MAX_HANDSHAKES:
             return True
-        oldest, since_s = next(iter(self._idle_since_s.items()), (None, 0.0))
-        if oldest is None or asyncio.get_running_loop().time() - since_s < _MAX_SILENCE_S:
+        oldest, idle_since_s = next(iter(self._idle_since_s.items()), (None, 0.0))
+        if oldest is None or asyncio.get_running_loop().time() - idle_since_s < _MAX_SILENCE_S:
             return False
         self._abort_handshake(oldest)
         return True
 
     async def drain_handshakes(self) -> None:
-        """Wait for the handshakes that have begun, but not for long."""
+        """Wait up to ``_DRAIN_TIMEOUT_S`` for the handshakes in progress."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + _DRAIN_TIMEOUT_S
         while self._handshakes and loop.time() < deadline_s:  # noqa: ASYNC110 - nothing else waits for this
             await asyncio.sleep(0.005)
 
-    # -- reports of connections ----------------------------------------------------------------------------
+    # -- HandshakeCallbacks --------------------------------------------------------------------------------
 
     def on_handshake_data(self, connection: TlsConnection) -> None:
         self._idle_since_s.pop(connection, None)
@@ -95,14 +99,14 @@ class TlsListener:
 
     def _run_ready_handshakes(self) -> None:
         loop = asyncio.get_running_loop()
-        until_s = perf_counter() + _HANDSHAKE_BUDGET_S
+        deadline_s = perf_counter() + _HANDSHAKE_BUDGET_S
         while self._ready:
             connection = next(iter(self._ready))
             del self._ready[connection]
             connection.continue_handshake()
             if connection in self._handshakes:
                 self._idle_since_s[connection] = loop.time()
-            if perf_counter() >= until_s:
+            if perf_counter() >= deadline_s:
                 break
         if self._ready:
             loop.call_soon(self._run_ready_handshakes)

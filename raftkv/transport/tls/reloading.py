@@ -1,6 +1,7 @@
-"""The current certificates of a node. They are loaded again when their files change: see ``secret_files``.
+"""Reloading a node's TLS certificates when their files change (see ``base/secret_files.py``).
 
-New connections use the new certificates. Existing ones continue while they are trusted: see ``verified``.
+New connections use the new certificates. Existing connections stay open as long as they are trusted (see
+``trust.py``).
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ logger = get_logger(__name__)
 # A new certificate is only used once it is this old, because other machines' clocks may be behind.
 _CLOCK_SKEW_S = 5.0
 _WARNING_INTERVAL_S = 12 * 3600.0
-# Warnings begin this long before a certificate expires, or for a short one in its last fifth.
+# Warn this long before a certificate expires, but only in the last fifth of its lifetime.
 _EXPIRY_WARNING_S = 14 * 86_400.0
 
 
 class CertificateReloader(ReloadableSecret[TlsContexts]):
+    """Holds the node's current ``TlsContexts``, reloads them, and warns about expiring certificates."""
+
     def __init__(self, files: TlsFiles, host: str = "") -> None:
-        """Loads the files, or raises ``CertificateError``. For ``host``, see ``load_tls_contexts``."""
+        """Load the files, or raise ``CertificateError``. For ``host``, see ``load_tls_contexts``."""
         self._files = files
         self._host = host
         self._connections = ConnectionTrustTracker()
@@ -35,6 +38,7 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
         return load_tls_contexts(self._files, self._host, self._connections)
 
     def _should_defer_activation(self, loaded: TlsContexts) -> bool:
+        """Defer a certificate that has only just become valid, unless the current one is about to expire."""
         return time.time() < min(loaded.valid_from_s + _CLOCK_SKEW_S, self.current.expires_s - _CLOCK_SKEW_S)
 
     def _activate(self, loaded: TlsContexts) -> None:
@@ -51,10 +55,11 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
 
     def _warn_if_expiring(self, now_s: float) -> None:
         """Log that the certificate, or a CA that it depends on, expires soon or has expired."""
-        name, begins_s, expires_s = self.current.first_to_expire
-        is_soon = expires_s - now_s < min(_EXPIRY_WARNING_S, (expires_s - begins_s) / 5)
+        name, valid_from_s, expires_s = self.current.first_to_expire
+        expires_soon = expires_s - now_s < min(_EXPIRY_WARNING_S, (expires_s - valid_from_s) / 5)
         has_just_expired = self._warned_at_s < expires_s <= now_s
-        if not is_soon or (now_s - self._warned_at_s < _WARNING_INTERVAL_S and not has_just_expired):
+        warned_recently = now_s - self._warned_at_s < _WARNING_INTERVAL_S
+        if not expires_soon or (warned_recently and not has_just_expired):
             return
         self._warned_at_s = now_s
         if expires_s > now_s:

@@ -1,10 +1,12 @@
-"""Closes connections whose certificate may no longer be valid. TLS itself only verifies it in the handshake.
+"""Closing established TLS connections whose certificate may no longer be valid.
 
-Python doesn't tell which CA has verified a connection. So when any CA is removed or expires, all connections
-that it may have verified are closed. Clients and peers connect again, and are verified again.
+TLS verifies a certificate only during the handshake, and Python doesn't expose which CA verified it. When a
+CA is removed or expires, we therefore close every connection that it may have verified. Clients and peers
+then reconnect, and are verified again.
 
-Accepted connections are closed at once. Outgoing ones belong to an HTTP client, so they fail at their next
-read or write instead, which makes the client close them. Links to peers are in use several times a second.
+Incoming connections are closed immediately. Outgoing connections are owned by an HTTP client, so their next
+read or write fails instead, which makes the HTTP client close them. That happens promptly, because peer links
+are used several times a second.
 """
 
 from __future__ import annotations
@@ -29,71 +31,85 @@ class CaBundle(NamedTuple):
 
 
 class NodeSslContext(ssl.SSLContext):
-    """A context whose connections last only as long as ``connections`` trusts them."""
+    """An SSL context whose connections stay open only while the tracker in ``connections`` trusts them."""
 
     authorities: CaBundle
     connections: ConnectionTrustTracker
 
 
 class _VerificationResult(NamedTuple):
+    """The CAs that may have verified a connection, and when its certificate or any of them next expires."""
+
     authorities: CaBundle
     expires_s: float
 
 
 class ConnectionTrustTracker:
-    """The connections of one node whose other end has shown a certificate."""
+    """Tracks a node's certificate-authenticated connections, and decides whether they are still trusted."""
 
     def __init__(self) -> None:
         self._connections: dict[asyncio.BaseTransport, _VerificationResult] = {}
         # No open connection expires before this time.
         self._next_expiry_s = inf
-        # This is the time of the last ``close_expired``.
+        # The Unix time of the last call to ``close_expired``.
         self._now_s = -inf
-        # This is None until the certificates are first reloaded.
+        # None until the first certificate reload.
         self._trusted_cas: CaBundle | None = None
 
-    def add(self, connection: asyncio.BaseTransport, by: CaBundle) -> None:
-        """Watch an accepted connection after its handshake. Raises ``ssl.SSLError`` like ``verify_certificate``."""
-        if certificate := connection.get_extra_info("peercert"):
-            self._connections[connection] = verified = self.verify_certificate(certificate, by)
-            self._next_expiry_s = min(self._next_expiry_s, verified.expires_s)
+    def add(self, connection: asyncio.BaseTransport, authorities: CaBundle) -> None:
+        """Track an incoming connection after its handshake, if the client presented a certificate.
 
-    def verify_certificate(self, certificate: Certificate, by: CaBundle) -> _VerificationResult:
-        """Raises ``ssl.SSLError`` if a certificate that passed the handshake isn't valid after all."""
+        Raises ``ssl.SSLError`` if ``verify_certificate`` rejects the certificate.
+        """
+        if certificate := connection.get_extra_info("peercert"):
+            verification = self.verify_certificate(certificate, authorities)
+            self._connections[connection] = verification
+            self._next_expiry_s = min(self._next_expiry_s, verification.expires_s)
+
+    def verify_certificate(self, certificate: Certificate, authorities: CaBundle) -> _VerificationResult:
+        """Recheck a certificate that passed the handshake. Raises ``ssl.SSLError`` if it is invalid."""
         now_s = time.time()
         expires_s = ssl.cert_time_to_seconds(certificate["notAfter"])
-        # An expired certificate gets here if TLS 1.2 has resumed a session.
+        # An expired certificate can pass the handshake through TLS 1.2 session resumption.
         if expires_s <= now_s:
             raise ssl.SSLCertVerificationError(1, "certificate has expired")
-        if not self._is_trusted(by):
+        if not self._is_trusted(authorities):
             raise ssl.SSLCertVerificationError(1, "a CA was removed during the handshake")
-        return _VerificationResult(by, min([expires_s, *(each for each in by.expiries_s if each > now_s)]))
+        ca_expiries_s = (expiry_s for expiry_s in authorities.expiries_s if expiry_s > now_s)
+        return _VerificationResult(authorities, min([expires_s, *ca_expiries_s]))
 
-    def check_still_trusted(self, verified: _VerificationResult) -> None:
-        """Raises ``ssl.SSLError`` if a connection must be verified again."""
-        if not self._is_trusted(verified.authorities):
+    def check_still_trusted(self, verification: _VerificationResult) -> None:
+        """Raise ``ssl.SSLError`` if the connection with this ``verification`` must be verified again."""
+        if not self._is_trusted(verification.authorities):
             raise ssl.SSLCertVerificationError(1, "a CA was removed")
-        if verified.expires_s <= self._now_s:
+        if verification.expires_s <= self._now_s:
             raise ssl.SSLCertVerificationError(1, "its certificate or a CA has expired")
 
     def discard(self, connection: asyncio.BaseTransport) -> None:
         self._connections.pop(connection, None)
 
     def set_trusted_cas(self, authorities: CaBundle) -> None:
+        """Replace the trusted CAs, and close the connections that a removed CA may have verified."""
         self._trusted_cas = authorities
-        doubtful = [
-            each for each, verified in self._connections.items() if not self._is_trusted(verified.authorities)
+        untrusted = [
+            connection
+            for connection, verification in self._connections.items()
+            if not self._is_trusted(verification.authorities)
         ]
-        self._close_connections(doubtful, "a CA was removed")
+        self._close_connections(untrusted, "a CA was removed")
 
     def close_expired(self, now_s: float) -> None:
         self._now_s = now_s
         if now_s < self._next_expiry_s:
             return
-        expired = [each for each, verified in self._connections.items() if verified.expires_s <= now_s]
+        expired = [
+            connection
+            for connection, verification in self._connections.items()
+            if verification.expires_s <= now_s
+        ]
         self._close_connections(expired, "their certificate or a CA has expired")
         self._next_expiry_s = min(
-            (verified.expires_s for verified in self._connections.values()), default=inf
+            (verification.expires_s for verification in self._connections.values()), default=inf
         )
 
     def _is_trusted(self, authorities: CaBundle) -> bool:
@@ -108,22 +124,24 @@ class ConnectionTrustTracker:
 
 
 class OutgoingSslObject(ssl.SSLObject):
-    """An outgoing connection of a ``NodeSslContext``. It fails unless the other end has a node's certificate,
-    and when that certificate is no longer trusted.
+    """The SSL object for the outgoing connections of a ``NodeSslContext``.
+
+    The handshake fails unless the server presents a node certificate. Reads and writes fail once that
+    certificate is no longer trusted.
     """
 
     _verification: _VerificationResult | None = None
 
     def do_handshake(self) -> None:
         super().do_handshake()
-        found = cast(Certificate, self.getpeercert())
-        if not is_node_certificate(found):
-            name = get_common_name(found)
+        certificate = cast(Certificate, self.getpeercert())
+        if not is_node_certificate(certificate):
+            name = get_common_name(certificate)
             raise ssl.SSLCertVerificationError(
                 1, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
             )
         context = cast(NodeSslContext, self.context)
-        self._verification = context.connections.verify_certificate(found, context.authorities)
+        self._verification = context.connections.verify_certificate(certificate, context.authorities)
 
     def read(self, len: int = 1024, buffer: Any = None) -> bytes:
         self._check_still_trusted()

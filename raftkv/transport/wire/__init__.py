@@ -1,6 +1,5 @@
-"""The wire format between nodes: MessagePack frames with envelopes, hellos and status reports
-(``docs/internals/protocol.md``).
+"""The wire format between nodes: MessagePack frames that carry envelopes, hellos and status reports.
 
-Pure functions that convert values to bytes and back. This package doesn't know sockets, clocks, disks, or the
-meaning of commands: the data of entries and proposed batches is opaque.
+This package only converts values to bytes and back. It uses no sockets, clocks or disks, and treats the
+commands in entries and proposed batches as opaque bytes. See ``docs/internals/protocol.md``.
 """

@@ -1,8 +1,8 @@
-"""Encodes envelopes as frames, and decodes the frames that arrive on a link.
+"""Encoding of envelopes into frames, and decoding of the frames that arrive on a peer link.
 
 The structs in ``consensus/messages.py`` define the format, and msgspec checks each field against its type.
-This module adds the checks that a type can't express, above all the order of entries. The data of entries and
-proposed batches is opaque, except for memberships.
+This module adds the checks that types can't express, mainly the ordering of log entries. The payloads of
+entries and proposed batches are opaque, except that membership entries are validated.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MAX_FRAME_ENTRIES = 1 << 17
 
 
 class _WireEnvelope(WireStruct, frozen=True):
-    """An ``Envelope`` without what only its sender needs."""
+    """The fields of an ``Envelope`` that are transmitted. The other fields matter only to the sender."""
 
     sender: NodeId
     receiver: NodeId
@@ -57,7 +57,7 @@ _ENVELOPE_FRAME_DECODER = Decoder(_EnvelopeFrame)
 
 
 def encode_envelope(envelope: Envelope) -> bytes:
-    """The bytes that ``envelope`` adds to a frame. Raises ``WireError`` if it exceeds a limit."""
+    """Encode one envelope for ``join_envelopes``. Raises ``WireError`` if it exceeds a limit."""
     message = envelope.message
     if isinstance(message, InstallSnapshot):
         raise WireError("a snapshot can't be sent over a link")
@@ -65,12 +65,12 @@ def encode_envelope(envelope: Envelope) -> bytes:
         _check_count(len(message.entries), "entries")
     elif isinstance(message, Propose):
         _check_count(len(message.batches), "batches")
-    sent = _WireEnvelope(envelope.sender, envelope.receiver, envelope.term, message)
-    return encode(sent, "message", MAX_FRAME_BYTES)
+    wire_envelope = _WireEnvelope(envelope.sender, envelope.receiver, envelope.term, message)
+    return encode(wire_envelope, "message", MAX_FRAME_BYTES)
 
 
 def join_envelopes(encoded: Iterable[bytes]) -> bytes:
-    """One frame of the results of ``encode_envelope``. Raises ``WireError`` if it exceeds a limit."""
+    """Join results of ``encode_envelope`` into one frame. Raises ``WireError`` if it exceeds a limit."""
     frame = _RawEnvelopeFrame(list(map(Raw, encoded)))
     _check_count(len(frame.envelopes), "envelopes")
     return encode(frame, "frame", MAX_FRAME_BYTES)
@@ -88,38 +88,38 @@ def decode_frame(data: bytes) -> list[Envelope] | dict[str, Any]:
 
 
 def decode_envelopes(data: bytes) -> list[Envelope]:
-    """Decode a frame that must have envelopes. Raises ``WireError``."""
+    """Decode a frame that must contain envelopes. Raises ``WireError``."""
     return _validate_envelopes(decode(_ENVELOPE_FRAME_DECODER, data, "frame", MAX_FRAME_BYTES))
 
 
-def _check_count(count: int, what: str, limit: int = MAX_ARRAY_ITEMS) -> None:
+def _check_count(count: int, label: str, limit: int = MAX_ARRAY_ITEMS) -> None:
     if count > limit:
-        raise WireError(f"{count} {what} exceed the limit of {limit}")
+        raise WireError(f"{count} {label} exceed the limit of {limit}")
 
 
 def _validate_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
     envelopes = []
-    entries = 0
+    entry_count = 0
     try:
-        for sent in frame.envelopes:
-            message = sent.message
+        for envelope in frame.envelopes:
+            message = envelope.message
             if isinstance(message, _MESSAGES_WITH_ENTRIES):
-                entries += len(message.entries)
-                _check_count(entries, "entries in a frame", MAX_FRAME_ENTRIES)
-                _check_entries(message, sent.term)
+                entry_count += len(message.entries)
+                _check_count(entry_count, "entries in a frame", MAX_FRAME_ENTRIES)
+                _check_entries(message, envelope.term)
             elif isinstance(message, ChangeMembers) and isinstance(message.change, RegisterIncarnation):
                 check_name(message.change.incarnation.directory)
                 check_name(message.change.incarnation.id)
-            envelopes.append(Envelope(sent.sender, sent.receiver, sent.term, message))
+            envelopes.append(Envelope(envelope.sender, envelope.receiver, envelope.term, message))
     except ValueError as error:
         raise WireError(str(error)) from None
     return envelopes
 
 
 def _check_entries(message: AppendEntries | Promise, sender_term: Term) -> None:
-    """Raises ``ValueError`` unless the entries may be in a log.
+    """Raise ``ValueError`` unless the message's entries form a valid section of a log.
 
-    Closing the link now is better than a later failure.
+    Closing the link now is better than failing on an invalid entry later.
     """
     term = message.prev_log_term
     for index, entry in enumerate(message.entries, message.prev_log_index + 1):

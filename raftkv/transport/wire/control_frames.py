@@ -1,7 +1,8 @@
-"""The frames that don't have envelopes: the hello that opens a link, and a node's status report.
+"""The control frames of a peer link: the hello that opens the link, and a node's status report.
 
-Both have one map with text keys, so that later versions can add keys: readers ignore unknown ones. The
-format of the hello never changes otherwise, so that nodes of any two versions can tell why they disagree.
+Each contains one map with string keys. Readers ignore unknown keys, so later versions can add keys. The
+hello's format never changes in any other way, so that nodes of any two versions can report why they are
+incompatible.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from msgspec.msgpack import Decoder
 from raftkv.consensus.types import Incarnation, Name, NodeId, NonNegativeInt, WireStruct
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 
-# The size limit of a hello leaves room for the keys that later versions may add.
+# The hello's size limit allows for keys that later versions may add.
 MAX_HELLO_BYTES = 64 << 10
 MAX_STATUS_BYTES = 64 << 10
 MAX_STATUS_DEPTH = 8
@@ -25,16 +26,16 @@ _is_address = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]@?#]+):[0-9]{1,5}").ful
 
 
 class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "node"}):
-    """The first message on a link: the sender's identity, and the intended receiver.
+    """The first message on a link, which identifies the sender and the intended receiver.
 
     - ``version`` and ``max_version``: the oldest and newest supported protocol version.
-    - ``incarnation``: grows with every run of the sender.
+    - ``incarnation``: a counter that increases each time the sender starts.
     - ``client_url``: the URL that the sender advertises to clients.
-    - ``peer_address``: where it listens for peers, or "". ``moved``: whether its membership has another
-      address.
-    - ``directory``: the id of its data directory, or "". ``runs``: its last starts from it, each with its
-      number and its random id.
-    - ``last_index``: the last index of its log, or of the lost log during a repair.
+    - ``peer_address``: the address at which the sender listens for peers, or "".
+    - ``moved``: whether the sender's membership lists a different address for it.
+    - ``directory``: the id of the sender's data directory, or "".
+    - ``runs``: the sender's recent incarnations in that directory, as (number, random id) pairs.
+    - ``last_index``: the last index of the sender's log, or of its lost log during a repair.
     """
 
     version: NonNegativeInt
@@ -54,7 +55,6 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
 
     @property
     def current_incarnation(self) -> Incarnation:
-        """The current run of the sender."""
         return Incarnation(self.directory, self.incarnation, dict(self.runs).get(self.incarnation, ""))
 
     @property
@@ -68,12 +68,12 @@ class _HelloFrame(WireStruct, frozen=True, tag=0):
 
 
 class StatusFrame(WireStruct, frozen=True, tag=2):
-    """A status report. It has no fixed type, so it is only decoded after its size was checked."""
+    """A status report. The report has no fixed schema, so it is decoded only after a size check."""
 
     report: Raw
 
     def decode_status(self) -> dict[str, Any]:
-        """Returns the status, which has only JSON types and can be shown as is. Raises ``WireError``."""
+        """Decode the report, which has only JSON types and can be displayed as is. Raises ``WireError``."""
         status = decode(_STATUS_DECODER, bytes(self.report), "status", MAX_STATUS_BYTES)
         _check_json(status, MAX_STATUS_DEPTH)
         return status
@@ -84,12 +84,12 @@ _STATUS_DECODER = Decoder(dict[str, Any])
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Encodes a hello as a frame. Raises ``WireError`` if it is too large."""
+    """Encode a hello as a frame. Raises ``WireError`` if it is too large."""
     return encode(_HelloFrame(hello), "hello", MAX_HELLO_BYTES)
 
 
 def decode_hello(data: bytes) -> Hello:
-    """Decodes and checks the frame of a hello. Raises ``WireError``."""
+    """Decode and validate a hello frame. Raises ``WireError``."""
     hello = decode(_HELLO_FRAME_DECODER, data, "hello", MAX_HELLO_BYTES).hello
     if not hello.client_url.isprintable():
         raise WireError(f"invalid hello: {hello.client_url[:40]!r} is not a client URL")
@@ -99,27 +99,28 @@ def decode_hello(data: bytes) -> Hello:
 
 
 def encode_status(status: Mapping[str, Any]) -> bytes:
-    """Encodes a status as a frame. Raises ``WireError`` if it isn't JSON, or exceeds a limit."""
-    plain = dict(status)
-    _check_json(plain, MAX_STATUS_DEPTH)
-    report = Raw(encode(plain, "status", MAX_STATUS_BYTES))
+    """Encode a status as a frame. Raises ``WireError`` if it has non-JSON types, or exceeds a limit."""
+    status_dict = dict(status)
+    _check_json(status_dict, MAX_STATUS_DEPTH)
+    report = Raw(encode(status_dict, "status", MAX_STATUS_BYTES))
     return encode(StatusFrame(report), "frame", MAX_FRAME_BYTES)
 
 
 _SCALARS = (int, str, bool, float, type(None))
 
 
-def _check_json(value: Any, depth: int) -> None:
-    if depth < 0:
+def _check_json(value: Any, max_depth: int) -> None:
+    """Raise ``WireError`` unless ``value`` has only JSON types, nested at most ``max_depth`` deep."""
+    if max_depth < 0:
         raise WireError(f"a status is nested more than {MAX_STATUS_DEPTH} deep")
     if isinstance(value, dict):
-        for key, inner in value.items():
+        for key, child in value.items():
             if type(key) is not str:
                 raise WireError(f"a status has a key of type {type(key).__name__}, which is not text")
-            if not depth or type(inner) not in _SCALARS:
-                _check_json(inner, depth - 1)
+            if not max_depth or type(child) not in _SCALARS:
+                _check_json(child, max_depth - 1)
     elif isinstance(value, list | tuple):
-        for inner in value:
-            _check_json(inner, depth - 1)
+        for child in value:
+            _check_json(child, max_depth - 1)
     elif not isinstance(value, _SCALARS):
         raise WireError(f"a status has a value of type {type(value).__name__}, which is not a JSON value")

@@ -1,9 +1,11 @@
-"""Each WebSocket message is a *frame*: a MessagePack array ``[kind, content]``, defined by a tagged struct.
+"""Size-limited MessagePack encoding and decoding of frames, and the protocol version.
 
-- Anyone who can reach the port can send frames. So decoding any data gives a value or a ``WireError``, and
-  uses memory in proportion to the data.
-- Kinds and limits are part of the protocol. If you change one, change ``docs/internals/protocol.md`` and the
-  golden frames of the tests, too.
+Each WebSocket message is one *frame*: an array ``[kind, content]``, defined by a tagged struct.
+
+- Frames are untrusted input, because anyone who can reach the port can send them. Decoding arbitrary data
+  either returns a value or raises ``WireError``, and uses memory in proportion to the input size.
+- Frame kinds and limits are part of the protocol. If you change them, also update
+  ``docs/internals/protocol.md`` and the golden frames in the tests.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.errors import format_one_line
 
-# These are the newest and the oldest supported version.
+# The newest and oldest supported protocol versions.
 PROTOCOL_VERSION = 7
 OLDEST_VERSION = 7
 
@@ -30,30 +32,30 @@ class WireError(Exception):
     """Invalid data, or a value that can't be encoded. The message is one line."""
 
 
-def encode(value: object, what: str, max_bytes: int) -> bytes:
-    """Encodes ``value``, without checking the constraints of its fields.
+def encode(value: object, label: str, max_bytes: int) -> bytes:
+    """Encode ``value``, without checking the constraints of its fields.
 
-    Raises ``WireError``, in which ``what`` names the value.
+    Raises ``WireError``, whose message refers to the value as ``label``.
     """
     try:
         data = _ENCODER.encode(value)
     except (EncodeError, TypeError, ValueError, OverflowError) as error:
-        raise WireError(f"can't encode the {what}: {format_one_line(error, 200)}") from error
+        raise WireError(f"can't encode the {label}: {format_one_line(error, 200)}") from error
     if len(data) > max_bytes:
-        raise _make_size_limit_error(data, what, max_bytes)
+        raise _make_size_limit_error(data, label, max_bytes)
     return data
 
 
-def decode(decoder: Decoder[T], data: bytes, what: str, max_bytes: int) -> T:
-    """Decodes ``data``. Raises ``WireError``, in which ``what`` names the data."""
+def decode(decoder: Decoder[T], data: bytes, label: str, max_bytes: int) -> T:
+    """Decode ``data``. Raises ``WireError``, whose message refers to the data as ``label``."""
     if len(data) > max_bytes:
-        raise _make_size_limit_error(data, what, max_bytes)
+        raise _make_size_limit_error(data, label, max_bytes)
     try:
         return decoder.decode(data)
     except Exception as error:
-        # Besides msgspec's own errors, there are those for invalid UTF-8, deep nesting and unhashable keys.
-        raise WireError(f"invalid {what}: {format_one_line(error, 200)}") from error
+        # Invalid UTF-8, deep nesting and unhashable keys raise exceptions other than msgspec's own.
+        raise WireError(f"invalid {label}: {format_one_line(error, 200)}") from error
 
 
-def _make_size_limit_error(data: bytes, what: str, max_bytes: int) -> WireError:
-    return WireError(f"the {what} of {len(data)} bytes exceeds the limit of {max_bytes}")
+def _make_size_limit_error(data: bytes, label: str, max_bytes: int) -> WireError:
+    return WireError(f"the {label} of {len(data)} bytes exceeds the limit of {max_bytes}")

@@ -1,9 +1,14 @@
-"""The format of a snapshot sent to a follower: the body of one HTTP request, as a stream of checked records.
+"""The wire format of a snapshot transfer: a stream of checksummed records in one HTTP request body.
 
-A record (little-endian) has: length u32, type u8, three zero bytes, a CRC-32C u32 of these 8 bytes and the
-payload, continued from the previous record (the first: from 0), and the payload. A stream has one HELLO, one
-OFFER, any number of CHUNKs, and one END with the number of chunks (u64). Because the checksums are chained,
-missing, repeated and foreign records are detected, too.
+A record consists of these little-endian fields:
+
+- An 8-byte header: the payload length (u32), the record type (u8), and three zero bytes.
+- A CRC-32C (u32) of the header and the payload. It continues from the previous record's CRC, or from 0 for
+  the first record.
+- The payload.
+
+A stream has one HELLO, one OFFER, any number of CHUNKs, and one END with the number of chunks (u64). Because
+the checksums are chained, they also detect records that are missing, duplicated or from another stream.
 """
 
 from __future__ import annotations
@@ -48,7 +53,7 @@ _MAX_BYTES = {
 
 
 class SnapshotOffer(WireStruct, frozen=True):
-    """The snapshot that ends at ``meta``, offered by a leader of ``term``."""
+    """An offer, from the leader of ``term``, of the snapshot whose last entry is ``meta``."""
 
     term: Term
     meta: SnapshotMeta
@@ -59,18 +64,18 @@ _OFFER_DECODER = Decoder(SnapshotOffer)
 
 
 class SnapshotStreamEncoder:
-    """Encodes the records, which must be sent in the same order."""
+    """Encodes the records of one stream. They must be sent in the order in which they were encoded."""
 
     def __init__(self) -> None:
         self._crc = 0
         self._chunk_count = 0
 
     def encode_preamble(self, hello: Hello, offer: SnapshotOffer) -> bytes:
-        """Returns the records of the hello and the offer. Raises ``WireError`` if a limit is exceeded."""
-        packed = encode(offer, "offer", MAX_OFFER_BYTES)
-        return self._encode_record(_RecordType.HELLO, encode_hello(hello)) + self._encode_record(
-            _RecordType.OFFER, packed
-        )
+        """Encode the HELLO and OFFER records. Raises ``WireError`` if a limit is exceeded."""
+        offer_payload = encode(offer, "offer", MAX_OFFER_BYTES)
+        hello_record = self._encode_record(_RecordType.HELLO, encode_hello(hello))
+        offer_record = self._encode_record(_RecordType.OFFER, offer_payload)
+        return hello_record + offer_record
 
     def encode_chunks(self, chunks: Iterable[bytes]) -> bytes:
         records = [self._encode_record(_RecordType.CHUNK, chunk) for chunk in chunks]
@@ -83,54 +88,57 @@ class SnapshotStreamEncoder:
     def _encode_record(self, kind: _RecordType, payload: bytes) -> bytes:
         if len(payload) > _MAX_BYTES[kind]:
             raise WireError(f"a record of {len(payload)} bytes exceeds the limit of {_MAX_BYTES[kind]}")
-        head = _HEADER.pack(len(payload), kind)
-        self._crc = _extend_crc(_extend_crc(self._crc, head), payload)
-        return b"".join((head, _U32.pack(self._crc), payload))
+        header = _HEADER.pack(len(payload), kind)
+        self._crc = _extend_crc(_extend_crc(self._crc, header), payload)
+        return b"".join((header, _U32.pack(self._crc), payload))
 
 
 class SnapshotStreamDecoder:
-    """Checks and decodes data as it arrives. Buffers at most one incomplete record."""
+    """Validates and decodes a stream incrementally, buffering at most one incomplete record."""
 
     def __init__(self) -> None:
-        # The stream is done when its END record has arrived.
+        # Whether the END record has arrived.
         self.is_done = False
         self._buffer = bytearray()
         self._crc = 0
         self._chunk_count = 0
-        self._record_count = 0  # records
+        self._record_count = 0
 
     def feed(self, data: bytes) -> list[Hello | SnapshotOffer | bytes]:
-        """Returns the records that ``data`` completes: the hello, the offer, and chunks.
+        """Consume ``data``, and return the newly completed items: the hello, the offer, and then chunks.
 
         Raises ``WireError``, after which the decoder can't be used.
         """
         self._buffer += data
-        found: list[Hello | SnapshotOffer | bytes] = []
+        items: list[Hello | SnapshotOffer | bytes] = []
         while (record := self._read_record()) is not None:
             kind, payload = record
             if kind is _RecordType.HELLO:
-                found.append(decode_hello(payload))
+                items.append(decode_hello(payload))
             elif kind is _RecordType.OFFER:
-                found.append(_decode_offer(payload))
+                items.append(_decode_offer(payload))
             elif kind is _RecordType.CHUNK:
                 self._chunk_count += 1
-                found.append(payload)
+                items.append(payload)
             elif payload != _END_PAYLOAD.pack(self._chunk_count):
                 raise WireError(f"{self._chunk_count} chunks arrived, which contradicts the end record")
             else:
                 self.is_done = True
         if self.is_done and self._buffer:
             raise WireError("the stream continues after its end")
-        return found
+        return items
 
     def _read_record(self) -> tuple[_RecordType, bytes] | None:
-        """The next record if it is complete. Raises ``WireError`` if it isn't valid here."""
+        """Consume the next record, and return its type and payload, or None if it is incomplete.
+
+        Raises ``WireError`` if the record is invalid or out of order.
+        """
         buffer = self._buffer
         if len(buffer) < _HEADER_WITH_CRC.size or self.is_done:
             return None
-        length, number, zeros, checksum = _HEADER_WITH_CRC.unpack_from(buffer)
-        kind = self._parse_record_type(number)
-        if any(zeros) or length > _MAX_BYTES[kind]:
+        length, type_code, reserved, checksum = _HEADER_WITH_CRC.unpack_from(buffer)
+        kind = self._parse_record_type(type_code)
+        if any(reserved) or length > _MAX_BYTES[kind]:
             raise WireError(f"a record of {length} bytes, or with a reserved byte in use")
         end = _HEADER_WITH_CRC.size + length
         if len(buffer) < end:
@@ -143,14 +151,19 @@ class SnapshotStreamDecoder:
         self._record_count += 1
         return kind, payload
 
-    def _parse_record_type(self, number: int) -> _RecordType:
-        allowed = ((_RecordType.HELLO,), (_RecordType.OFFER,), (_RecordType.CHUNK, _RecordType.END))[
-            min(self._record_count, 2)
-        ]
+    def _parse_record_type(self, type_code: int) -> _RecordType:
+        """Return the record type, or raise ``WireError`` if it isn't allowed at this point in the stream."""
+        allowed: tuple[_RecordType, ...]
+        if self._record_count == 0:
+            allowed = (_RecordType.HELLO,)
+        elif self._record_count == 1:
+            allowed = (_RecordType.OFFER,)
+        else:
+            allowed = (_RecordType.CHUNK, _RecordType.END)
         for kind in allowed:
-            if number == kind:
+            if type_code == kind:
                 return kind
-        raise WireError(f"unexpected record of type {number} instead of {int(allowed[0])}")
+        raise WireError(f"unexpected record of type {type_code} instead of {int(allowed[0])}")
 
 
 def _decode_offer(payload: bytes) -> SnapshotOffer:
