@@ -1,5 +1,10 @@
-"""The archive: each node's older history on disk, with the time and the user of each change.
+"""The archive: each node's on-disk history of key changes, with the time and user of each change.
 
-``clock`` stamps batches, ``file`` stores the changes, ``guard`` handles its errors, ``archive`` connects
-that to the node, and ``backfill`` fetches what a node lacks. See docs/internals/archive.md.
+- ``records`` defines the data types, and terms such as *span* and *gap*. Start there.
+- ``archive`` is the interface that the node uses on the event loop.
+- ``file`` stores the changes in SQLite, ``guard`` handles its errors, and ``watchdog`` detects hangs.
+- ``backfill`` fetches missing changes from other members.
+- ``clock`` provides the timestamps of batches.
+
+See docs/internals/archive.md.
 """

@@ -1,9 +1,9 @@
-"""Decides what follows from an error of the archive's file. It runs in the archive's thread.
+"""Error handling and recovery for the archive file. This code runs in the archive thread.
 
-- Proven damage erases the file. The backfill then fetches the history from the other members.
-- Any other error may pass, and erases nothing: it *blocks* the archive. What wasn't written waits in memory,
-  in order. Nothing is read until all of that is written, because it may include a purge.
-- An unknown error may come from damage, so it also makes the file *suspect*. The archive then scrubs it.
+- Proven corruption erases the file. The backfill then fetches the history from the other members.
+- Any other error may be transient, so it erases nothing, and *blocks* the archive instead. Unwritten events
+  are buffered in order. Reads fail until all of them are written, because they may include a purge.
+- An unknown error may be a symptom of corruption, so it also triggers a scrub (a check of the whole file).
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-# Changes that haven't fitted on the disk for this long are dropped, so that later ones can be written.
+# Changes that have waited this long for disk space are dropped, so that later changes can be written.
 _MAX_WAIT_FOR_SPACE_S = 60.0
-# The log says that the archive has caught up when it hasn't been blocked for this long. On a full disk, small
-# writes may succeed between the calls that fail.
+# Recovery is logged only after the archive has stayed unblocked for this long, because on a full disk small
+# writes may succeed between failures.
 _RECOVERED_AFTER_S = 10.0
 
 
 class FlushBatch(NamedTuple):
-    """Notes that are handed to the thread together."""
+    """A batch of events for the archive thread to write."""
 
     events: list[ArchiveEvent]
-    # The store has this revision after the notes.
+    # The store's revision after the events.
     revision: int
-    # The notes take about this much space in the file.
+    # The approximate size of the events in the file.
     size_bytes: int
-    # The notes have added this much to the node's memory.
+    # The net memory growth caused by the events.
     added_bytes: int
-    # The first note was handed over at this time of the event loop.
+    # The event loop time at which the first event was passed to the thread.
     started_s: float
 
     def merge(self, later: FlushBatch) -> FlushBatch:
@@ -53,81 +53,90 @@ class FlushBatch(NamedTuple):
 
 
 class ArchiveErrorGuard:
-    """Makes the calls of an archive's file. Other threads may read its public attributes."""
+    """Runs file operations, and handles their errors. Other threads may read the public attributes."""
 
-    def __init__(self, file: ArchiveFile, max_waiting_bytes: int) -> None:
-        """Changes are dropped if they add more than ``max_waiting_bytes`` to the memory while they wait."""
+    def __init__(self, file: ArchiveFile, max_pending_bytes: int) -> None:
+        """Create the guard. Buffered changes are dropped if they add over ``max_pending_bytes`` of memory."""
         self._file = file
-        self._max_pending_bytes = max_waiting_bytes
+        self._max_pending_bytes = max_pending_bytes
         self._pending_batch: FlushBatch | None = None
-        # This says why the archive is blocked, or is None. Only a write ends that.
+        # Why the archive is blocked, or None. Only a successful write clears it.
         self.blocked_reason: str | None = None
-        # The log has given this reason, and hasn't said since that the archive has caught up.
+        # The last ``blocked_reason`` that was logged; None once the recovery has been logged.
         self._logged_reason: str | None = None
         self._unblocked_since_s: float | None = None
-        # This says why the file was erased, until there is a new one.
+        # Why the file was erased; None once it has been recreated.
         self._erase_cause: LossCause | None = None
         self.corruption_count = 0
-        # An unknown error sets this, and the start of a check resets it.
+        # Set by an unknown error, and cleared when the resulting scrub starts.
         self.needs_scrub = False
-        # This describes the last unknown error, until the archive has worked for a while.
+        # A description of the last unknown error; None once the recovery has been logged.
         self.unknown_error_reason: str | None = None
 
     @property
     def is_erased(self) -> bool:
-        """Whether the file was erased, and there is no new one yet."""
+        """Whether the file was erased and hasn't been recreated yet."""
         return self._erase_cause is not None
 
-    def write(self, flush: FlushBatch, room_bytes: float, skipped: RevisionSkipEvent) -> None:
-        """Writes ``flush``, and all that has waited before it, unless that takes more than ``room_bytes``.
+    def write(self, batch: FlushBatch, available_bytes: float, skip_event: RevisionSkipEvent) -> None:
+        """Write any buffered events, followed by ``batch``. File errors aren't raised.
 
-        For ``skipped``, see ``call``. Raises nothing.
+        If the write fails or needs more than ``available_bytes``, the events stay buffered for the next call.
+        Changes that use too much memory, or wait too long for space, are replaced with ``skip_event``. See
+        also ``run_guarded``.
         """
-        whole = flush if self._pending_batch is None else self._pending_batch.merge(flush)
-        self._pending_batch = whole
-        if whole.size_bytes > room_bytes:
+        merged = batch if self._pending_batch is None else self._pending_batch.merge(batch)
+        self._pending_batch = merged
+        if merged.size_bytes > available_bytes:
             self._mark_blocked(sqlite.NO_SPACE)
         else:
             with suppress(RevisionCompacted, TimedOut):
-                self.run_guarded(lambda: self._file.write(whole.events, whole.revision), skipped)
+                self.run_guarded(lambda: self._file.write(merged.events, merged.revision), skip_event)
                 self._pending_batch = None
                 self.blocked_reason = None
                 return
         lacks_space = self.blocked_reason == sqlite.NO_SPACE
-        is_overdue = lacks_space and flush.started_s - whole.started_s > _MAX_WAIT_FOR_SPACE_S
-        if whole.added_bytes > self._max_pending_bytes or (is_overdue and whole.size_bytes > room_bytes):
+        is_overdue = lacks_space and batch.started_s - merged.started_s > _MAX_WAIT_FOR_SPACE_S
+        if merged.added_bytes > self._max_pending_bytes or (
+            is_overdue and merged.size_bytes > available_bytes
+        ):
             logger.warning(
                 "The archive is blocked for too long: it lacks some changes", reason=self.blocked_reason
             )
-            kept = [each for each in whole.events if type(each) is not ChangeEvent]
+            retained_events = [event for event in merged.events if type(event) is not ChangeEvent]
             cause = LossCause.SPACE if lacks_space else LossCause.BLOCKED
             self._pending_batch = FlushBatch(
-                [*kept, skipped._replace(cause=cause)], whole.revision, 0, 0, flush.started_s
+                [*retained_events, skip_event._replace(cause=cause)],
+                merged.revision,
+                size_bytes=0,
+                added_bytes=0,
+                started_s=batch.started_s,
             )
 
     def check_unblocked(self) -> None:
-        """Raises ``TimedOut`` if the archive is blocked."""
+        """Raise ``TimedOut`` if the archive is blocked."""
         if (reason := self.blocked_reason) is not None:
             raise make_blocked_error(reason)
 
-    def run_guarded(self, call: Callable[[], T], skipped: RevisionSkipEvent) -> T:
-        """Returns the result of ``call``. After damage, the new file begins with ``skipped``.
+    def run_guarded(self, call: Callable[[], T], skip_event: RevisionSkipEvent) -> T:
+        """Run the file operation ``call``, and return its result.
 
-        Raises ``RevisionCompacted`` for damage, and ``TimedOut`` for any other error of the file.
+        If the file was erased, it is first recreated with ``skip_event`` as its first event. Raises
+        ``RevisionCompacted`` for corruption, and ``TimedOut`` for any other file error.
         """
         try:
             if self._erase_cause is not None:
                 self._file.erase()
-                self._file.write([skipped._replace(cause=self._erase_cause)], skipped.revision)
+                self._file.write([skip_event._replace(cause=self._erase_cause)], skip_event.revision)
                 self._erase_cause = None
             return call()
         except (RaftkvError, OverflowError):
-            # The request is at fault, for example with a number that is too large for SQLite.
+            # Caused by the request rather than the file, for example by a number too large for SQLite.
             raise
         except Exception as error:
             if not sqlite.is_corruption(error):
                 reason = sqlite.describe_transient_error(error) or self._record_unknown_error(error)
-                # The next call opens the file again, and reads its state.
+                # The next operation reopens the file and reloads its state.
                 self._file.close()
                 self._mark_blocked(reason)
                 raise make_blocked_error(reason) from None
@@ -142,8 +151,8 @@ class ArchiveErrorGuard:
             raise RevisionCompacted(f"this node's archive has failed ({error}): ask another") from None
 
     def _record_unknown_error(self, error: Exception) -> str:
-        """Notes an unknown error, and returns it as a clause."""
-        # Clients see the reason, and the error's text may quote stored data.
+        """Record an unknown error, request a scrub, and return a reason for ``make_blocked_error``."""
+        # Omit the error's message, because it may quote stored data, and clients see the reason.
         reason = f"an unexpected error has occurred ({type(error).__name__}, see its log)"
         if self.unknown_error_reason is None:
             logger.error("Unexpected error in the archive: checking the file", exc_info=error)
@@ -152,7 +161,7 @@ class ArchiveErrorGuard:
         return reason
 
     def erase_to_free_space(self) -> None:
-        """Erases the file to make space for the log. The backfill fetches it again when there is room."""
+        """Erase the file to free disk space for the log. The backfill restores it when space allows."""
         logger.warning("The log needs the space of the archive: erasing it", file=str(self._file.path))
         self._erase_file(LossCause.SPACE)
 
@@ -168,7 +177,10 @@ class ArchiveErrorGuard:
         self._unblocked_since_s = None
 
     def log_recovery(self, now_s: float) -> None:
-        """Logs the end of a blockage, once it has lasted. Call it regularly with the event loop's time."""
+        """Log the recovery once the archive has stayed unblocked for ``_RECOVERED_AFTER_S``.
+
+        Call this periodically with the event loop's time.
+        """
         if self._logged_reason is None or self.blocked_reason is not None:
             return
         if self._unblocked_since_s is None:
@@ -179,6 +191,6 @@ class ArchiveErrorGuard:
 
 
 def make_blocked_error(reason: str) -> TimedOut:
-    """Returns the error for a read of an archive that is blocked. ``reason`` is a clause."""
+    """Build the error for reading a blocked archive. ``reason`` follows "because" in the message."""
     detail = f"this node can't use its archive at the moment, because {reason}: ask another node, or wait"
     return TimedOut(detail, retry_after_ms=1000)

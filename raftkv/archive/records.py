@@ -1,5 +1,12 @@
-"""What the archive stores, what the node tells it, and what it answers. All times are history times
-(``state_machine/engine/timeline.py``), except for ``cluster_ms``.
+"""The archive's data types: stored records, query results, and the events that the node reports.
+
+- A *span* is a contiguous range of revisions whose changes the archive contains. Skipping revisions, for
+  example by installing a snapshot, starts a new span. "The span" is the newest one, which serves reads.
+- A *gap* marks a key or key range whose changes up to some revision were removed, either by eviction (to free
+  space) or by a purge (a request to erase a key's old versions).
+- *History time* is wall-clock time, adjusted so that it never decreases
+  (``state_machine/engine/timeline.py``). All times here are history times, including ``wall_ms``. The only
+  exception is ``cluster_ms``.
 """
 
 from __future__ import annotations
@@ -11,30 +18,32 @@ from raftkv.state_machine.store.history import Change
 
 
 class ChangeRecord(NamedTuple):
-    """One change of a key. Only the row that it has replaced is stored: its new row is the ``old`` one of the
-    key's next change, or still in the store. So each value is written once, and only when it is replaced.
+    """One change of a key.
+
+    Only the replaced row is stored. The new row is either the ``old`` field of the key's next change, or
+    still in the store. Each value is therefore written once, and only when it is replaced.
     """
 
     revision: int
     key: bytes
-    # ``old`` is None if the change has created the key.
+    # The replaced row, or None if the change created the key.
     old: bytes | None
     is_deletion: bool
     wall_ms: int
     cluster_ms: int
-    # ``user`` is "" if no user made the change: without access control, or when a lease has ended.
+    # Empty if no user made the change: access control is off, or a lease ended.
     user: str
-    # The position orders the changes of a revision, in the same way on all members.
+    # The order of the change within its revision, which is the same on all members.
     position: int
-    # ``is_leased`` is true if the key had a lease or didn't exist, both before and after the change.
+    # Whether the key was leased or absent, both before and after the change.
     is_leased: bool = False
 
 
 class KeyGap(NamedTuple):
-    """The changes of ``key`` up to ``revision`` were removed: to make room, or to purge them.
+    """A marker that the changes of ``key`` up to ``revision`` were evicted or purged.
 
-    ``is_purged`` is only true if all of them were purged. Otherwise, history is missing. In release 0.1.0, it
-    stays true when later changes are removed to make room.
+    ``is_purged`` is true only if all of them were purged. Otherwise, the gap counts as missing history.
+    Release 0.1.0 leaves the flag set even if later changes are evicted.
     """
 
     key: bytes
@@ -43,10 +52,11 @@ class KeyGap(NamedTuple):
 
 
 class RangeGap(NamedTuple):
-    """Changes of any keys from ``start`` to before ``end`` were removed, up to ``revision`` at ``wall_ms``.
+    """A marker that changes of keys in [``start``, ``end``) were evicted, up to ``revision`` at ``wall_ms``.
 
-    With ``is_leased``, all the removed changes were leased. The remaining changes then still tell whether a
-    key had a row without a lease, and which. They don't tell whether any other key existed.
+    If ``is_leased`` is true, only changes with ``ChangeRecord.is_leased`` were evicted. The remaining changes
+    then still show whether a key had an unleased row, and its contents. For any other key, they don't show
+    whether it existed.
     """
 
     start: bytes
@@ -60,27 +70,28 @@ class RangeGap(NamedTuple):
 
 
 class RevisionSpan(NamedTuple):
-    """The archive has all changes after the revision ``after`` up to ``until``, except for gaps."""
+    """A range ``after < revision <= until`` for which the archive has all changes, except for gaps."""
 
     after: int
-    # No change up to ``after`` is later than this.
+    # An upper bound on the time of the changes up to ``after``.
     after_wall_ms: int
     until: int
-    # If this is false, the other members may have earlier changes.
+    # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_final: bool
-    # If the revision ``after`` was fetched in part, its positions below this one are still missing.
+    # If revision ``after`` was partially fetched, the position below which its changes are still missing.
     missing: int = 0
 
 
 class HistoricalRange(NamedTuple):
-    """Describes what the keys of a range were at some revision.
+    """One page of a key range's state at a past revision.
 
-    ``records`` has the first later change of each key that has one, in the order that was asked for. ``unknown_keys``
-    has the keys for which that change isn't known, and which have no record. ``next_key`` is where the range
-    continues, as in ``ListingPage``, or None at its end.
-
-    ``range_gaps`` are the later gaps that overlap the range. The record of a key within such a gap may not be
-    its first change.
+    Attributes:
+        records: The first later change of each key that has changed since, in the requested order. The
+            change's ``old`` row is the key's state at the revision.
+        unknown_keys: The keys whose first later change is unknown. They have no record.
+        next_key: The bound of the next page, like ``ListingPage.next_bound``, or None on the last page.
+        range_gaps: The later gaps that overlap the range. For a key within such a gap, the record may not be
+            its first later change.
     """
 
     records: list[ChangeRecord]
@@ -90,10 +101,10 @@ class HistoricalRange(NamedTuple):
 
 
 class BackfillPage(NamedTuple):
-    """One member's answer to another member's backfill.
+    """The response to a backfill request.
 
-    It has all changes after the revision ``after``, up to the requested revision, and the gaps among them. If
-    ``missing`` isn't 0, it also has the changes of ``after`` from that position on.
+    The page contains all changes after revision ``after`` up to the requested revision, and the gaps among
+    them. If ``missing`` isn't 0, it also contains the changes of revision ``after`` from that position on.
     """
 
     after: int
@@ -105,39 +116,45 @@ class BackfillPage(NamedTuple):
 
 
 class ArchiveReport(NamedTuple):
-    """What a member regularly tells the others about its archive."""
+    """A summary of a member's archive, which the member sends to its peers periodically."""
 
-    # This number rises when the member has fetched changes, and so is worth asking again.
+    # Increases when the member has backfilled changes, which makes it worth querying again.
     backfill_count: int
-    # These are the fields of its ``RevisionSpan``, or 0 if it has no archive.
+    # The start of the member's ``RevisionSpan``, or 0 if it has no archive.
     after: int
     after_wall_ms: int
 
 
 class LossCause(StrEnum):
-    """Why an archive lacks changes. The values are stored in its file."""
+    """The reason why an archive lacks changes. The values are stored in the archive file."""
 
-    # The node is new, got a snapshot, or has no file.
+    # The node is new, installed a snapshot, or has no archive file.
     MISSED = "missed"
+    # The file was erased because it was corrupt.
     DAMAGE = "damage"
+    # The file was erased because it missed a purge.
     PURGE = "purge"
+    # Changes were evicted or dropped, or the file was erased, for lack of space.
     SPACE = "space"
+    # Pending changes were dropped because the archive was blocked or too slow.
     BLOCKED = "blocked"
 
 
 class HistoryLoss(NamedTuple):
-    """The archive lacks changes that it should have. None of them is later than ``until_ms``."""
+    """A record that the archive lacks changes that it should have, none of them newer than ``until_ms``."""
 
     cause: LossCause
     until_ms: int
-    # All other members have answered that they lack these changes, too.
+    # Whether all other members have responded that they lack these changes too.
     is_cluster_wide: bool = False
 
 
-# -- what the node tells the archive, in the order in which it happened --------------------------------------
+# -- events that the node reports to the archive, in the order in which they occur ---------------------------
 
 
 class ChangeEvent(NamedTuple):
+    """The state machine applied ``changes``."""
+
     changes: list[Change]
     wall_ms: int
     cluster_ms: int
@@ -145,10 +162,10 @@ class ChangeEvent(NamedTuple):
 
 
 class RevisionSkipEvent(NamedTuple):
-    """The state has jumped to ``revision``.
+    """The store jumped to ``revision``, for example by installing a snapshot.
 
-    The archive may not have been told the changes up to that revision, nor the last purge, which has the
-    revision ``purged_revision``.
+    The archive may have missed the changes up to that revision, as well as the latest purge, whose revision
+    is ``purged_revision``.
     """
 
     revision: int
@@ -158,14 +175,16 @@ class RevisionSkipEvent(NamedTuple):
 
 
 class HistoryStartEvent(NamedTuple):
-    """The state of ``revision`` has no past: see ``Timeline.begins_after``."""
+    """The history starts at ``revision``, and changes up to it are deleted. See ``Timeline.begins_after``."""
 
     revision: int
 
 
 class PurgeEvent(NamedTuple):
+    """The old versions of ``key`` must be erased."""
+
     key: bytes
-    # The purge has taken this revision.
+    # The revision of the purge itself.
     revision: int
     # See ``Purge``.
     prefix: bytes = b""

@@ -1,6 +1,6 @@
-"""Tells an archive's thread that hangs from one that has much to do (decision 67).
+"""A watchdog that detects whether the archive thread is hung or just busy (decision 67).
 
-The thread is *quiet* while it has work, and makes no progress.
+The thread is *stalled* while it has work but makes no progress.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-# The watchdog counts its checks, not the time: a pause of the whole process says nothing about the thread.
+# Stall time is measured by counting checks rather than by the clock, so that a pause of the whole process
+# isn't mistaken for a stalled thread.
 _CHECK_INTERVAL_S = 0.25
-# A thread that is quiet for this long blocks the archive, until it makes progress.
+# After a stall of this length, the archive counts as blocked until the thread makes progress.
 HANG_TIMEOUT_S = 30.0
 HUNG_REASON = "its disk doesn't respond"
 
@@ -31,25 +32,25 @@ class ThreadExecutor(Protocol):
 
 
 class ThreadWatchdog:
-    """Passes the calls of a file to a thread, and checks its progress. Use it on the event loop."""
+    """Runs file operations in the archive thread, and monitors their progress. Use it on the event loop."""
 
     def __init__(self, file: ArchiveFile, thread: ThreadExecutor) -> None:
         self._file = file
         self._thread = thread
         self._submitted_calls = 0
-        # The thread counts the calls that have ended, because a call outlasts a caller that is cancelled.
+        # Incremented by the archive thread, because a call keeps running even if its caller is cancelled.
         self._finished_calls = 0
-        # The progress has had this value for ``_stalled_s``.
+        # The last observed ``_progress_count``, and how long it has been unchanged.
         self._last_progress = 0
         self._stalled_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        # Each of these timeouts expires when the thread has been quiet for its number of seconds.
+        # The active ``stall_timeout`` blocks, each with the stall duration in seconds at which it expires.
         self._timeouts: dict[asyncio.Timeout, float] = {}
 
     async def run(self, call: Callable[[], T]) -> T:
-        """Runs ``call`` in the thread, and returns its result or raises its error."""
+        """Run ``call`` in the thread, and return its result or raise its exception."""
 
-        def counted() -> T:
+        def run_and_count() -> T:
             try:
                 return call()
             finally:
@@ -58,32 +59,32 @@ class ThreadWatchdog:
         self._submitted_calls += 1
         if self._timer is None:
             self._schedule_check()
-        return await self._thread.run(counted)
+        return await self._thread.run(run_and_count)
 
     def submit(self, call: Callable[[], object]) -> None:
-        """Runs ``call`` in the thread, without waiting for it or checking it. It must not raise."""
+        """Run ``call`` in the thread, without awaiting or monitoring it. ``call`` must not raise."""
         self._thread.submit(call)
 
-    def is_stalled_for(self, quiet_s: float) -> bool:
-        return self._stalled_s >= quiet_s and self._progress_count == self._last_progress
+    def is_stalled_for(self, duration_s: float) -> bool:
+        return self._stalled_s >= duration_s and self._progress_count == self._last_progress
 
     @asynccontextmanager
-    async def stall_timeout(self, quiet_s: float) -> AsyncIterator[None]:
-        """Cancels the block, and raises ``TimeoutError``, once the thread has been quiet for ``quiet_s``.
+    async def stall_timeout(self, duration_s: float) -> AsyncIterator[None]:
+        """Cancel the block and raise ``TimeoutError`` once the thread has stalled for ``duration_s``.
 
-        If it has been so already, the block doesn't run.
+        If the thread has already been stalled for that long, the block doesn't run.
         """
-        if self.is_stalled_for(quiet_s):
+        if self.is_stalled_for(duration_s):
             raise TimeoutError
         async with asyncio.timeout(None) as timeout:
-            self._timeouts[timeout] = quiet_s
+            self._timeouts[timeout] = duration_s
             try:
                 yield
             finally:
                 del self._timeouts[timeout]
 
     def stop(self) -> None:
-        """Ends the checks, even if the thread still has work."""
+        """Stop monitoring, even if the thread still has work."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -105,7 +106,7 @@ class ThreadWatchdog:
         self._stalled_s += _CHECK_INTERVAL_S
         if self.is_stalled_for(HANG_TIMEOUT_S) and not was_hung:
             logger.warning("The archive is blocked, waiting", file=str(self._file.path), reason=HUNG_REASON)
-        for timeout, quiet_s in self._timeouts.items():
-            if self.is_stalled_for(quiet_s) and not timeout.expired():
+        for timeout, duration_s in self._timeouts.items():
+            if self.is_stalled_for(duration_s) and not timeout.expired():
                 timeout.reschedule(asyncio.get_running_loop().time())
         self._schedule_check()
