@@ -1,8 +1,9 @@
-"""The database as its users see it: the one typed layer between front ends and a node.
+"""The typed database API that sits between the front ends and a node.
 
-``Database`` encodes commands, applies idempotency keys, consistency levels and quotas, and turns what the
-state machine rejects into typed errors. REST, embedded nodes, locks and elections use it, and nothing below
-it. It knows its node only as an interface (``NodeInterface``), so it imports nothing from ``server``.
+``Database`` encodes commands, enforces idempotency keys, consistency levels and quotas, and converts the
+state machine's rejections into typed errors. The REST API, embedded nodes, locks and elections use this
+layer, and never bypass it. It accesses the node only through ``NodeInterface``, so it imports nothing from
+``server``.
 """
 
 from raftkv.database.authorized import Database

@@ -1,4 +1,4 @@
-"""How fresh a read must be, and waiting until this node can serve it so. See docs/guide/consistency.md."""
+"""Read consistency levels, and the waits that enforce them. See docs/guide/consistency.md."""
 
 from __future__ import annotations
 
@@ -13,19 +13,24 @@ from raftkv.state_machine.store.store import Store
 ConsistencyLevel = Literal["linearizable", "lease", "stale"]
 CONSISTENCY_LEVELS: tuple[ConsistencyLevel, ...] = get_args(ConsistencyLevel)
 
-# A read with a maximum staleness waits this long for the leader.
+# How long a read with ``max_staleness_ms`` may wait for the leader.
 _MAX_REFRESH_S = 1.0
 
 
 class Consistency(NamedTuple):
-    """What a read asks for. ``linearizable``: it sees every write acknowledged before it began. ``lease``:
-    the same, as long as clocks don't drift more than configured. ``stale``: this node's current state.
+    """The consistency requirements of a read.
+
+    The levels are:
+
+    - ``linearizable``: the read sees every write that was acknowledged before it started.
+    - ``lease``: the same guarantee, provided that clock drift stays within the configured bound.
+    - ``stale``: the read sees this node's current state, which may lag behind.
     """
 
     level: ConsistencyLevel = "linearizable"
     # The read waits until this node has applied this revision.
     min_revision: int = 0
-    # ``max_staleness_ms`` applies only to the level ``stale``.
+    # Applies only to the ``stale`` level.
     max_staleness_ms: float | None = None
 
 
@@ -43,10 +48,10 @@ CURRENT = ReadFreshness("linearizable", None)
 async def wait_until_fresh(
     service: UnprivilegedNode, store: Store, consistency: Consistency, deadline: float
 ) -> ReadFreshness:
-    """Return once this node's state is as fresh as ``consistency`` requires.
+    """Wait until this node's state is as fresh as ``consistency`` requires.
 
-    Raises ``NoQuorum``, ``TooStale``, ``RevisionCompacted``, and the errors of ``UnprivilegedNode.read_barrier`` and
-    ``UnprivilegedNode.wait_for_revision``.
+    Raises ``NoQuorum``, ``TooStale``, ``RevisionCompacted``, and the errors of
+    ``UnprivilegedNode.read_barrier`` and ``UnprivilegedNode.wait_for_revision``.
     """
     level, min_revision, max_staleness_ms = consistency
     if level != "stale":
@@ -73,20 +78,20 @@ async def wait_until_fresh(
 async def _enforce_max_staleness(
     service: UnprivilegedNode, max_staleness_ms: float, deadline: float
 ) -> float:
-    """Returns how old this node's state may be, in ms. Asks the leader first if it is older than allowed."""
+    """Return an upper bound on the age of the local state in ms, catching up first if it is too old."""
     age_ms = service.confirmed_age_ms()
     if age_ms is None or age_ms > max_staleness_ms:
-        # This asks at most once per ``max_staleness_ms``: the answer serves all reads within that time.
+        # One read barrier per ``max_staleness_ms`` is enough, because it covers all reads in that period.
         try:
             await service.read_barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
         except (NoQuorum, TimedOut) as error:
-            why = "there is no quorum" if isinstance(error, NoQuorum) else "it is behind the others"
-            when = "hasn't been confirmed yet"
+            reason = "there is no quorum" if isinstance(error, NoQuorum) else "it is behind the others"
+            last_confirmation = "hasn't been confirmed yet"
             if age_ms is not None:
-                when = f"was last confirmed {format_duration(age_ms)} ago"
+                last_confirmation = f"was last confirmed {format_duration(age_ms)} ago"
             raise TooStale(
                 f"the request allows an age of {format_duration(max_staleness_ms)}, but this node's data "
-                f"{when}, and can't be confirmed now: {why}",
+                f"{last_confirmation}, and can't be confirmed now: {reason}",
                 retry_after_ms=1000,
                 extra={} if age_ms is None else {"staleness_ms": round(age_ms)},
             ) from error
@@ -95,8 +100,9 @@ async def _enforce_max_staleness(
 
 
 def check_revision_applied(store: Store, revision: int) -> None:
-    """Raises ``FutureRevision`` if this node hasn't applied ``revision``. Call it when the read may be
-    answered, not before.
+    """Raise ``FutureRevision`` if this node hasn't applied ``revision``.
+
+    Call this only once the node is fresh enough to serve the read.
     """
     if revision > store.revision:
         raise FutureRevision(
@@ -106,16 +112,16 @@ def check_revision_applied(store: Store, revision: int) -> None:
 
 
 def reject_pre_restore_revision(store: Store, revision: int) -> None:
-    """Raises ``RevisionCompacted`` for a revision from before this cluster was restored or recovered.
+    """Raise ``RevisionCompacted`` for a revision from before this cluster was restored or recovered.
 
-    What a client saw at such a revision may never have happened here. Revision 0 always passes.
+    The writes that a client saw at such a revision may not exist in this cluster. Revision 0 always passes.
     """
     if 0 < revision < store.restored_revision:
         raise make_compacted_error(store, revision, store.restored_revision)
 
 
 def make_compacted_error(store: Store, revision: int, oldest: int) -> RevisionCompacted:
-    """The error for a read of ``revision``, when ``oldest`` is the first that can be read."""
+    """Build the error for a read of ``revision`` when ``oldest`` is the oldest readable revision."""
     if revision <= store.restored_revision:
         detail = (
             "the requested revision is from before this cluster was restored from a backup or recovered, and "

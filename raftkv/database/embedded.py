@@ -1,5 +1,7 @@
-"""``node.database``: the front end for a program that embeds a node. Like the others, it takes clients' keys,
-so no key reaches a reserved row (decision 10).
+"""``node.database``: the in-process API for a program that embeds a node.
+
+Like the other front ends, it converts client keys to stored keys, so that callers can't access reserved rows
+(decision 10).
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from raftkv.state_machine.store.row import Item, to_stored_key
 
 
 class WriteOptions(TypedDict, total=False):
-    """The keyword arguments of writes. ``database.py`` explains them."""
+    """The keyword arguments common to writes. See the module docstring of ``database.py``."""
 
     deadline: Required[float]
     idempotency_key: str | None
@@ -42,7 +44,7 @@ class EmbeddedDatabase:
     async def get(
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
     ) -> Item | None:
-        """Returns the key's value and revisions, or None if it doesn't exist."""
+        """Return the key's value and revisions, or None if it doesn't exist."""
         return await self._database.get(
             _to_stored_key(key), deadline=deadline, consistency=consistency, revision=revision
         )
@@ -58,7 +60,7 @@ class EmbeddedDatabase:
         ttl_ms: int = 0,
         **options: Unpack[WriteOptions],
     ) -> Awaitable[PutResult]:
-        """Sets ``key``.
+        """Set ``key`` to ``value``.
 
         With ``if_revision``, the key must be at this revision (0: it doesn't exist), or meet this condition.
         The key is deleted when ``lease`` ends, or after ``ttl_ms``.
@@ -71,29 +73,30 @@ class EmbeddedDatabase:
     def delete(
         self, key: bytes, *, if_revision: int | Condition | None = None, **options: Unpack[WriteOptions]
     ) -> Awaitable[DeleteResult]:
-        """Deletes ``key``, if it exists. ``if_revision`` works as for ``put``."""
+        """Delete ``key`` if it exists. ``if_revision`` works as for ``put``."""
         return self._database.execute(Delete(_to_stored_key(key), _to_condition(if_revision)), **options)
 
     def grant_lease(
         self, ttl_ms: int, *, lease: int = 0, key: bytes | None = None, **options: Unpack[WriteOptions]
     ) -> Awaitable[LeaseResult]:
-        """Creates a lease with the id ``lease``, or with the next free id if that is 0.
+        """Create a lease with the id ``lease``, or with the next free id if ``lease`` is 0.
 
-        In a sharded store, ``key`` is one of the keys that the lease is for. Raises ``LeaseExists`` and
+        In a sharded store, ``key`` is any key that the lease will be used for. Raises ``LeaseExists`` and
         ``TooManyLeases``.
         """
-        return self._database.execute(Grant(lease, ttl_ms, key and _to_stored_key(key)), **options)
+        stored_key = _to_stored_key(key) if key else key
+        return self._database.execute(Grant(lease, ttl_ms, stored_key), **options)
 
     def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
         """Restart the lease's time to live. Raises ``NoSuchLease``."""
         return self._database.execute(KeepAlive(lease), deadline=deadline)
 
     def revoke_lease(self, lease: int, **options: Unpack[WriteOptions]) -> Awaitable[RevokeResult]:
-        """End the lease now, and delete its keys. Raises ``NoSuchLease``."""
+        """Revoke the lease and delete its keys. Raises ``NoSuchLease``."""
         return self._database.execute(Revoke(lease), **options)
 
     async def backup(self) -> StreamingBackup:
-        """Returns a backup of this node's state, in pieces. Close the backup after use."""
+        """Return a backup of this node's state as a stream of chunks. Close it after use."""
         return await self._database.service.backup()
 
 

@@ -1,4 +1,4 @@
-"""What the parts of a database, such as its accounts and locks, need of it in order to write."""
+"""The interface through which database components, such as accounts and locks, execute writes."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ class CommandExecutor(Protocol):
         """Apply a command, and return the state machine's result, such as a ``PutResult`` for a ``Put``.
 
         ``adds_bytes`` is the size of the keys and values that the command may store; for a ``Put``, it is
-        computed here. ``fingerprint`` is the ``compute_fingerprint`` the request. Give it if the command is only a
-        part of the request, or differs between retries.
+        computed automatically. ``fingerprint`` identifies the request (see ``compute_fingerprint``). Pass it
+        if the command is only a part of the request, or differs between retries.
 
         Raises:
 
-        - ``ShardMoved`` or ``CrossShard`` unless all of the command is for one shard of this group;
-        - ``WorkBudgetExceeded`` if it deletes more keys than one request can;
-        - ``QuotaExceeded``, ``DiskFull`` or ``Overloaded`` if there is no room for it;
-        - ``TooManyLeases`` if its keys with a TTL would need the reserved leases;
+        - ``ShardMoved`` or ``CrossShard`` unless the whole command targets one shard of this group;
+        - ``WorkBudgetExceeded`` if it deletes too many keys for one request;
+        - ``QuotaExceeded``, ``DiskFull`` or ``Overloaded`` if there is no capacity for its data;
+        - ``TooManyLeases`` if its keys with a TTL would use reserved leases (``lease_reserve.py``);
         - ``IdempotencyKeyReused`` if ``idempotency_key`` belongs to another request;
-        - as ``NodeInterface.propose``, which includes what the state machine rejects (``rejections``).
+        - the errors of ``NodeInterface.propose``, including state machine rejections (``rejections.py``).
         """
         ...
 
     def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
-        """Whether this node has applied a write with this key, and remembers it."""
+        """Return whether this node has applied a write with this key, and still has a record of it."""
         ...

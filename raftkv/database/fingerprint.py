@@ -1,4 +1,7 @@
-"""Tells a retry from another request with the same idempotency key. See ``state_machine/idempotency/``."""
+"""Request fingerprints, which distinguish a retry from a different request with the same idempotency key.
+
+See ``state_machine/idempotency/``.
+"""
 
 from __future__ import annotations
 
@@ -8,5 +11,5 @@ from raftkv.state_machine.idempotency.stored_result import FINGERPRINT_BYTES
 
 
 def compute_fingerprint(request: bytes) -> bytes:
-    """Returns the fingerprint of an encoded command, or of any other bytes that are equal in each retry."""
+    """Return the fingerprint of an encoded command, or of other bytes that are identical in every retry."""
     return sha256(request).digest()[:FINGERPRINT_BYTES]

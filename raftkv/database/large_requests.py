@@ -1,4 +1,4 @@
-"""Keeps requests that read or write megabytes from delaying others."""
+"""Cooperative scheduling and size limits that keep multi-megabyte requests from delaying other requests."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from raftkv.state_machine.commands.results import (
 
 LARGE_BYTES = 256 << 10
 
-# One read of the archive returns about this much at most.
+# The approximate maximum size of one archive read.
 ARCHIVE_READ_BYTES = 2 << 20
 
-# A step of a large request takes about this long, on the leader and then on the followers.
+# The approximate duration per byte of one step of a large request, on the leader and then on the followers.
 _S_PER_BYTE = 0.004 / (1 << 20)
 _SLICE_S = 0.001
 _CALLBACK_BATCH_SIZE = 32
@@ -33,40 +33,44 @@ _LOOP_PASSES = 6
 
 T = TypeVar("T")
 
-# These are the tasks that wait in ``wait_for_time_slice``, for each event loop.
+# The queue of ``wait_for_time_slice`` futures for each event loop.
 _slice_waiters: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {}
 
 
 async def yield_to_event_loop() -> None:
-    """Pauses between two steps of a long computation, for several passes of the event loop.
+    """Yield for several event loop iterations between two steps of a long computation.
 
-    Another request needs about fifteen passes. With a single ``sleep(0)``, it would wait for one step in each
-    of them. Empty passes take microseconds.
+    A request needs about fifteen iterations. With a single ``sleep(0)``, it would be delayed by one step of
+    the computation in each of them. Idle iterations take only microseconds.
     """
     now = asyncio.get_running_loop().time
     until_s = now() + 2 * _SLICE_S
     for _ in range(_LOOP_PASSES):
         await asyncio.sleep(0)
-        # The node is busy, and the computation must make progress, too.
+        # Return early on a busy node, so that the computation isn't starved.
         if now() > until_s:
             return
 
 
 def wait_for_time_slice() -> asyncio.Future[None]:
-    """Wait for permission to do about a millisecond of work. Each pass of the event loop gives it to one
-    task, in order. After ``sleep(0)``, hundreds of tasks would all work in the same pass.
+    """Return a future that resolves when the caller may do about a millisecond of work.
+
+    Each event loop iteration resumes one task, in FIFO order. With ``sleep(0)``, hundreds of tasks could all
+    run in the same iteration.
     """
     loop = asyncio.get_running_loop()
     if loop not in _slice_waiters:
         _slice_waiters[loop] = deque()
         loop.call_soon(_grant_time_slice, loop)
-    _slice_waiters[loop].append(permission := loop.create_future())
-    return permission
+    waiter = loop.create_future()
+    _slice_waiters[loop].append(waiter)
+    return waiter
 
 
 def _grant_time_slice(loop: asyncio.AbstractEventLoop) -> None:
-    if not (permission := _slice_waiters[loop].popleft()).cancelled():
-        permission.set_result(None)
+    waiter = _slice_waiters[loop].popleft()
+    if not waiter.cancelled():
+        waiter.set_result(None)
     if _slice_waiters[loop]:
         loop.call_soon(_grant_time_slice, loop)
     else:
@@ -74,19 +78,19 @@ def _grant_time_slice(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def call_in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
-    """Applies ``action`` to the first ``items`` now, and to the others in the next passes of the event loop.
+    """Call ``action`` on all ``items``: the first batch now, then one batch per event loop iteration.
 
-    Use it to wake thousands of tasks.
+    Use this to wake thousands of tasks without stalling the event loop.
     """
-    left = list(items)[::-1]
+    remaining = list(items)[::-1]
 
-    def next_batch() -> None:
-        for _ in range(min(_CALLBACK_BATCH_SIZE, len(left))):
-            action(left.pop())
-        if left:
-            asyncio.get_running_loop().call_soon(next_batch)
+    def run_next_batch() -> None:
+        for _ in range(min(_CALLBACK_BATCH_SIZE, len(remaining))):
+            action(remaining.pop())
+        if remaining:
+            asyncio.get_running_loop().call_soon(run_next_batch)
 
-    next_batch()
+    run_next_batch()
 
 
 class TimeSlicer:
@@ -106,35 +110,39 @@ class TimeSlicer:
             self._slice_end_s = perf_counter() + _SLICE_S
 
     async def collect(self, items: Iterable[T]) -> list[T]:
-        found = []
+        """Return ``list(items)``, yielding to other tasks after each time slice."""
+        collected = []
         for item in items:
-            found.append(item)
+            collected.append(item)
             if perf_counter() >= self._slice_end_s:
                 await self.maybe_yield()
-        return found
+        return collected
 
 
 async def pause_if_large(size_bytes: int) -> None:
-    """Pause between two steps of a large request, long enough for others to be replicated. Otherwise they
-    would wait for all steps: parsing, writing, applying and responding.
+    """Sleep between two steps of a large request, long enough for other requests to be replicated.
+
+    Otherwise they would have to wait for all of its steps: parsing, writing, applying and responding.
     """
     if size_bytes > LARGE_BYTES:
         await asyncio.sleep(size_bytes * _S_PER_BYTE)
 
 
 def apply_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list[Any] | None, int]:
-    """Applies the read limit of one request to the results of a batch.
+    """Enforce the per-request read limit on the results of a batch.
 
-    Returns the results, with errors for the reads beyond the limit, and the bytes that the other reads
-    returned. The results are None if a transaction or claim is beyond the limit, because an error would deny
-    that its writes happened. ``read_before`` is the bytes that other parts of the request have read.
+    ``read_before`` is the number of bytes that other parts of the request have already read.
+
+    Returns the results, in which reads beyond the limit are replaced by errors, and the total size of the
+    remaining reads. Returns ``(None, 0)`` if a transaction or claim exceeds the limit, because an error would
+    wrongly imply that its writes weren't applied.
     """
-    kept = list(results)
+    limited_results = list(results)
     total_bytes = 0
 
-    # This is a fast path: most large batches only write.
+    # Fast path: most large batches only write.
     if {PutResult, DeleteResult}.issuperset(map(type, results)):
-        return kept, 0
+        return limited_results, 0
     detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
     for index, size_bytes in enumerate(map(count_read_bytes, results)):
         if read_before + total_bytes + size_bytes <= MAX_READ_BYTES:
@@ -142,5 +150,7 @@ def apply_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list
         elif type(results[index]) in (TxnResult, ClaimResult):
             return None, 0
         else:
-            kept[index] = RejectedResult(RejectionCode.ANSWER_TOO_LARGE, detail, results[index].revision)
-    return kept, total_bytes
+            limited_results[index] = RejectedResult(
+                RejectionCode.ANSWER_TOO_LARGE, detail, results[index].revision
+            )
+    return limited_results, total_bytes

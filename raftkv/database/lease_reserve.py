@@ -1,7 +1,9 @@
-"""Keeps some leases free for locks, services and workers. Each key with a TTL takes a lease, too.
+"""A reserve of leases for locks, services and workers.
 
-A node checks this before it proposes a command. So the state machine's results are the same as in 0.1.0, and
-writes that are in progress on other nodes may reach into the reserve.
+Each key with a TTL has an implicit lease, so such keys could otherwise exhaust the lease table.
+
+The reserve is checked before a command is proposed, which keeps the state machine's results the same as in
+0.1.0. As a consequence, in-flight writes on other nodes may use part of the reserve.
 """
 
 from __future__ import annotations
@@ -21,21 +23,21 @@ RESERVED_LEASES = 20_000
 
 
 class LeaseReserve:
-    """Admits the keys with a TTL that are written through one node."""
+    """Admission control for the keys with a TTL that are written through this node."""
 
     def __init__(self, machine: KvMachine) -> None:
         self._machine = machine
 
-        # The writes in progress will add this many leases.
+        # The number of leases that in-flight writes will add.
         self._pending_leases = 0
 
     def count_new_leases(self, command: UserCommand) -> int:
-        """Returns how many more of the clients' keys may have a TTL after ``command``."""
+        """Return the maximum number of client keys that gain a TTL, and thus a lease, from ``command``."""
         match command:
             case Put():
-                return int(
-                    bool(command.ttl_ms) and command.key >= FIRST_KEY and not self._has_ttl(command.key)
-                )
+                if command.ttl_ms and command.key >= FIRST_KEY and not self._has_ttl(command.key):
+                    return 1
+                return 0
             case Txn():
                 return max(
                     sum(map(self.count_new_leases, command.then)),
@@ -51,27 +53,29 @@ class LeaseReserve:
         lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
         return lease is not None and lease.is_implicit
 
-    def can_admit(self, added: int, user: str) -> bool:
-        """Whether so many new leases leave the reserve free, and a part of the user's own share."""
+    def can_admit(self, new_leases: int, user: str) -> bool:
+        """Return whether ``new_leases`` would leave the reserve, and part of the user's fair share, free."""
         shares = self._machine.leases.shares
-        more = self._pending_leases + added - 1
+        # ``has_capacity`` checks for one more lease, so deduct all the others from the capacity.
+        other_leases = self._pending_leases + new_leases - 1
 
-        # Each lease of a user adds to what it has, and takes from what is free.
-        return shares.has_capacity(user, MAX_LEASES - RESERVED_LEASES - more * (1 if user == NO_USER else 2))
+        # A fair share compares a user's usage with the free capacity. A lease changes both, so counts twice.
+        weight = 1 if user == NO_USER else 2
+        return shares.has_capacity(user, MAX_LEASES - RESERVED_LEASES - other_leases * weight)
 
     def make_limit_error(self, user: str) -> TooManyLeases:
-        whose = "the leases" if user == NO_USER else f"the leases that user {user} may have"
+        lease_pool = "the leases" if user == NO_USER else f"the leases that user {user} may have"
         return TooManyLeases(
-            f"each key with a TTL needs a lease, and the rest of {whose} is reserved for locks and workers. "
-            "Let many keys share one lease, give them shorter TTLs, or delete some",
+            f"each key with a TTL needs a lease, and the rest of {lease_pool} is reserved for locks and "
+            "workers. Let many keys share one lease, give them shorter TTLs, or delete some",
             extra={"reserved_leases": RESERVED_LEASES},
         )
 
     @contextmanager
-    def track_pending(self, added: int) -> Iterator[None]:
-        """Within the block, so many new leases count as if they existed."""
-        self._pending_leases += added
+    def track_pending(self, new_leases: int) -> Iterator[None]:
+        """Count ``new_leases`` as in use for the duration of the ``with`` block."""
+        self._pending_leases += new_leases
         try:
             yield
         finally:
-            self._pending_leases -= added
+            self._pending_leases -= new_leases

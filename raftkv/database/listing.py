@@ -1,4 +1,11 @@
-"""Lists and counts of large ranges: read in small steps, with other requests served between them."""
+"""Listing and counting of key ranges at a fixed revision.
+
+Large ranges are read in small steps, so that other requests are served in between. Revisions that are no
+longer in memory are read with the help of the on-disk archive.
+
+A *folder* is a key prefix that ends with the listing's delimiter, like a common prefix in S3. A *bound* is a
+pagination cursor: the start of the next page, or its end when listing in reverse.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +35,13 @@ __all__ = [
     "oldest_readable_revision",
 ]
 
-# One step lists at most this many folders, because each may be in a bucket that must still be sorted.
+# Kept low because each folder may be in a bucket of the store that still has to be sorted.
 _FOLDERS_PER_STEP = 40
 _ITEMS_PER_STEP = 1_000
 
 
 class RangeView:
-    """A range of keys at one revision. All methods raise ``RevisionCompacted`` once that can't be read."""
+    """A key range as of one revision. Reads raise ``RevisionCompacted`` once that revision is compacted."""
 
     def __init__(
         self,
@@ -42,34 +49,36 @@ class RangeView:
         revision: int,
         start: bytes,
         end: bytes | None,
-        hides: Callable[[bytes], bool] | None = None,
+        is_hidden: Callable[[bytes], bool] | None = None,
         *,
         check: Callable[[], None] = lambda: None,
         archive: Archive | None = None,
     ) -> None:
-        """``hides`` says which keys to leave out, if any. ``check`` raises if the store no longer has the
-        keys: the history doesn't show that rows have moved.
+        """Create a view of ``[start, end)`` that omits the keys for which ``is_hidden`` is true.
+
+        ``check`` must raise if the keys have moved to another group, because the history doesn't record shard
+        moves.
         """
         self._check_ownership = check
         self.revision = revision
         self._store = store
-        self._hidden_key_filter = hides
+        self._hidden_key_filter = is_hidden
         self._start = start
         self._end = end
         self._archive = archive if start >= FIRST_KEY else None
-        self._reader = RangeReader(store, revision, start, end, hides)
+        self._reader = RangeReader(store, revision, start, end, is_hidden)
 
     @property
     def is_in_memory(self) -> bool:
-        """Whether the range can be read without the archive now."""
+        """Whether the range can currently be read without the archive."""
         return self.revision >= self._store.history.compacted
 
     async def count(self) -> int:
-        """How many keys there are."""
+        """Return the number of keys in the range."""
         if self._hidden_key_filter is None and await self._catch_up():
             return self._reader.count()
 
-        # Counting page by page is rare: it happens while shards move, or from the archive.
+        # Slow path, needed only during a shard move or when reading from the archive.
         count = 0
         bound = None
         while True:
@@ -90,16 +99,16 @@ class RangeView:
         max_bytes: int | None = None,
         keys_only: bool = False,
     ) -> ListingPage:
-        """Returns a page like ``RangeReader.read_page``, but of any length. ``limit`` may be None for all keys."""
+        """Return a page like ``RangeReader.read_page``, but of any length. ``limit=None`` reads all keys."""
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
         size_bytes = 0
         while True:
-            wanted = _FOLDERS_PER_STEP if delimiter else _ITEMS_PER_STEP
+            step_limit = _FOLDERS_PER_STEP if delimiter else _ITEMS_PER_STEP
             if limit is not None:
-                wanted = min(wanted, limit - len(items) - len(folders))
+                step_limit = min(step_limit, limit - len(items) - len(folders))
             part = await self._read_partial_page(
-                wanted,
+                step_limit,
                 bound=bound,
                 reverse=reverse,
                 delimiter=delimiter,
@@ -111,8 +120,8 @@ class RangeView:
             folders += part.folders
             size_bytes += part.size_bytes
             bound = part.next_bound
-            # A part ends early when it reaches the limit on bytes.
-            ended_early = len(part.items) + len(part.folders) < wanted
+            # A partial page is shorter than requested when it reaches ``max_bytes``.
+            ended_early = len(part.items) + len(part.folders) < step_limit
             has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
             if bound is None or ((ended_early or has_enough) and not part.is_paused):
                 return ListingPage(items, folders, bound, size_bytes)
@@ -121,13 +130,13 @@ class RangeView:
     async def read_rows(
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Returns rows and where the range continues, like ``state_machine.store.range_reader.RangeReader.read_rows``."""
+        """Return up to ``limit`` (key, row) pairs and the next bound, like ``RangeReader.read_rows``."""
         if await self._catch_up():
             return self._reader.read_rows(limit, bound, reverse=reverse)
         start, end = self._remaining_range(bound, reverse=reverse)
-        reader, beyond = await self._open_archive_reader(start, end, limit, reverse=reverse)
-        rows, rest = reader.read_rows(limit, None, reverse=reverse)
-        return rows, rest or beyond
+        reader, archive_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
+        rows, next_bound = reader.read_rows(limit, None, reverse=reverse)
+        return rows, next_bound or archive_bound
 
     def _remaining_range(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
         if bound is None:
@@ -135,7 +144,7 @@ class RangeView:
         return (self._start, bound) if reverse else (bound, self._end)
 
     async def _catch_up(self) -> bool:
-        """Accounts for the changes since the last step. Returns False if they are no longer in memory."""
+        """Update the reader with the changes since the last step. Return False if they aren't in memory."""
         try:
             while not self._reader.catch_up():
                 await yield_to_event_loop()
@@ -150,49 +159,60 @@ class RangeView:
         if await self._catch_up():
             return self._reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining_range(bound, reverse=reverse)
-        reader, rest = await self._open_archive_reader(
+        reader, next_bound = await self._open_archive_reader(
             start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
         )
         part = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
-        if part.next_bound is not None or rest is None:
+        if part.next_bound is not None or next_bound is None:
             return part
 
-        # The last folder may continue beyond this step.
+        # The last folder may extend beyond this step's keys. Skip the rest of it, so it isn't listed twice.
         if part.folders:
-            beyond = part.folders[-1] if reverse else prefix_end(part.folders[-1])
-            rest = beyond and (min if reverse else max)(rest, beyond)
-        return replace(part, next_bound=rest, is_paused=rest is not None)
+            folder_bound = part.folders[-1] if reverse else prefix_end(part.folders[-1])
+            if not folder_bound:
+                next_bound = folder_bound
+            elif reverse:
+                next_bound = min(next_bound, folder_bound)
+            else:
+                next_bound = max(next_bound, folder_bound)
+        return replace(part, next_bound=next_bound, is_paused=next_bound is not None)
 
     async def _open_archive_reader(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
     ) -> tuple[RangeReader, bytes | None]:
-        """A reader for about ``limit`` keys at the beginning of a range, and where the range continues."""
+        """Return a reader for roughly the first ``limit`` keys of a range, and the bound of the remainder.
+
+        The reader starts from the current rows, and substitutes the archived rows of the keys that have
+        changed since ``self.revision``.
+        """
         store = self._store
         archive = self._archive
         while archive is not None and await archive.can_read(self.revision):
-            now = store.revision
-            only_row = store.get_row(start) if end == start + b"\0" else None
-            rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS_PER_STEP), None)
-            rest = next((key + b"\0" * reverse for key, _ in rows), None)
-            low, high = (rest or start, end) if reverse else (start, rest or end)
-            former = await archive.read_range_at(
+            current_revision = store.revision
+            single_key_row = store.get_row(start) if end == start + b"\0" else None
+            rows_beyond_limit = islice(
+                store.rows(start, end, reverse=reverse), max(limit, _FOLDERS_PER_STEP), None
+            )
+            next_bound = next((key + b"\0" if reverse else key for key, _ in rows_beyond_limit), None)
+            low, high = (next_bound or start, end) if reverse else (start, next_bound or end)
+            archived = await archive.read_range_at(
                 low, high, self.revision, max(limit, _FOLDERS_PER_STEP), reverse=reverse
             )
-            if former.unknown_keys:
-                raise make_versions_removed_error(former.unknown_keys[0])
-            rest = former.next_key or rest
-            low, high = (rest or start, end) if reverse else (start, rest or end)
-            _check_range_gaps(former, low, high, only_row)
-            reader = RangeReader(store, now, low, high, self._hidden_key_filter)
+            if archived.unknown_keys:
+                raise make_versions_removed_error(archived.unknown_keys[0])
+            next_bound = archived.next_key or next_bound
+            low, high = (next_bound or start, end) if reverse else (start, next_bound or end)
+            _check_range_gaps(archived, low, high, single_key_row)
+            reader = RangeReader(store, current_revision, low, high, self._hidden_key_filter)
             reader.override_rows(
-                (each.key, each.old) for each in former.records if not self._is_hidden(each.key)
+                (record.key, record.old) for record in archived.records if not self._is_hidden(record.key)
             )
-            # If the history in memory was trimmed meanwhile, try again.
+            # Retry if the in-memory history was compacted in the meantime.
             with suppress(CompactedError):
                 while not reader.catch_up():
                     await yield_to_event_loop()
                 self._check_ownership()
-                return reader, rest
+                return reader, next_bound
         raise make_compacted_error(store, self.revision, oldest_readable_revision(store, archive))
 
     def _is_hidden(self, key: bytes) -> bool:
@@ -200,17 +220,18 @@ class RangeView:
 
 
 def _check_range_gaps(
-    former: HistoricalRange, start: bytes, end: bytes | None, only_row: bytes | None
+    archived: HistoricalRange, start: bytes, end: bytes | None, single_key_row: bytes | None
 ) -> None:
-    """Raises ``RevisionCompacted`` if a range gap may hide a key.
+    """Raise ``RevisionCompacted`` if a gap in the archive may affect a key in ``[start, end)``.
 
-    ``only_row`` is the current row, if the range is a single key.
+    ``single_key_row`` is the current row if the range is a single key. A gap that removed only changes of
+    leased keys doesn't affect a single key whose row has no lease.
     """
-    row = former.records[0].old if former.records else only_row
-    is_permanent = end == start + b"\0" and row is not None and not has_lease(row)
-    for gap in former.range_gaps:
+    row = archived.records[0].old if archived.records else single_key_row
+    is_unleased_key = end == start + b"\0" and row is not None and not has_lease(row)
+    for gap in archived.range_gaps:
         key = max(start, gap.start)
-        if gap.contains_key(key) and (end is None or key < end) and not (gap.is_leased and is_permanent):
+        if gap.contains_key(key) and (end is None or key < end) and not (gap.is_leased and is_unleased_key):
             raise make_versions_removed_error(key)
 
 
@@ -225,9 +246,9 @@ class ReadableDatabase(Protocol):
 async def get_item_at_revision(
     database: ReadableDatabase, key: bytes, revision: int, reserve: Callable[[int], None] = lambda _: None
 ) -> Item | None:
-    """Returns ``database.item``, even if only the archive has that revision.
+    """Return an item like ``database.get_local``, but fall back to the archive for older revisions.
 
-    Before the archive is read, ``reserve`` is called with the number of bytes that this may need.
+    Before the archive is read, ``reserve`` is called with the bytes of memory that the read may need.
     """
     with suppress(RevisionCompacted):
         return database.get_local(key, revision)
@@ -238,7 +259,7 @@ async def get_item_at_revision(
 
 
 def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
-    """Returns the oldest revision that can be read by its number."""
+    """Return the oldest revision that can be read by number, from memory or from the archive."""
     in_memory = store.history.compacted
     return in_memory if archive is None else min(in_memory, archive.oldest_revision)
 
@@ -246,27 +267,33 @@ def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
 def merge_listings(
     parts: Sequence[ListingPage], limit: int, max_bytes: int | None, *, reverse: bool
 ) -> ListingPage:
-    """Merges the pages that several groups have read with the same options into one page."""
+    """Merge pages that several groups have read with the same options into a single page."""
     if len(parts) == 1:
         return parts[0]
-    # A part that has more ends the page where it ended.
-    rest = (max if reverse else min)(
-        (part.next_bound for part in parts if part.next_bound is not None), default=None
-    )
-    # A folder has no item, and may have keys in several groups.
+    # The merged page must not extend past the point where any group's page was truncated.
+    bounds = (part.next_bound for part in parts if part.next_bound is not None)
+    next_bound = max(bounds, default=None) if reverse else min(bounds, default=None)
+    # Folders map to None. The dict deduplicates folders that have keys in several groups.
     elements: dict[bytes, Item | None] = {folder: None for part in parts for folder in part.folders}
     elements |= {key: item for part in parts for key, item in part.items}
-    found: list[tuple[bytes, Item | None]] = []
+    merged: list[tuple[bytes, Item | None]] = []
     size_bytes = 0
     for name, item in sorted(elements.items(), key=itemgetter(0), reverse=reverse):
-        if rest is not None and (name < rest if reverse else name >= rest):
+        if next_bound is not None and (name < next_bound if reverse else name >= next_bound):
             break
-        more_bytes = len(name) + (0 if item is None else len(item.value))
-        if len(found) == limit or (max_bytes is not None and found and size_bytes + more_bytes > max_bytes):
-            last, last_item = found[-1]
-            rest = last if reverse else prefix_end(last) if last_item is None else last + b"\0"
+        element_bytes = len(name) + (0 if item is None else len(item.value))
+        if len(merged) == limit or (
+            max_bytes is not None and merged and size_bytes + element_bytes > max_bytes
+        ):
+            last_name, last_item = merged[-1]
+            if reverse:
+                next_bound = last_name
+            elif last_item is None:
+                next_bound = prefix_end(last_name)
+            else:
+                next_bound = last_name + b"\0"
             break
-        found.append((name, item))
-        size_bytes += more_bytes
-    items = [(name, item) for name, item in found if item is not None]
-    return ListingPage(items, [name for name, item in found if item is None], rest, size_bytes)
+        merged.append((name, item))
+        size_bytes += element_bytes
+    items = [(name, item) for name, item in merged if item is not None]
+    return ListingPage(items, [name for name, item in merged if item is None], next_bound, size_bytes)

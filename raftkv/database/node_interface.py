@@ -1,7 +1,7 @@
-"""What the database needs of its node, as an interface: the node's driver, and what the node reports.
+"""The interfaces through which the database uses its node: replication, status and administration.
 
-Every ``deadline`` is a time of the event loop's clock in seconds, as ``asyncio.timeout_at`` takes it. A call
-that isn't done by then raises an error whose ``outcome`` says whether it may have been applied.
+Every ``deadline`` is an absolute event loop time in seconds, as for ``asyncio.timeout_at``. A call that
+misses its deadline raises an error whose ``outcome`` says whether the operation may have been applied.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from raftkv.replica.interfaces import PeerView
 
 
 def make_members_unknown_error(node: str) -> NoQuorum:
-    """The error of a node that is asked for the members before it has the cluster's data."""
+    """Build the error for a membership request to a node that doesn't have the cluster's data yet."""
     detail = f"{node} doesn't have the cluster's data, so it doesn't know the members. Ask another node"
     return NoQuorum(detail, retry_after_ms=250)
 
 
 class StreamingBackup(Iterator[bytes], Protocol):
-    """The state machine as it was at one moment, as the bytes of a snapshot, in pieces that may be empty.
+    """A point-in-time snapshot of the state machine, as an iterator of byte chunks, which may be empty.
 
-    Close the backup after use: until then, it costs memory with every write.
+    Close the backup after use, because every write consumes extra memory while it is open.
     """
 
     @property
@@ -41,88 +41,92 @@ class StreamingBackup(Iterator[bytes], Protocol):
 
     @property
     def kept_bytes(self) -> int:
-        """The size of the rows that were changed since, and are kept because they are still to be read."""
+        """The size of the old rows that are retained because they changed before the backup read them."""
         ...
 
     def rest(self) -> Awaitable[None]:
-        """Gives other tasks their share of the event loop. Await it after each piece."""
+        """Yield the event loop to other tasks. Await this after each chunk."""
         ...
 
     def close(self) -> None: ...
 
 
 class UnprivilegedNode(Protocol):
-    """The part of a node that every user may use: what each response says anyway, and waiting.
+    """The node operations open to every user: waiting, and information that responses reveal anyway.
 
-    NB: nothing checks these members. Declare one that shows more, or changes anything, in ``NodeInterface``.
+    NB: these methods have no permission checks. A method that reveals more, or changes anything, belongs in
+    ``NodeInterface``.
     """
 
     # -- the state machine -----------------------------------------------------------------------------------
 
     def read_barrier(self, deadline: float, *, by_lease: bool = False) -> Awaitable[None]:
-        """Waits until this node holds every write that was acknowledged anywhere before the call (ReadIndex).
+        """Wait until this node has applied every write acknowledged anywhere before the call (ReadIndex).
 
-        With ``by_lease``, the leader may answer under its lease, which saves a round trip and relies on
-        bounded clock drift.
+        With ``by_lease``, the leader may respond based on its leader lease, which saves a round trip but
+        relies on bounded clock drift.
 
         Raises ``NoQuorum`` if no majority confirmed in time, and ``TimedOut`` if this node is too far behind.
         """
         ...
 
     def prepare_stale_read(self, deadline: float) -> Awaitable[None]:
-        """Has the leader keep this node up to date for stale reads. It never raises.
+        """Make the leader keep this node up to date for stale reads. Never raises.
 
-        It usually returns at once. If the leader may have held entries back because this node was idle, it
-        waits for them, but only for some milliseconds.
+        This usually returns immediately. If the leader may have deferred entries because this node was idle,
+        the call waits for them, but only for a few milliseconds.
         """
         ...
 
     def wait_for_members_to_apply(self, deadline: float) -> Awaitable[list[NodeId]]:
-        """Wait until every member has applied what this node has applied now. Returns the members that
-        haven't confirmed that at the deadline, or when this node stops: usually none. It never raises.
+        """Wait until every member has caught up with this node's current applied index. Never raises.
+
+        Returns the members that haven't confirmed by the deadline or by this node's shutdown, so an empty
+        list means success.
         """
         ...
 
     def wait_for_revision(self, revision: int, deadline: float) -> Awaitable[None]:
-        """Return once this node has applied ``revision``.
+        """Wait until this node has applied ``revision``.
 
-        Raises ``RevisionNotReached``, ``TooManyRequests`` or ``ShuttingDown``; ``ShardMoved`` if any shard comes or
-        leaves meanwhile.
+        Raises ``RevisionNotReached``, ``TooManyRequests`` or ``ShuttingDown``. Raises ``ShardMoved`` if any
+        shard moves to or from this group during the wait.
         """
         ...
 
     def staleness_ms(self) -> float | None:
-        """Returns how long ago this node last heard that it has applied everything committed, in ms.
+        """Return the time in ms since this node last learned that it had applied all committed entries.
 
-        Returns None if it has not heard from a leader yet, or knows that it isn't a member. The time that the
-        leader's message took isn't included.
+        This excludes the transit time of the leader's message. Returns None if the node hasn't heard from a
+        leader yet, or knows that it isn't a member.
         """
         ...
 
     def confirmed_age_ms(self) -> float | None:
-        """Returns an age in ms such that all older acknowledged writes are certainly applied on this node.
+        """Return a strict bound on staleness: all writes acknowledged longer ago are applied on this node.
 
-        Returns None if the node has never asked for a confirmation, or knows that it isn't a member.
+        Returns None if the node has never requested a confirmation, or knows that it isn't a member.
         """
         ...
 
     @property
     def is_log_stuck(self) -> bool:
-        """Whether the leader has had entries for seconds, and none was applied: writes time out."""
+        """Whether the leader has had pending entries for seconds and none was applied, so writes time out."""
         ...
 
     @property
     def disk_full_reason(self) -> str:
-        """A sentence that says whose full disk keeps this node's requests from finishing, or ""."""
+        """A sentence naming the members whose full disks block this node's requests, or ""."""
         ...
 
     def wall_ms(self) -> int | None:
-        """The date and time on which the members agree, in ms since 1970, or None if it isn't known yet."""
+        """Return the Unix time in ms on which the members agree, or None if it isn't known yet."""
         ...
 
     def cluster_time(self) -> tuple[int, bool]:
-        """Returns the cluster time in ms, and whether it is exact. A follower has the last
-        heartbeat's time.
+        """Return the cluster time in ms, and whether it is exact.
+
+        A follower only knows the time as of the last heartbeat.
         """
         ...
 
@@ -156,56 +160,58 @@ class UnprivilegedNode(Protocol):
 
     @property
     def stopping(self) -> bool:
-        """Whether this node is shutting down. It still answers, but should get no new requests."""
+        """Whether this node is shutting down. It still responds, but should get no new requests."""
         ...
 
     def client_url(self, node: NodeId) -> str | None:
-        """The URL that ``node`` advertises to clients; None until it is known."""
+        """Return the URL that ``node`` advertises to clients, or None if it isn't known yet."""
         ...
 
     @property
     def members_checksum(self) -> str:
-        """A checksum of the URLs of all members. It lags behind ``peers`` by a moment."""
+        """A checksum of all members' URLs. It lags slightly behind ``peers``."""
         ...
 
 
 class NodeInterface(UnprivilegedNode, Protocol):
-    """The node that a database runs on. Users reach these members only through ``authorized.AuthorizedNode``."""
+    """The full interface of a database's node. Users reach these methods only through ``AuthorizedNode``."""
 
     # -- the state machine -----------------------------------------------------------------------------------
 
     def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
-        """Replicate an encoded command. Returns the state machine's result, once applied *on this node*.
+        """Replicate an encoded command, and return its result once it is applied *on this node*.
 
-        Raises ``TooLarge`` at once if the command couldn't be replicated, and ``UpgradeUnfinished`` if not
-        all members support it. Later, it raises what ``rejections.rejection_to_error`` returns if the state machine
-        rejects the command, and otherwise a ``RaftkvError`` whose ``outcome`` says whether the command may
-        have been applied.
+        Raises ``TooLarge`` immediately if the command is too large to replicate, and ``UpgradeUnfinished`` if
+        not all members support it. If the state machine rejects the command, raises the error from
+        ``rejection_to_error``. Any other failure raises a ``RaftkvError`` whose ``outcome`` says whether the
+        command may have been applied.
         """
         ...
 
     async def backup(self) -> StreamingBackup:
-        """Returns a backup of the state machine as it is now.
+        """Return a backup of the state machine's current state.
 
-        Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read,
-        and ``BadRequest`` if the node has a program's own state machine.
+        Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many backups are open,
+        and ``BadRequest`` if the node has a custom state machine.
         """
         ...
 
     def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
-        """Returns an encoded ``replica.excerpt.LogExcerpt`` with the committed entries after the index
-        ``after``: all that were acknowledged before the call, or the first few MiB of them.
+        """Return an encoded ``LogExcerpt`` with the committed entries after the index ``after``.
+
+        It contains all entries that were acknowledged before the call, or the first few MiB of them.
 
         Raises ``RevisionCompacted`` if this node no longer has these entries, and ``BadRequest`` if there is
-        no such index, or the node has a program's own state machine. Also raises the errors of ``read_barrier``.
+        no such index or the node has a custom state machine. Also raises the errors of ``read_barrier``.
         """
         ...
 
     def take_snapshot(self, deadline: float) -> Awaitable[dict[str, Any]]:
-        """Take a snapshot on this node, or wait for the one that is being taken. Returns what it covers once
-        it is durable: ``index``, ``term``, ``time_ms``, ``bytes``.
+        """Take a snapshot on this node, or wait for the snapshot in progress.
 
-        Raises ``SnapshotFailed``, or ``TimedOut`` (``unknown``: it continues).
+        Returns its ``index``, ``term``, ``time_ms`` and ``bytes`` once it is durable. Raises
+        ``SnapshotFailed``, or ``TimedOut`` with the outcome ``unknown``, because the snapshot continues in
+        the background.
         """
         ...
 
@@ -217,34 +223,39 @@ class NodeInterface(UnprivilegedNode, Protocol):
         ...
 
     def status(self) -> NodeStatus:
-        """This node's state, as ``GET /v1/status`` returns it (JSON types only)."""
+        """Return this node's status for ``GET /v1/status`` (JSON types only)."""
         ...
 
     def brief_status(self) -> BriefStatus:
-        """The part of ``status`` that the dashboard shows."""
+        """Return the part of ``status`` that the dashboard shows."""
         ...
 
     def peers(self) -> Sequence[PeerView]:
-        """The other members, sorted by id."""
+        """Return the other members, sorted by id."""
         ...
 
     def members(self) -> dict[str, Any]:
-        """The members, as ``GET /v1/cluster/members`` returns them (JSON types only). Raises the error of
-        ``make_members_unknown_error``.
+        """Return the members for ``GET /v1/cluster/members`` (JSON types only).
+
+        Raises ``NoQuorum`` if they aren't known yet; see ``make_members_unknown_error``.
         """
         ...
 
     def transfer_leadership(self, target: NodeId | None, deadline: float) -> Awaitable[tuple[NodeId, Term]]:
-        """Transfer leadership to ``target``; None: to the fittest member. Returns the new leader and term.
+        """Transfer leadership to ``target``, and return the new leader and term.
 
-        Raises ``BadRequest`` if ``target`` isn't a member, and otherwise a ``RaftkvError``: ``not_applied``
-        if it could not be tried, ``unknown`` if it didn't happen in time and still may.
+        If ``target`` is None, the most suitable member is chosen.
+
+        Raises ``BadRequest`` if ``target`` isn't a member. Other failures raise a ``RaftkvError`` with the
+        outcome ``not_applied`` if the transfer couldn't start, or ``unknown`` if it timed out but may still
+        happen.
         """
         ...
 
     def change_members(self, change: MembershipChange, *, force: bool, deadline: float) -> Awaitable[Index]:
-        """Change the membership. Returns the index at which the change is complete, once applied here.
+        """Change the membership, and return the index that completes the change once it is applied locally.
 
-        Raises ``ChangeRefused`` (``not_applied``), and otherwise a ``RaftkvError``.
+        Raises ``ChangeRefused`` (outcome ``not_applied``) if the change is rejected, or another
+        ``RaftkvError``.
         """
         ...

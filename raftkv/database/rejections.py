@@ -1,4 +1,4 @@
-"""Turns what the state machine rejects into typed errors, which the driver raises to the proposer."""
+"""Conversion of state machine rejections into typed errors, which the driver raises to the proposer."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftkv.state_machine.commands.results import (
     RejectionCode,
 )
 
-# Values up to this size always count as text if they are UTF-8.
+# UTF-8 values up to this size are always encoded as text, even if they contain control characters.
 ALWAYS_TEXT_BYTES = 64 << 10
 _CONTROL_CHARS = bytes(range(32)).translate(None, b"\t\n\r")
 
 REJECTION_TYPES = (ConditionNotMet, RejectedResult, MalformedResult)
-"""The results of commands that changed nothing."""
+"""The result types of rejected commands, which changed nothing."""
 
 _ERROR_BY_REASON: dict[RejectionCode, type[RaftkvError]] = {
     RejectionCode.NO_SUCH_LEASE: errors.NoSuchLease,
@@ -46,7 +46,7 @@ _ERROR_BY_REASON: dict[RejectionCode, type[RaftkvError]] = {
 
 
 def rejection_to_error(result: FailureResult) -> RaftkvError:
-    """The error that ``result`` stands for."""
+    """Return the error that corresponds to a rejected command's ``result``."""
     match result:
         case ConditionNotMet():
             error: RaftkvError = make_condition_error(result.mod_revision, result.revision)
@@ -63,20 +63,21 @@ def rejection_to_error(result: FailureResult) -> RaftkvError:
 def make_condition_error(
     mod_revision: int, revision: int, condition: Condition | None = None
 ) -> ConditionFailed:
-    """Returns the error for an unmet condition.
+    """Build the error for an unmet condition.
 
     ``mod_revision`` is the key's revision, or 0 if the key doesn't exist. ``revision`` is the store's.
     """
-    found = f"is at revision {mod_revision}" if mod_revision else "doesn't exist"
+    key_state = f"is at revision {mod_revision}" if mod_revision else "doesn't exist"
     return ConditionFailed(
-        f"the key {found}, but the request requires {_describe_condition(condition)}",
+        f"the key {key_state}, but the request requires {_describe_condition(condition)}",
         extra={"mod_revision": mod_revision, "revision": revision},
     )
 
 
 def add_condition_detail(error: RaftkvError, command: object) -> RaftkvError:
-    """The error to raise for a ``command`` that has failed with ``error``. The state machine's result doesn't
-    say what the command required, so this adds it.
+    """Return ``error`` with a description of the unmet condition of ``command``, if it has one.
+
+    The state machine's result doesn't include the condition, so it has to be taken from the command.
     """
     if isinstance(command, Put | Delete) and isinstance(unmet := error.result, ConditionNotMet):
         return make_condition_error(unmet.mod_revision, unmet.revision, command.condition)
@@ -99,10 +100,10 @@ def _describe_condition(condition: Condition | None) -> str:
 
 
 def encode_text_or_base64(name: str, data: bytes) -> dict[str, Any]:
-    """Bytes as a field of a JSON object: ``{name: text}``, or ``{name_base64: ...}`` if they aren't UTF-8.
+    """Encode bytes as a JSON field: ``{name: text}``, or ``{name_base64: ...}`` if they aren't UTF-8.
 
-    Large values with many control characters, such as zeros, don't count as text either: JSON needs six bytes
-    for each such character, and 40 ms for a MiB.
+    Large values with many control characters, such as NUL bytes, also use base64. JSON escapes each such
+    character as six bytes, which takes 40 ms per MiB.
     """
     if len(data) <= ALWAYS_TEXT_BYTES or len(data.translate(None, _CONTROL_CHARS)) > len(data) * 3 // 4:
         try:

@@ -1,6 +1,7 @@
-"""Estimates the memory of a command's result before the command is proposed.
+"""Estimation of the memory size of a command's result, before the command is proposed.
 
-The estimate is of this node's state now. Writes that are applied before the command can make it wrong.
+Estimates are based on the current local state, so writes that are applied before the command can make them
+wrong.
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, E
 from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Txn
 from raftkv.state_machine.store.store import Store
 
-# At most this many rows are visited for one command. Each further row counts as much as their average.
+# The sampling budget per command. Further rows are assumed to have the average size of the sample.
 _MAX_SAMPLED_ROWS = 2_000
-# A row takes this much memory, besides its key and its own bytes.
+# The memory used per row, in addition to the bytes of the key and the row.
 _ROW_OVERHEAD_BYTES = 100
 _CLAIM_CANDIDATES = 8
 
 
 def estimate_result_bytes(store: Store, command: object) -> int:
-    """Estimates the size of what ``command`` reads. For a transaction, the larger branch counts."""
+    """Estimate the size of the data that ``command`` reads. For a transaction, use the larger branch."""
     return min(MAX_READ_BYTES, _ResultSizeEstimator(store).estimate(command))
 
 
@@ -41,11 +42,9 @@ class _ResultSizeEstimator:
             case EtcdPut():
                 return len(self._store.get_row(command.key) or b"") if command.with_previous else 0
             case EtcdRange():
-                return (
-                    0
-                    if command.count_only
-                    else self._estimate_range(command.start, command.end, max(0, command.limit))
-                )
+                if command.count_only:
+                    return 0
+                return self._estimate_range(command.start, command.end, max(0, command.limit))
             case Get():
                 return len(self._store.get_row(command.key) or b"")
             case Batch():
@@ -62,21 +61,21 @@ class _ResultSizeEstimator:
                 return 0
 
     def _estimate_range(self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False) -> int:
-        """Estimates the size of the first ``limit`` keys of a range, or of all keys if ``limit`` is 0."""
+        """Estimate the size of the first ``limit`` rows of a range, or of all rows if ``limit`` is 0."""
         if end == start + b"\0":
             row = self._store.get_row(start)
             return 0 if row is None else len(start) + len(row) + _ROW_OVERHEAD_BYTES
-        most = max(2, self._remaining_samples)
-        sizes = self._sample_row_sizes(start, end, min(limit or most, most), reverse=reverse)
-        if len(sizes) < most:
+        max_samples = max(2, self._remaining_samples)
+        sizes = self._sample_row_sizes(start, end, min(limit or max_samples, max_samples), reverse=reverse)
+        if len(sizes) < max_samples:
             return sum(sizes)
         count = self._store.count(start, end)
-        return sum(sizes) * min(limit or count, count) // most
+        return sum(sizes) * min(limit or count, count) // max_samples
 
     def _sample_row_sizes(
-        self, start: bytes, end: bytes | None, most: int, *, reverse: bool = False
+        self, start: bytes, end: bytes | None, max_samples: int, *, reverse: bool = False
     ) -> list[int]:
-        rows = islice(self._store.rows(start, end, reverse=reverse), most)
+        rows = islice(self._store.rows(start, end, reverse=reverse), max_samples)
         sizes = [len(key) + len(row) + _ROW_OVERHEAD_BYTES for key, row in rows]
         self._remaining_samples -= len(sizes)
         return sizes

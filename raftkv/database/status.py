@@ -1,14 +1,13 @@
-"""The type of a node's status: ``NodeStatus``, which ``GET /v1/status`` returns. All values are JSON types.
+"""Type definitions for ``NodeStatus``, the response of ``GET /v1/status``. All values are JSON types.
 
-Each field is declared once, in the part that one monitor contributes. To add a field, declare it here, and
-mypy shows where it must be produced.
+Each field is declared once, in the ``TypedDict`` of the monitor that produces it. To add a field, declare it
+here, and mypy will show where it must be produced.
 
-Rules:
-
-- The names are a released format. Clients read them, and other nodes read those of ``StatusSummary``.
-- Read a field as ``status["name"]``. mypy accepts ``get`` with any name, and only notices a wrong one if the
-  result is used where a certain type is required.
-- A peer's report (``PeerView.status``) doesn't have these types, because it may come from another release.
+- The field names are a stable format. Clients read them, and other nodes read the fields of
+  ``StatusSummary``.
+- Read fields as ``status["name"]``. mypy accepts ``get`` with any name, and catches a misspelling only if the
+  result is used where a specific type is required.
+- A peer's report (``PeerView.status``) doesn't use these types, because it may come from another release.
 """
 
 from __future__ import annotations
@@ -19,26 +18,26 @@ from typing import Any, TypedDict
 from raftkv.archive.archive import ArchiveStatus
 from raftkv.consensus.types import NodeId
 
-# -- what a node sends to its peers --------------------------------------------------------------------------
+# -- reports sent to peers -----------------------------------------------------------------------------------
 
 
 class DiskSpaceReport(TypedDict, total=False):
-    """All fields are missing if the free space isn't known, and ``disk_full`` also if it is false."""
+    """Free disk space. All fields are omitted if it is unknown, and ``disk_full`` is omitted if false."""
 
     disk_free_bytes: int
     disk_full: bool
 
-    # Only a node whose log waits for space has this field. A snapshot of this size would fit on its disk.
+    # The size of a snapshot that would fit on the disk. Present only while this node's log waits for space.
     snapshot_room_bytes: int
 
-    # Only the leader has this field, while a member's log waits. It is the size of the data, without history.
+    # The data size without history. Present only on the leader, while a member's log waits for space.
     snapshot_data_bytes: int
 
 
 class ChecksumReport(TypedDict):
     revision: int
     checksum: int
-    # This has the revision and the checksum at the end of the history's last full block.
+    # ``[revision, checksum]`` at the end of the history's last full block, which is comparable across nodes.
     mark: list[int] | None
 
 
@@ -47,11 +46,11 @@ class LogStallReport(TypedDict):
 
 
 class MemoryReport(TypedDict, total=False):
-    """A field is missing if it is false."""
+    """Memory pressure caused by the log. Fields are omitted if false."""
 
-    # The node's log has filled its memory, and a snapshot is being taken.
+    # The node's log has reached its memory limit, and a snapshot is in progress.
     log_at_limit: bool
-    # The writes on all nodes wait for that snapshot.
+    # Writes on all nodes must wait for that snapshot.
     log_full: bool
 
 
@@ -62,16 +61,16 @@ class VersionReport(TypedDict):
 
 
 class MembershipReport(TypedDict):
-    # This is the index of the committed membership.
+    # The log index of the committed membership.
     members_index: int
-    # A summary has the committed members. A status has those of the latest membership instead.
+    # The committed members in a ``StatusSummary``, but the latest membership's members in a full status.
     members: Sequence[NodeId]
-    # These are the ids of the voters' data directories.
+    # The ids of the voters' data directories.
     directories: dict[NodeId, str]
 
 
 class AddressReport(TypedDict, total=False):
-    """The field is missing unless the node has a ``Config.internal_url``."""
+    """The node's ``Config.internal_url``, omitted if it isn't set."""
 
     internal_url: str
 
@@ -98,11 +97,11 @@ class StatusSummary(
     warnings: dict[str, str]
 
 
-# -- what warnings follow from -------------------------------------------------------------------------------
+# -- inputs for health warnings ------------------------------------------------------------------------------
 
 
 class ScrubStatus(TypedDict):
-    """The results of scrubbing. The numbers count from the start of the node."""
+    """The results of scrubbing (checking files for corruption). Counters start at zero on node startup."""
 
     found: int
     last_found: str | None
@@ -112,7 +111,7 @@ class ScrubStatus(TypedDict):
 
 
 class MemoryStatus(TypedDict, total=False):
-    """All fields are missing if the store has no quota."""
+    """Memory and quota usage. All fields are omitted if the store has no quota."""
 
     memory_bytes: int
     store_bytes: int
@@ -121,7 +120,7 @@ class MemoryStatus(TypedDict, total=False):
 
 
 class HealthIndicators(DiskSpaceReport, MemoryStatus):
-    """The part of the status from which warnings follow."""
+    """The part of the status from which health warnings are derived."""
 
     node: NodeId
     alarm: str | None
@@ -162,7 +161,7 @@ class LogStatus(TypedDict):
 
 
 class DiskStatus(TypedDict):
-    """``storage.disk.DiskStatistics`` describes the fields."""
+    """Disk write statistics. See ``storage.disk.DiskStatistics`` for the fields."""
 
     writes: int
     waiting: int
@@ -185,13 +184,13 @@ class FollowerStatus(TypedDict):
 
 
 class LeaderStatus(TypedDict, total=False):
-    """Only a leader has the field."""
+    """The replication progress of the followers. Present only on the leader."""
 
     peers: dict[NodeId, FollowerStatus]
 
 
 class ClockStatus(TypedDict, total=False):
-    """The field is missing if the node keeps no history, and None if no majority agrees on the time."""
+    """The agreed Unix time: omitted if the node keeps no history, and None if no majority agrees."""
 
     wall_ms: int | None
 
@@ -209,11 +208,11 @@ class NodeStatus(BriefStatus, ClockStatus, LeaderStatus):
     keys: int
     staleness_ms: int | None
     uptime_s: float
-    # These are the numbers of pending requests, by kind.
+    # The number of pending requests, by kind.
     waiting: dict[str, int]
     links: dict[NodeId, LinkStatus]
     dropped_messages: dict[NodeId, int]
     log: LogStatus
-    # The node itself reads no field of this one.
+    # Untyped, because the node itself reads none of its fields.
     snapshot: dict[str, Any]
     disk: DiskStatus

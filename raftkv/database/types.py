@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
-# A key takes this much memory, in addition to its name and its row.
+# The memory used per key, in addition to the bytes of the key and its row.
 KEY_OVERHEAD_BYTES = 150
 
-# A lease takes this much memory, including the set of its keys.
+# The memory used per lease, including the set of its keys.
 LEASE_OVERHEAD_BYTES = 600
 
 
@@ -17,25 +17,25 @@ class LeaseState(NamedTuple):
     lease: int
     ttl_ms: int
     remaining_ms: int
-    # If this is False, ``remaining_ms`` is as of the leader's last heartbeat.
+    # If False, ``remaining_ms`` is as of the leader's last heartbeat.
     is_exact: bool
 
 
 @dataclass(slots=True)
 class Quota:
-    """How much the store may hold. The node keeps it up to date (``server/monitors/memory.py``)."""
+    """The limit on the store's size, kept up to date by ``server/monitors/memory.py``."""
 
     limit_bytes: float = inf
-    # ``limiting_member`` is the member whose memory determines the limit, or None if ``--quota-bytes`` sets it.
+    # The member whose memory determines the limit, or None if ``--quota-bytes`` sets it.
     limiting_member: str | None = None
-    # ``overhead_bytes`` counts towards the limit in addition to the keys and rows.
+    # The memory overhead that counts towards the limit, in addition to the keys and rows.
     overhead_bytes: int = 0
-    # If this names members, writes that add data must wait for their snapshots, because their logs are full.
+    # The members whose logs are full, or "". Writes that add data must wait for these members' snapshots.
     full_log_members: str = ""
 
     @property
     def increase_hint(self) -> str:
-        """How to raise the limit."""
+        """Advice on how to raise the limit, for error messages."""
         if self.limiting_member is None:
             return "restart the nodes with a larger --quota-bytes"
         return f"give {self.limiting_member} more memory and restart it"
@@ -46,15 +46,15 @@ class StoreStatistics(NamedTuple):
 
     revision: int
     keys: int
-    # This is the size of the keys and rows, as the quota counts them.
+    # The store size that counts towards the quota.
     size_bytes: int
     leases: int
     watchers: int
 
 
 class GroupRpcChannel(Protocol):
-    """Carries calls to a group of a sharded store. ``sharding.groups.GroupClient`` gives them types."""
+    """An untyped RPC channel to a group of a sharded store. ``GroupClient`` is its typed wrapper."""
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        """Calls a method. Raises ``RaftkvError``. Another group's results have lists instead of tuples."""
+        """Call a method. Raises ``RaftkvError``. In a remote group's results, tuples arrive as lists."""
         ...

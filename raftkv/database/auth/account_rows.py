@@ -1,4 +1,4 @@
-"""Users, roles and tokens: their names, and what their rows contain."""
+"""The record types for users, roles and tokens, with name validation and decoding from stored rows."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.auth.usage import UserLimits
 from raftkv.errors import BadRequest
 
-# The name of a user or role. It has no control characters: they separate the name from idempotency keys, and
-# could forge lines of output.
+# A valid user or role name. Control characters are forbidden because they separate the name from idempotency
+# keys, and could be used to forge lines of output.
 NAME_PATTERN = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
 NAME_RULE_TEXT = "has 1 to 256 characters, and no control characters"
 _PLAIN_NAME_PATTERN = r"[A-Za-z0-9._-]{1,64}"
@@ -23,7 +23,7 @@ _NAME_RE = re.compile(NAME_PATTERN)
 class User(NamedTuple):
     name: str
     roles: tuple[str, ...] = ()
-    # This is the hash of the password, or "" if the user has none.
+    # Empty if the user has no password.
     password_hash: str = ""
     limits: UserLimits = UserLimits()
 
@@ -34,34 +34,32 @@ class Role(NamedTuple):
 
 
 class Token(NamedTuple):
-    """A stored token. Its ``id`` begins with the user's ``token_id_prefix``, so it is deleted with the user."""
+    """A stored token. Its ``id`` starts with ``token_id_prefix(user)``, so it is deleted with the user."""
 
     id: str
     user: str
-    # This is the SHA-256 of the token's secret, which has 256 random bits.
+    # The SHA-256 of the token's secret, which has 256 random bits.
     digest: bytes
     description: str = ""
     created_s: int = 0  # Unix time
-    # This is 0 if the token never expires.
+    # Unix time, or 0 if the token never expires.
     expires_s: int = 0
 
 
 def token_id_prefix(user: str) -> str:
-    """Returns the prefix of a user's token ids: the name if a header can carry it, or else its hash."""
-    return (
-        f"{user}~"
-        if re.fullmatch(_PLAIN_NAME_PATTERN, user)
-        else f"+{sha256(user.encode()).hexdigest()[:32]}~"
-    )
+    """Return the prefix of a user's token ids: the name if it is safe in an HTTP header, or else its hash."""
+    if re.fullmatch(_PLAIN_NAME_PATTERN, user):
+        return f"{user}~"
+    return f"+{sha256(user.encode()).hexdigest()[:32]}~"
 
 
 def is_valid_name(name: str) -> bool:
-    """Whether a user or role can have this name."""
+    """Return whether ``name`` is a valid user or role name."""
     return _NAME_RE.fullmatch(name) is not None
 
 
 def check_name(name: str) -> None:
-    """Raises ``BadRequest`` if ``is_valid_name`` rejects the name."""
+    """Raise ``BadRequest`` unless ``name`` is a valid user or role name."""
     if not is_valid_name(name):
         raise BadRequest(f"the name of a user or role {NAME_RULE_TEXT}")
 
@@ -79,7 +77,7 @@ def role_from_row(name: str, row: dict[str, Any]) -> Role:
 
 @cache
 def _parse_actions(*names: str) -> frozenset[Action]:
-    """Returns the named actions. Unknown actions, which a later release may add, permit nothing."""
+    """Return the named actions. Unknown names, which a later release may add, grant no permission."""
     return frozenset(action for action in Action if action in names)
 
 

@@ -1,10 +1,10 @@
-"""The tokens that etcd's clients get for a password.
+"""Login tokens, which clients of etcd's API obtain in exchange for a password.
 
-A node accepts a token until it has been unused there for an hour, or the password changes. Only the digests
-of tokens enter the log.
+A node accepts a token until it has been idle on that node for an hour, or the password changes. The log
+contains only the digests of tokens.
 
-Logins of a user that follow each other closely get the same token. So a user that logs in again and again,
-even one without permissions, neither fills the log nor pushes the tokens of others out of their table.
+A user's logins in quick succession share one token. This prevents a user who logs in repeatedly, even without
+any permissions, from filling the log or evicting other users' tokens from the login table.
 """
 
 from __future__ import annotations
@@ -24,47 +24,55 @@ from raftkv.state_machine.engine.machine import KvMachine
 ETCD_LOGIN_PREFIX = "login."
 MAX_IDLE_MS = 3_600_000
 
-# Logins within this time share a token. Keep it short: a node that lacks the token only learns of a new one.
+# Logins within this period share a token. Keep it short, because a client whose token is missing on some node
+# can only recover by getting a new token.
 _TOKEN_REUSE_S = 5.0
 
 
 class _IssuedToken(NamedTuple):
     token: str
-    # This is the digest of the stored password: see ``EtcdLoginSession``.
+    # The digest of the stored password hash; see ``EtcdLoginSession``.
     password_digest: bytes
     issued_s: float  # the event loop's time
 
 
 class EtcdTokenProvider:
+    """Issues and validates etcd login tokens on one node."""
+
     def __init__(self, executor: CommandExecutor, accounts: AccountStore, machine: KvMachine) -> None:
         self._executor = executor
         self._accounts = accounts
         self._machine = machine
-        # This has the latest token of each user.
+        # The most recently issued token, by user.
         self._latest_tokens: dict[str, _IssuedToken] = {}
 
     async def issue_token(self, session: Session, deadline: float) -> str:
-        """Returns a token for a user whose password was just checked."""
-        # Reading ``access`` raises an error if the password changed while it was being checked.
+        """Return a token for a user whose password was just verified."""
+        # Reading ``permissions`` raises if the password changed while it was being verified.
         _ = session.permissions
         user = session.user
-        password = self._get_password_digest(session.user)
+        password_digest = self._get_password_digest(session.user)
         now_s = asyncio.get_running_loop().time()
         issued = self._latest_tokens.get(user)
-        if issued is None or issued.password_digest != password or now_s - issued.issued_s >= _TOKEN_REUSE_S:
+        if (
+            issued is None
+            or issued.password_digest != password_digest
+            or now_s - issued.issued_s >= _TOKEN_REUSE_S
+        ):
             issued = self._latest_tokens[user] = _IssuedToken(
-                ETCD_LOGIN_PREFIX + token_urlsafe(24), password, now_s
+                ETCD_LOGIN_PREFIX + token_urlsafe(24), password_digest, now_s
             )
         if not self.touch_token(issued.token):
-            command = Etcd(EtcdLogin(_hash_secret(issued.token), user, password))
+            command = Etcd(EtcdLogin(_hash_secret(issued.token), user, password_digest))
             await self._executor.execute(command, deadline=deadline)
         return issued.token
 
     def touch_token(self, token: str) -> bool:
-        """Returns whether this node knows the token. If so, restarts the token's idle time."""
+        """Return whether the token is known and unexpired on this node. If so, reset its idle timer."""
         logins = self._machine.etcd.logins
         digest = _hash_secret(token)
-        login, (now_ms, _) = logins.get(digest), self._executor.service.cluster_time()
+        login = logins.get(digest)
+        now_ms, _ = self._executor.service.cluster_time()
         if login is None or now_ms - login.last_used_ms > MAX_IDLE_MS:
             return False
         login.last_used_ms = max(login.last_used_ms, now_ms)
@@ -72,7 +80,7 @@ class EtcdTokenProvider:
         return True
 
     def create_session(self, token: str) -> Session:
-        """Returns the session of a token that ``touch_token`` has accepted."""
+        """Create a session for a token that ``touch_token`` has accepted."""
         login = self._machine.etcd.logins[_hash_secret(token)]
         return Session(
             self._accounts,

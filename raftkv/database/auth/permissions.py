@@ -1,13 +1,13 @@
-"""What a user may do, and what a command needs: actions on ranges of keys. Pure.
+"""The permission model: actions on key ranges, as granted to users and as required by commands. No I/O.
 
-Rules:
+Ranges are half-open, ``[start, end)``, and an ``end`` of None means no upper bound.
 
-- What isn't granted is denied.
-- A lock, an election or a service called NAME is governed by the permissions for the key NAME, and a range of
-  keys by those for all of it.
-- Other reserved keys, such as those of users and tokens, are for administrators only.
-- A write is judged by the command that enters the log, not by what a front end says about it. A command that
-  isn't about keys needs an administrator.
+- Anything that isn't granted is denied.
+- Access to a range requires permission for the whole range.
+- A lock, an election or a service called NAME is governed by the permissions for the key NAME.
+- Other reserved keys, such as the rows of users and tokens, are for administrators only.
+- A write is authorized based on the command that enters the log, not on a front end's description of it. A
+  command that doesn't operate on keys requires an administrator.
 """
 
 from __future__ import annotations
@@ -30,42 +30,43 @@ class Action(StrEnum):
     READ = "read"
     WRITE = "write"
     WATCH = "watch"
-    # This permits everything, on all keys.
+    # Permits every action on all keys.
     ADMIN = "admin"
 
 
 KEY_ACTIONS = (Action.READ, Action.WRITE, Action.WATCH)
 
-# The keys of each recipe begin like this.
+# Matches the prefix that all keys of one recipe share, such as ``queues/{NAME}/``.
 _RECIPE_PREFIX_RE = re.compile(rb"(?:barriers|partitions|queues|rate-limiters|schedules)/\{[^{}]+\}/")
 
 
 class Permission(NamedTuple):
-    """``actions`` on the keys from ``start`` to before ``end`` (None: to the last)."""
+    """A grant of ``actions`` on the keys in ``[start, end)``."""
 
     actions: frozenset[Action]
     start: bytes = FIRST_KEY
     end: bytes | None = None
 
     def has_same_scope(self, other: Permission) -> bool:
-        """Whether both are ``admin``, or both are about the same keys."""
-        are_alike = (Action.ADMIN in self.actions) == (Action.ADMIN in other.actions)
-        return are_alike and (self.start, self.end) == (other.start, other.end)
+        """Return whether both permissions have the same range, and either both or neither are ``admin``."""
+        same_admin_status = (Action.ADMIN in self.actions) == (Action.ADMIN in other.actions)
+        return same_admin_status and (self.start, self.end) == (other.start, other.end)
 
 
 class KeyRangeSet:
-    """Ranges of keys, in order and without overlaps."""
+    """A set of keys, stored as sorted, non-overlapping ranges."""
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes | None]]) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        for start, end in sorted(ranges, key=lambda each: each[0]):
+        for start, end in sorted(ranges, key=lambda bounds: bounds[0]):
             if end is not None and end <= start:
                 continue
-            if self._ends and ((last := self._ends[-1]) is None or start <= last):
-                self._ends[-1] = None if last is None or end is None else max(last, end)
+            # Merge with the previous range if the two overlap or touch.
+            if self._ends and ((last_end := self._ends[-1]) is None or start <= last_end):
+                self._ends[-1] = None if last_end is None or end is None else max(last_end, end)
             else:
                 self._starts.append(start)
                 self._ends.append(end)
@@ -77,101 +78,108 @@ class KeyRangeSet:
         return zip(self._starts, self._ends, strict=True)
 
     def __contains__(self, key: bytes) -> bool:
-        at = bisect_right(self._starts, key) - 1
-        return at >= 0 and ((end := self._ends[at]) is None or key < end)
+        index = bisect_right(self._starts, key) - 1
+        return index >= 0 and ((end := self._ends[index]) is None or key < end)
 
     def covers(self, start: bytes, end: bytes | None) -> bool:
-        """Returns whether the set has all keys from ``start`` to before ``end`` (None: to the last)."""
-        at = bisect_right(self._starts, start) - 1
-        if at < 0:
+        """Return whether the set contains all keys in ``[start, end)``."""
+        index = bisect_right(self._starts, start) - 1
+        if index < 0:
             return False
-        last = self._ends[at]
-        return last is None or (end is not None and start < last and end <= last)
+        range_end = self._ends[index]
+        return range_end is None or (end is not None and start < range_end and end <= range_end)
 
 
 class PermissionSet:
-    """The permissions of all roles of a user."""
+    """The merged permissions of all of a user's roles."""
 
     def __init__(self, permissions: Iterable[Permission] = (), *, has_role: bool = True) -> None:
         permissions = tuple(permissions)
-        self.is_admin = any(Action.ADMIN in each.actions for each in permissions)
+        self.is_admin = any(Action.ADMIN in permission.actions for permission in permissions)
         # A user without a role is permitted nothing.
         self.has_role = has_role
         self._ranges_by_action: Mapping[Action, KeyRangeSet] = {
-            action: KeyRangeSet((each.start, each.end) for each in permissions if action in each.actions)
+            action: KeyRangeSet(
+                (permission.start, permission.end)
+                for permission in permissions
+                if action in permission.actions
+            )
             for action in KEY_ACTIONS
         }
 
     def permits_any_key(self, action: Action) -> bool:
-        """Whether ``action`` is permitted on any key."""
+        """Return whether ``action`` is permitted on at least one key."""
         return self.is_admin or bool(self._ranges_by_action[action])
 
     def permitted_ranges(self, action: Action) -> Iterable[tuple[bytes, bytes | None]]:
-        """The keys on which ``action`` is permitted."""
+        """Return the key ranges on which ``action`` is permitted."""
         return [(FIRST_KEY, None)] if self.is_admin else self._ranges_by_action[action]
 
     def denied_ranges(self, action: Action) -> Iterator[tuple[bytes, bytes | None]]:
-        """The keys before, between and after ``ranges``."""
-        after: bytes | None = b""
+        """Yield the complement of ``permitted_ranges``."""
+        gap_start: bytes | None = b""
         for start, end in self.permitted_ranges(action):
-            yield after or b"", start
-            after = end
-        if after is not None:
-            yield after, None
+            yield gap_start or b"", start
+            gap_start = end
+        if gap_start is not None:
+            yield gap_start, None
 
     def permits_key(self, action: Action, key: bytes) -> bool:
+        # Fast path for ordinary keys. Reserved keys start with NUL, and need the mapping in
+        # ``permits_range``.
         if self.is_admin or (key and key[0] and key in self._ranges_by_action[action]):
             return True
         return key[:1] == b"\0" and self.permits_range(action, key, key + b"\0")
 
     def permits_range(self, action: Action, start: bytes, end: bytes | None) -> bool:
-        """Whether all keys from ``start`` to before ``end`` (None: to the last) are permitted."""
+        """Return whether ``action`` is permitted on all keys in ``[start, end)``."""
         if self.is_admin:
             return True
-        governing = effective_key_range(start, end)
-        return governing is not None and self._ranges_by_action[action].covers(*governing)
+        effective_range = effective_key_range(start, end)
+        return effective_range is not None and self._ranges_by_action[action].covers(*effective_range)
 
 
 ADMIN_PERMISSIONS = PermissionSet([Permission(frozenset({Action.ADMIN}))])
 NO_PERMISSIONS = PermissionSet(has_role=False)
 
 
-def add_permission(before: Iterable[Permission], new: Permission) -> list[Permission]:
-    """Returns ``before`` with ``new``. Its actions join those of a permission for the same keys."""
-    after = list(before)
-    for at, each in enumerate(after):
-        if each.has_same_scope(new):
-            after[at] = each._replace(actions=each.actions | new.actions)
-            return after
-    return [*after, new]
+def add_permission(permissions: Iterable[Permission], granted: Permission) -> list[Permission]:
+    """Return ``permissions`` plus ``granted``, merged into a permission with the same scope if one exists."""
+    updated = list(permissions)
+    for index, permission in enumerate(updated):
+        if permission.has_same_scope(granted):
+            updated[index] = permission._replace(actions=permission.actions | granted.actions)
+            return updated
+    return [*updated, granted]
 
 
-def remove_permission(before: Iterable[Permission], old: Permission) -> list[Permission]:
-    """Returns ``before`` without the actions of ``old`` on exactly its keys.
+def remove_permission(permissions: Iterable[Permission], revoked: Permission) -> list[Permission]:
+    """Return ``permissions`` without the actions of ``revoked`` on exactly the same range.
 
-    Raises ``BadRequest`` if a wider permission would still allow one of them: the revocation would seem to
-    protect these keys, but wouldn't.
+    Raises ``BadRequest`` if a wider permission would still allow any of these actions, because the revocation
+    would appear to protect the keys without doing so.
     """
-    after = []
-    for each in before:
-        if not each.has_same_scope(old):
-            after.append(each)
-        elif left := each.actions - old.actions:
-            after.append(each._replace(actions=left))
-    for each in after:
-        access = PermissionSet([each])
-        if any(access.permits_range(action, old.start, old.end) for action in old.actions - {Action.ADMIN}):
+    remaining = []
+    for permission in permissions:
+        if not permission.has_same_scope(revoked):
+            remaining.append(permission)
+        elif remaining_actions := permission.actions - revoked.actions:
+            remaining.append(permission._replace(actions=remaining_actions))
+    for permission in remaining:
+        permission_set = PermissionSet([permission])
+        if any(
+            permission_set.permits_range(action, revoked.start, revoked.end)
+            for action in revoked.actions - {Action.ADMIN}
+        ):
             raise BadRequest(
-                f"the role's permission {format_permission(*each)} would still allow that. "
+                f"the role's permission {format_permission(*permission)} would still allow that. "
                 "Nothing was changed. Grant what is to remain, and revoke that wider permission"
             )
-    return after
+    return remaining
 
 
 class RequiredPermission(NamedTuple):
-    """A permission that a command needs: ``action`` on the keys from ``start`` to before ``end`` (None: to
-    the last), or on the keys of ``lease``.
-    """
+    """A permission that a command needs: ``action`` on ``[start, end)``, or on the keys of ``lease``."""
 
     action: Action
     start: bytes = b""
@@ -183,7 +191,7 @@ ADMIN_REQUIRED = RequiredPermission(Action.ADMIN)
 
 
 def iter_required_permissions(command: UserCommand) -> Iterator[RequiredPermission]:
-    """Yields the permissions that ``command`` needs. A command that isn't about keys needs ``ADMIN_REQUIRED``."""
+    """Yield the permissions that ``command`` needs, or ``ADMIN_REQUIRED`` if it doesn't operate on keys."""
     try:
         for start, end, reads, writes, lease in command.spans():
             if lease:
@@ -198,38 +206,36 @@ def iter_required_permissions(command: UserCommand) -> Iterator[RequiredPermissi
 
 
 def range_to_selector(start: bytes, end: bytes | None) -> dict[str, bytes]:
-    """A range of stored keys as a client selects it: by ``key``, ``prefix``, or ``start`` and ``end``."""
-    # The range is empty, and no client can name its end.
+    """Convert a stored key range to a client's selector: ``key``, ``prefix``, or ``start`` and ``end``."""
+    # A range that ends among the reserved keys is empty, and its end has no equivalent client key.
     if end is not None and end < FIRST_KEY:
         end = start
     if end == start + b"\0":
         return {"key": to_client_key(start)}
     if end == prefix_end(start):
         return {"prefix": to_client_key(start)}
-    first = b"" if start == FIRST_KEY else to_client_key(start)
+    client_start = b"" if start == FIRST_KEY else to_client_key(start)
     if end is None:
-        return {"start" if first else "prefix": first}
-    return {"start": first, "end": to_client_key(end)}
+        return {"start" if client_start else "prefix": client_start}
+    return {"start": client_start, "end": to_client_key(end)}
 
 
 def format_missing_permission(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
-    """Like ``format_permission``, but names all keys of a recipe instead of those that one request uses."""
-    governing = effective_key_range(start, end)
-    if governing is not None and (recipe := _RECIPE_PREFIX_RE.match(governing[0])) is not None:
-        after = prefix_end(recipe[0]) or b""
-        if governing[1] is not None and governing[1] <= after:
-            return format_permission(actions, recipe[0], after)
+    """Format a permission like ``format_permission``, but widen a range within a recipe to all its keys."""
+    effective_range = effective_key_range(start, end)
+    if effective_range is not None and (recipe := _RECIPE_PREFIX_RE.match(effective_range[0])) is not None:
+        recipe_end = prefix_end(recipe[0]) or b""
+        if effective_range[1] is not None and effective_range[1] <= recipe_end:
+            return format_permission(actions, recipe[0], recipe_end)
     return format_permission(actions, start, end)
 
 
 def format_permission(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
-    """Formats a permission for the command line: ``admin``, ``read,write:app/*``, ``read:key`` or
-    ``read:a..b``.
-    """
+    """Format a permission in CLI syntax: ``admin``, ``read,write:app/*``, ``read:key`` or ``read:a..b``."""
     names = sorted(actions, key=list(Action).index)
-    if Action.ADMIN in names or (governing := effective_key_range(start, end)) is None:
+    if Action.ADMIN in names or (effective_range := effective_key_range(start, end)) is None:
         return Action.ADMIN
-    match range_to_selector(*governing):
+    match range_to_selector(*effective_range):
         case {"key": key}:
             keys = key
         case {"prefix": prefix}:

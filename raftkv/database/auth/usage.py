@@ -1,7 +1,7 @@
-"""How much a user may use a node: requests per second, connections and watches.
+"""Per-user limits on requests per second, connections and watches.
 
-Each node counts for itself, and only for users who have limits. Every user also has only a share of what the
-node has room for: ``check_fair_share``.
+Each node enforces the limits independently, and tracks only the users who have limits. In addition,
+``check_fair_share`` restricts every user to a fair share of the node's capacity.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ from typing import NamedTuple
 from raftkv.errors import UserLimitExceeded
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
 
-# A user may have this many more streams than watches.
+# A user's stream limit is the watch limit plus this number.
 _SPARE_STREAMS = 8
 
 
-def check_fair_share(shares: FairShareQuota, user: str, capacity: int, what: str) -> None:
-    """Raises ``UserLimitExceeded`` if ``user`` has its share of something that this node limits, such as "watches".
-    The caller checks the limit itself.
+def check_fair_share(shares: FairShareQuota, user: str, capacity: int, resource: str) -> None:
+    """Raise ``UserLimitExceeded`` if ``user`` has used up its fair share of a limited resource.
+
+    ``resource`` is the name for the error message, such as "watches". The caller must enforce the total
+    ``capacity`` separately.
     """
     if user != NO_USER and not shares.has_capacity(user, capacity):
         raise UserLimitExceeded(
-            f"{format_share_exhausted(user, what)}: ask another node", retry_after_ms=1000
+            f"{format_share_exhausted(user, resource)}: ask another node", retry_after_ms=1000
         )
 
 
@@ -36,23 +38,26 @@ class UserLimits(NamedTuple):
 
 
 class UsageLimiter:
-    """Counts one user's use of this node, over all credentials. Exceeding a limit raises ``UserLimitExceeded``."""
+    """Enforces one user's limits on this node, across all of the user's credentials.
+
+    Exceeding a limit raises ``UserLimitExceeded``.
+    """
 
     def __init__(self) -> None:
         self.limits = UserLimits()
         self._connections: set[Hashable] = set()
         self._watch_count = 0
-        # The open streams are grouped by kind.
+        # The open streams, by kind.
         self._streams: dict[Hashable, set[Hashable]] = {}
-        # This many requests may be sent now. At most one second's worth accumulates.
+        # A token bucket for the request rate. It holds at most one second's worth of requests.
         self._bucket_tokens = 0.0
         self._refilled_s = float("-inf")
 
     def admit_request(self, connection: Hashable, now_s: float) -> None:
-        """Counts a request on ``connection``. ``now_s`` is the event loop's time."""
-        most = self.limits.connections
-        if most and connection not in self._connections and len(self._connections) >= most:
-            raise UserLimitExceeded(f"the user has {most} connections to this node, and may not have more")
+        """Check and count a request on ``connection``. ``now_s`` is the event loop's time."""
+        limit = self.limits.connections
+        if limit and connection not in self._connections and len(self._connections) >= limit:
+            raise UserLimitExceeded(f"the user has {limit} connections to this node, and may not have more")
         rate = self.limits.requests_per_s
         if rate:
             self._bucket_tokens = min(rate, self._bucket_tokens + (now_s - self._refilled_s) * rate)
@@ -70,10 +75,10 @@ class UsageLimiter:
 
     @contextmanager
     def track_watch(self) -> Iterator[None]:
-        """Counts a watch of the user for the duration of the block."""
-        most = self.limits.watches
-        if most and self._watch_count >= most:
-            raise UserLimitExceeded(f"the user has {most} watches on this node, and may not have more")
+        """Count a watch towards the user's limit for the duration of the ``with`` block."""
+        limit = self.limits.watches
+        if limit and self._watch_count >= limit:
+            raise UserLimitExceeded(f"the user has {limit} watches on this node, and may not have more")
         self._watch_count += 1
         try:
             yield
@@ -81,8 +86,9 @@ class UsageLimiter:
             self._watch_count -= 1
 
     def try_open_stream(self, kind: Hashable, stream: Hashable) -> bool:
-        """Counts a long-lived call of etcd's API until ``close_stream``, or returns False if the user has too
-        many. Each ``kind`` has its own limit.
+        """Register a streaming call of etcd's API, or return False if the user has too many.
+
+        The stream counts until ``close_stream``. Each ``kind`` is limited separately.
         """
         streams = self._streams.setdefault(kind, set())
         if self.limits.watches and len(streams) >= self.limits.watches + _SPARE_STREAMS:

@@ -1,1 +1,1 @@
-"""The operations that only etcd's API has: ``Database.etcd``. Knows nothing of etcd's messages."""
+"""``Database.etcd``: the operations specific to etcd's API, independent of its wire messages."""

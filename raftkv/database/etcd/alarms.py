@@ -1,4 +1,4 @@
-"""The alarms of etcd's API. They stop its writes until an administrator disarms them."""
+"""etcd-compatible alarms, which block writes through etcd's API until an administrator disarms them."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ _ADVICE = {
 
 
 def get_active_alarms(machine: KvMachine) -> Sequence[tuple[int, int]]:
-    """Returns the active alarms as (member, kind).
+    """Return the active alarms as (member, kind) pairs.
 
-    A sharded store has none: it doesn't serve etcd's API, through which they would be disarmed.
+    A sharded store reports no alarms, because it doesn't serve etcd's API, which is needed to disarm them.
     """
     return machine.etcd.alarms if machine.shards is None else ()
 
 
 def describe_alarms(machine: KvMachine) -> dict[str, str]:
-    """The effect and the remedy of each active alarm, by its name."""
+    """Return a description of each active alarm's effect and remedy, keyed by the alarm's name."""
     return {
         ALARM_NAMES[kind]: f"Alarm {ALARM_NAMES[kind]}: {_ADVICE[kind]}, then run: etcdctl alarm disarm"
         for _, kind in get_active_alarms(machine)

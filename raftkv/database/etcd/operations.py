@@ -1,4 +1,4 @@
-"""etcd's operations on a database. Deadlines and errors are those of ``Database``."""
+"""The database operations behind etcd's API. Deadlines and errors work as in ``Database``."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import Item
 
 _MAX_SORTED_LEASES = 10_000
-# Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
+# Bits that are set in every generated lease id. CoreDNS interprets the low 32 bits as a record's maximum TTL.
 _LEASE_ID_BITS = 1 << 62 | 1 << 30
 
 
 class AuthorizedKeyspace(Protocol):
-    """The keys, as a user may read and write them. The methods are those of ``Database``."""
+    """The subset of ``Database`` that reads and writes keys with a user's permissions."""
 
     @property
     def session(self) -> Session | None: ...
@@ -66,19 +66,19 @@ class UnrestrictedExecutor(CommandExecutor, Protocol):
 
 
 class EtcdOperations:
-    """etcd's operations for one user. ``keys`` checks the user's permissions; ``unrestricted`` doesn't."""
+    """etcd's operations for one user. ``keyspace`` checks permissions, and ``unrestricted`` doesn't."""
 
     def __init__(
-        self, keys: AuthorizedKeyspace, unrestricted: UnrestrictedExecutor, machine: KvMachine
+        self, keyspace: AuthorizedKeyspace, unrestricted: UnrestrictedExecutor, machine: KvMachine
     ) -> None:
-        self._keyspace = keys
-        self._session = keys.session
+        self._keyspace = keyspace
+        self._session = keyspace.session
         self._unrestricted = unrestricted
         self._machine = machine
 
-    def with_keyspace(self, keys: AuthorizedKeyspace) -> EtcdOperations:
-        """The same operations for the user of ``keys``."""
-        return EtcdOperations(keys, self._unrestricted, self._machine)
+    def with_keyspace(self, keyspace: AuthorizedKeyspace) -> EtcdOperations:
+        """Return the same operations, bound to the user of ``keyspace``."""
+        return EtcdOperations(keyspace, self._unrestricted, self._machine)
 
     def require_admin(self) -> None:
         if self._session is not None:
@@ -87,7 +87,10 @@ class EtcdOperations:
     # -- open to every user --------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Whether ``ensure_initialized`` has nothing to do. Raises ``CrossShard`` if the store is sharded."""
+        """Return whether the store is initialized for etcd's API, and no import is loading.
+
+        If so, ``ensure_initialized`` can be skipped. Raises ``CrossShard`` if the store is sharded.
+        """
         machine = self._machine
         if machine.shards is not None:
             raise CrossShard(SHARDED_STORE_MESSAGE)
@@ -95,17 +98,17 @@ class EtcdOperations:
 
     @property
     def is_import_loading(self) -> bool:
-        """Whether an import has copied only a part of the keys."""
+        """Whether an import from etcd has copied only some of the keys so far."""
         return self._machine.etcd.last_import.phase == ImportPhase.LOADING
 
     async def catch_up(self, deadline: float) -> None:
-        """Wait until this node is current. Raises ``CrossShard`` if the store turns out to be sharded."""
+        """Wait until this node has caught up. Raises ``CrossShard`` if the store turns out to be sharded."""
         await self._unrestricted.service.read_barrier(deadline)
         if self._machine.shards is not None:
             raise CrossShard(SHARDED_STORE_MESSAGE)
 
     async def ensure_initialized(self, deadline: float) -> None:
-        """Return once the other operations may be used."""
+        """Catch up, and advance an empty store to revision 1 as in etcd. Call before other operations."""
         await self.catch_up(deadline)
         if not self._machine.store.revision:
             await self._unrestricted.execute(Etcd(EtcdStart()), deadline=deadline)
@@ -117,7 +120,7 @@ class EtcdOperations:
 
     @property
     def client_compact_revision(self) -> int:
-        """The revision of the last compaction that a client has asked for, or 0.
+        """The revision of the last compaction that a client requested, or 0.
 
         Unlike ``oldest_revision``, it doesn't depend on how much history this node has.
         """
@@ -131,7 +134,7 @@ class EtcdOperations:
     # -- keys ----------------------------------------------------------------------------------------------
 
     def read_key(self, query: EtcdRange) -> EtcdResult | None:
-        """Answers a query for one whole key from this node's memory. Returns None if it needs ``read_range``."""
+        """Serve a plain single-key query from memory, or return None if the query needs ``read_range``."""
         key = query.start
         revision = query.revision
         if query.end != key + b"\0" or query.keys_only or query.count_only or query.has_filters:
@@ -140,75 +143,84 @@ class EtcdOperations:
             item = self._keyspace.get_local(key, revision if revision > 0 else 0)
         except RevisionCompacted:
             return None
-        now = self._machine.store.revision
-        return EtcdResult(now) if item is None else EtcdResult(now, ((key, item),), 1)
+        current_revision = self._machine.store.revision
+        return (
+            EtcdResult(current_revision) if item is None else EtcdResult(current_revision, ((key, item),), 1)
+        )
 
-    async def read_range(self, query: EtcdRange, held: RowMemoryTracker | None = None) -> EtcdResult:
-        """Reads from this node's state (see ``Database.refresh``). ``held`` counts the result's memory."""
-        if held is not None and held.can_copy_rows and (found := self.read_key(query)) is not None:
-            for _, item in found.items:
-                held.add_copied_rows(1, len(item.value))
-            return found
-        now = self._machine.store.revision
-        pace = TimeSlicer()
+    async def read_range(self, query: EtcdRange, memory: RowMemoryTracker | None = None) -> EtcdResult:
+        """Read a range from the local state, which may be stale; see ``Database.wait_until_fresh``.
+
+        ``memory`` tracks the memory that the result uses.
+        """
+        if memory is not None and memory.can_copy_rows and (result := self.read_key(query)) is not None:
+            for _, item in result.items:
+                memory.add_copied_rows(1, len(item.value))
+            return result
+        current_revision = self._machine.store.revision
+        slicer = TimeSlicer()
         view = self._keyspace.open_range(query.start, query.end, max(0, query.revision))
-        if held is not None and not view.is_in_memory:
-            held.reserve(ARCHIVE_READ_BYTES)
+        if memory is not None and not view.is_in_memory:
+            memory.reserve(ARCHIVE_READ_BYTES)
         count = await view.count()
         bound = None
-        selection = RangeCollector(query)
-        while wanted := min(selection.rows_needed, PAGE_ROWS):
+        collector = RangeCollector(query)
+        while row_limit := min(collector.rows_needed, PAGE_ROWS):
             is_first = bound is None
-            rows, bound = await view.read_rows(wanted, bound, reverse=selection.is_reversed)
-            if held is not None and is_first and rows:
-                held.reserve_for_range(min(count, selection.rows_needed), rows)
-            for page in map(selection.add, paginate_rows(rows)):
-                if held is not None:
-                    held.add_page(page, self._machine.store, view.revision)
-                await pace.maybe_yield()
+            rows, bound = await view.read_rows(row_limit, bound, reverse=collector.is_reversed)
+            if memory is not None and is_first and rows:
+                memory.reserve_for_range(min(count, collector.rows_needed), rows)
+            for page in map(collector.add, paginate_rows(rows)):
+                if memory is not None:
+                    memory.add_page(page, self._machine.store, view.revision)
+                await slicer.maybe_yield()
             if bound is None:
                 break
-            await pace.maybe_yield()
-        return EtcdResult(now, selection, count, selection.has_more)
+            await slicer.maybe_yield()
+        return EtcdResult(current_revision, collector, count, collector.has_more)
 
-    async def read_txn(self, txn: EtcdTxn, held: RowMemoryTracker) -> Any:
-        """The result of a transaction without writes, from this node's state."""
+    async def read_txn(self, txn: EtcdTxn, memory: RowMemoryTracker) -> Any:
+        """Evaluate a read-only transaction on the local state, as of the current revision."""
         # As in etcd, a transaction without keys needs no permission.
         if any(txn.spans()):
             self._keyspace.authorize(Etcd(txn))
-        now = self._machine.store.revision
-        pace = TimeSlicer()
+        revision = self._machine.store.revision
+        slicer = TimeSlicer()
 
-        async def run(operation: EtcdOperation) -> EtcdResult | TxnResult:
+        async def evaluate(operation: EtcdOperation) -> EtcdResult | TxnResult:
             if isinstance(operation, EtcdTxn):
                 succeeded = all(
-                    [await self._evaluate_compare(each, now, pace) for each in operation.compares]
+                    [
+                        await self._evaluate_compare(compare, revision, slicer)
+                        for compare in operation.compares
+                    ]
                 )
-                chosen = operation.then if succeeded else operation.otherwise
-                return TxnResult(succeeded, tuple([await run(each) for each in chosen]), now)
+                branch = operation.then if succeeded else operation.otherwise
+                return TxnResult(succeeded, tuple([await evaluate(nested) for nested in branch]), revision)
             assert isinstance(operation, EtcdRange)
-            found = await self.read_range(
-                operation if operation.revision > 0 else replace(operation, revision=now), held
+            result = await self.read_range(
+                operation if operation.revision > 0 else replace(operation, revision=revision), memory
             )
-            await pace.maybe_yield()
-            return replace(found, revision=now)
+            await slicer.maybe_yield()
+            return replace(result, revision=revision)
 
-        return await run(txn)
+        return await evaluate(txn)
 
-    async def _evaluate_compare(self, compare: Compare, revision: int, pace: TimeSlicer) -> bool:
-        """Evaluates a comparison like ``state_machine.commands.compare.compare_range``, while the store may change."""
+    async def _evaluate_compare(self, compare: Compare, revision: int, slicer: TimeSlicer) -> bool:
+        """Evaluate a comparison like ``compare_range``, but at ``revision``, because the store may change."""
+        # A ``compare.end`` of None means a single key, and an empty one means no upper bound.
         end = compare.key + b"\0" if compare.end is None else compare.end or None
         view = self._keyspace.open_range(compare.key, end, revision)
         bound = None
         is_empty = True
         while True:
-            await pace.maybe_yield()
+            await slicer.maybe_yield()
             rows, bound = await view.read_rows(PAGE_ROWS, bound, reverse=False)
             for page in paginate_rows(rows):
                 if not all(compare_row(row, compare) for _, row in page):
                     return False
                 is_empty = False
-                await pace.maybe_yield()
+                await slicer.maybe_yield()
             if bound is None:
                 return not is_empty or compare_row(None, compare)
 
@@ -217,22 +229,20 @@ class EtcdOperations:
         return await self._keyspace.execute(Etcd(operation), deadline=deadline, adds_bytes=adds_bytes)
 
     def get_changes_at_compaction(self, start: bytes, end: bytes | None) -> list[Change] | None:
-        """The changes of a range at ``client_compact_revision``; None if this node doesn't have them."""
+        """Return a range's changes at ``client_compact_revision``, or None if this node doesn't have them."""
         if self._session is not None:
             self._session.require_range(Action.WATCH, start, end)
         history = self._machine.store.history
         if history.last_compacted_changes is None or history.compacted != self.client_compact_revision:
             return None
         return [
-            each
-            for each in history.last_compacted_changes
-            if start <= each[1] and (end is None or each[1] < end)
+            change
+            for change in history.last_compacted_changes
+            if start <= change[1] and (end is None or change[1] < end)
         ]
 
     async def grant_lease(self, ttl_ms: int, lease: int, deadline: float) -> LeaseResult:
-        """Grants a lease with any unused 64-bit id, or a random id if ``lease`` is 0. Raises
-        ``LeaseExists``.
-        """
+        """Grant a lease with the 64-bit id ``lease``, or a random id if it is 0. Raises ``LeaseExists``."""
         if self._session is not None:
             self._session.require_any_key(Action.WRITE)
         command = Etcd(EtcdGrant(lease or randbits(62) | _LEASE_ID_BITS, ttl_ms))
@@ -241,16 +251,14 @@ class EtcdOperations:
         return granted
 
     async def list_lease_ids(self) -> list[int]:
-        """Returns the ids of all leases. As in etcd, they are sorted by expiry, unless there are
-        very many.
-        """
+        """Return all lease ids. As in etcd, they are sorted by expiry, unless there are too many to sort."""
         if self._session is not None:
             self._session.require_any_key(Action.READ)
         leases = self._machine.leases
         if len(leases) > _MAX_SORTED_LEASES:
             return await TimeSlicer().collect(lease for lease, _ in leases.rows())
-        ends = await TimeSlicer().collect((each.expires_ms, lease) for lease, each in leases.rows())
-        return [lease for _, lease in sorted(ends)]
+        expiries = await TimeSlicer().collect((record.expires_ms, lease) for lease, record in leases.rows())
+        return [lease for _, lease in sorted(expiries)]
 
     # -- for administrators --------------------------------------------------------------------------------
 
@@ -258,13 +266,15 @@ class EtcdOperations:
         await self._keyspace.execute(Etcd(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
 
     async def collect_versions(self) -> MvccSnapshot:
-        """Returns all versions of keys that this node has. Raises ``TooManyRequests``."""
+        """Return all key versions that this node has. Raises ``TooManyRequests``."""
         self.require_admin()
         return await MvccSnapshot.from_machine(self._machine)
 
     async def import_part(self, part: EtcdImport, size_bytes: int, deadline: float) -> EtcdResult:
-        """Applies one part of an import from etcd. Raises ``ImportConflict``."""
+        """Apply one part of an import from etcd. Raises ``ImportConflict``."""
         self.require_admin()
         command = Etcd(part)
-        done: EtcdResult = await self._unrestricted.execute(command, deadline=deadline, adds_bytes=size_bytes)
-        return done
+        result: EtcdResult = await self._unrestricted.execute(
+            command, deadline=deadline, adds_bytes=size_bytes
+        )
+        return result

@@ -1,4 +1,4 @@
-"""Counts the memory of the rows that a response refers to until it is sent (decision 72)."""
+"""Memory accounting for the rows that an etcd response references until it is sent (decision 72)."""
 
 from __future__ import annotations
 
@@ -11,25 +11,26 @@ from raftkv.state_machine.engine.etcd.ranges import RowPage
 from raftkv.state_machine.store.store import Store
 
 ChargeMemory = Callable[[int, int], None]
-"""Takes the number of items and bytes that a result has gained. Raises if there is no memory for them."""
+"""Callback that charges a result for additional items and bytes. Raises if memory is exhausted."""
 
 # The size of the references to a key and its row.
 _REFERENCE_BYTES = 16
 
-# About this much of a large response is encoded but unread at any time.
+# Approximate amount of a large response that is encoded but not yet read by the client at any time.
 _ENCODED_BYTES = 2 << 20
 _RECOUNT_S = 1.0
 
-# The pause between recounts is at least this long per page: about ten times as long as recounting a page.
+# Minimum interval between recounts, per page: about ten times the cost of recounting a page.
 _RECOUNT_S_PER_PAGE = 0.002
 
 
 class RowMemoryTracker:
-    """Counts the memory of one response's rows.
+    """Tracks the memory used by the rows of one response.
 
-    The first rows count in full, because they are encoded at once. Each later row only costs a reference, as
-    long as the store or its history in memory has the same row. ``abort`` is called if too many rows have
-    left both.
+    The first rows are charged in full, because they are encoded (and thus copied) immediately. Each later row
+    is only charged as a reference while it is shared with the store or the in-memory history. Writes and
+    compaction can end that sharing, so the pages are recounted periodically. If the unshared rows no longer
+    fit in memory, ``abort`` is called.
     """
 
     __slots__ = (
@@ -43,16 +44,16 @@ class RowMemoryTracker:
     )
 
     def __init__(
-        self, reserve: Callable[[int], None], hold: ChargeMemory, abort: Callable[[RaftkvError], None]
+        self, reserve: Callable[[int], None], charge: ChargeMemory, abort: Callable[[RaftkvError], None]
     ) -> None:
-        """``reserve`` is called with the number of bytes that the result is about to need. It may raise."""
+        """Create a tracker. ``reserve`` receives the bytes that the result will need, and may raise."""
         self.reserve = reserve
-        self._charge = hold
+        self._charge = charge
         self._abort = abort
         self._copied_bytes = 0
-        # This is the size of the rows in ``_pages`` that the store doesn't have.
+        # Size of the rows in ``_pages`` that are no longer shared with the store.
         self._unshared_bytes = 0
-        # Each page is kept with the revision at which it was read.
+        # (page, revision at which the page was read)
         self._pages: list[tuple[RowPage, int]] = []
         self._recount_task: asyncio.Task[None] | None = None
 
@@ -61,7 +62,7 @@ class RowMemoryTracker:
         return self._copied_bytes <= LARGE_BYTES
 
     def reserve_for_range(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
-        """Reserves memory for a range that has ``count`` keys, and begins with ``rows``."""
+        """Reserve memory for a range of ``count`` keys, extrapolating from its first ``rows``."""
         size_bytes = sum([len(key) + len(row) for key, row in rows]) * count // len(rows)
         self.reserve(self._copied_bytes + min(size_bytes, _ENCODED_BYTES) + _REFERENCE_BYTES * count)
 
@@ -71,26 +72,26 @@ class RowMemoryTracker:
         self._charge(items, size_bytes)
 
     def add_page(self, page: RowPage, store: Store, revision: int) -> None:
-        """Counts a page that was read at ``revision``."""
+        """Charge the memory of a page that was read at ``revision``."""
         if self.can_copy_rows:
             self.add_copied_rows(len(page.keys), sum(map(len, page.keys + page.rows)))
             return
-        own_bytes = _count_unshared_bytes(page, revision, store)
-        self._unshared_bytes += own_bytes
-        self._charge(1, _REFERENCE_BYTES * len(page.keys) + own_bytes)
+        unshared_bytes = _count_unshared_bytes(page, revision, store)
+        self._unshared_bytes += unshared_bytes
+        self._charge(1, _REFERENCE_BYTES * len(page.keys) + unshared_bytes)
         self._pages.append((page, revision))
-        self._recount_task = self._recount_task or asyncio.create_task(self._recount_periodically(store))
+        if self._recount_task is None:
+            self._recount_task = asyncio.create_task(self._recount_periodically(store))
 
     async def _recount_periodically(self, store: Store) -> None:
         try:
             while True:
                 await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._pages)))
-                own_bytes = sum(
-                    await TimeSlicer().collect(_count_unshared_bytes(*each, store) for each in self._pages)
-                )
-                if own_bytes > self._unshared_bytes + LARGE_BYTES:
-                    self._charge(0, own_bytes - self._unshared_bytes)
-                    self._unshared_bytes = own_bytes
+                page_sizes = (_count_unshared_bytes(page, revision, store) for page, revision in self._pages)
+                unshared_bytes = sum(await TimeSlicer().collect(page_sizes))
+                if unshared_bytes > self._unshared_bytes + LARGE_BYTES:
+                    self._charge(0, unshared_bytes - self._unshared_bytes)
+                    self._unshared_bytes = unshared_bytes
         except RaftkvError as error:
             self._abort(error.with_traceback(None))
 
@@ -101,6 +102,7 @@ class RowMemoryTracker:
 
 
 def _count_unshared_bytes(page: RowPage, revision: int, store: Store) -> int:
+    """Return the size of the page's rows that aren't known to be shared with the store or its history."""
     if revision >= store.history.compacted:
         return 0
     rows = zip(page.keys, page.rows, strict=True)

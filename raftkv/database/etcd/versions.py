@@ -1,5 +1,7 @@
-"""The store as etcd keeps it, for checksums and snapshot files: the keys as they were at the last compaction,
-and every change since, ordered by revision and by *sub-revision*, the position within a revision.
+"""A view of the store in etcd's MVCC layout, for etcd's checksums and snapshot files.
+
+The view consists of the *base rows* (the keys as of the last compaction) and every later change. Both are
+ordered by revision and then by *sub-revision*, the position within a revision.
 """
 
 from __future__ import annotations
@@ -14,12 +16,15 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, unpack_revisions
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 
-# This many rows are sorted at once.
+# Number of rows in one sorted run. The runs are merged during iteration.
 _SORT_RUN_ROWS = 1_500
 
 
 class MvccSnapshot:
-    """The versions of all keys, as of one moment. Create it with ``from_machine``, and call ``aclose`` when done."""
+    """A point-in-time snapshot of the versions of all keys.
+
+    Create it with ``from_machine``, and call ``aclose`` when done.
+    """
 
     def __init__(self, machine: KvMachine) -> None:
         history = machine.store.history
@@ -27,49 +32,50 @@ class MvccSnapshot:
         self.compact_revision = history.compacted
         self.leases = machine.leases.rows()
         self._change_blocks = [
-            some for _, changes in history.export_blocks() for some in batched(changes, SLICE_ROWS)
+            block for _, changes in history.export_blocks() for block in batched(changes, SLICE_ROWS)
         ]
-        # These are the rows as of the compaction, in sorted runs.
+        # The base rows as (revision, sub-revision, key, row), in sorted runs.
         self._sorted_runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]
-        # For each of those rows that has changed since, this has the revision of the change.
+        # For each base row that has since been replaced or deleted, the revision of that change.
         self._replaced_at: dict[bytes, int] = {}
 
     @classmethod
     async def from_machine(cls, machine: KvMachine) -> MvccSnapshot:
-        """Collects the versions of ``machine``. Raises ``TooManyRequests``."""
-        found = cls(machine)
-        pace = TimeSlicer()
-        if not found.compact_revision:
-            return found
+        """Collect the key versions of ``machine``. Raises ``TooManyRequests``."""
+        mvcc = cls(machine)
+        slicer = TimeSlicer()
+        if not mvcc.compact_revision:
+            return mvcc
         try:
-            snapshot = machine.store.snapshot()
+            store_snapshot = machine.store.snapshot()
         except RuntimeError as error:
             raise TooManyRequests(str(error), retry_after_ms=1000) from None
         try:
-            while not snapshot.is_exhausted:
-                piece = snapshot.read_chunk()
-                for key, row in zip(piece[::2], piece[1::2], strict=True):
-                    found._maybe_add_base_row(key, row)
-                    if pace.should_yield:
-                        await pace.maybe_yield()
+            while not store_snapshot.is_exhausted:
+                chunk = store_snapshot.read_chunk()
+                for key, row in zip(chunk[::2], chunk[1::2], strict=True):
+                    mvcc._maybe_add_base_row(key, row)
+                    if slicer.should_yield:
+                        await slicer.maybe_yield()
         finally:
-            machine.store.release_snapshot(snapshot)
-        for changes in found._change_blocks:
+            machine.store.release_snapshot(store_snapshot)
+        for changes in mvcc._change_blocks:
             for revision, key, old, _ in changes:
-                if old is not None and found._maybe_add_base_row(key, old):
-                    found._replaced_at[key] = revision
-            await pace.maybe_yield()
-        found._sorted_runs[-1].sort()
-        return found
+                if old is not None and mvcc._maybe_add_base_row(key, old):
+                    mvcc._replaced_at[key] = revision
+            await slicer.maybe_yield()
+        mvcc._sorted_runs[-1].sort()
+        return mvcc
 
     async def aclose(self) -> None:
-        """Frees the rows bit by bit, because freeing a million at once takes 300 ms."""
-        pace = TimeSlicer()
+        """Free the rows incrementally, because freeing a million in one step takes 300 ms."""
+        slicer = TimeSlicer()
         for run in self._sorted_runs:
             run.clear()
-            await pace.maybe_yield()
+            await slicer.maybe_yield()
 
     def _maybe_add_base_row(self, key: bytes, row: bytes) -> bool:
+        """Add ``row`` if it is a client's row from up to the compaction. Return whether it was added."""
         revision, sub_revision = unpack_revisions(row)
         if revision > self.compact_revision or key < FIRST_KEY:
             return False
@@ -81,37 +87,40 @@ class MvccSnapshot:
         return True
 
     async def has_keys_at(self, revision: int) -> bool:
-        keys = sum(map(len, self._sorted_runs))
-        pace = TimeSlicer()
-        if keys > len(self._replaced_at):
+        key_count = sum(map(len, self._sorted_runs))
+        slicer = TimeSlicer()
+        if key_count > len(self._replaced_at):
             return True
         for changes in self._change_blocks:
-            keys += sum(
-                [
-                    bool(new) - bool(old)
-                    for at, key, old, new in changes
-                    if at <= revision and key >= FIRST_KEY
-                ]
-            )
-            await pace.maybe_yield()
-        return keys > 0
+            for change_revision, key, old, new in changes:
+                if change_revision <= revision and key >= FIRST_KEY:
+                    if new and not old:
+                        key_count += 1
+                    elif old and not new:
+                        key_count -= 1
+            await slicer.maybe_yield()
+        return key_count > 0
 
     def iter_versions(
         self, revision: int, *, is_pruned: bool = False
     ) -> Iterator[tuple[int, int, bytes, bytes | None]]:
-        """Yields (revision, sub-revision, the client's key, row or None) up to ``revision``.
+        """Yield (revision, sub-revision, client key, row) up to ``revision``. A deletion's row is None.
 
-        ``is_pruned`` omits the rows from before the compaction that have changed by ``revision``.
+        With ``is_pruned``, omit the base rows that were replaced or deleted at or before ``revision``.
         """
-        last = position = 0
-        for at, sub_revision, key, row in merge(*self._sorted_runs):
-            # NB: transactions of the REST API record no sub-revisions.
-            last, position = at, max(sub_revision, position + 1 if at == last else 0)
+        last_revision = 0
+        position = 0
+        for row_revision, sub_revision, key, row in merge(*self._sorted_runs):
+            # REST API transactions record no sub-revisions, so number their rows consecutively.
+            next_position = position + 1 if row_revision == last_revision else 0
+            position = max(sub_revision, next_position)
+            last_revision = row_revision
             if not is_pruned or self._replaced_at.get(key, revision + 1) > revision:
-                yield at, position, key if key[0] else to_client_key(key), row
-        for at, key, _, new in chain(*self._change_blocks):
-            if at > revision:
+                yield row_revision, position, key if key[0] else to_client_key(key), row
+        for change_revision, key, _, new in chain(*self._change_blocks):
+            if change_revision > revision:
                 return
             if key >= FIRST_KEY:
-                last, position = at, position + 1 if at == last else 0
-                yield at, position, key if key[0] else to_client_key(key), new
+                position = position + 1 if change_revision == last_revision else 0
+                last_revision = change_revision
+                yield change_revision, position, key if key[0] else to_client_key(key), new

@@ -1,5 +1,6 @@
-"""Reads of the history by time, on which versions, diffs and rollbacks are built (decision 82).
+"""Point-in-time reads of the history: the basis of key versions, diffs and rollbacks (decision 82).
 
-Each group keeps the changes that it has applied, also after their keys have moved. So each group reads its
-part (``reading``), and the node that was asked puts the parts together (``merging``).
+Each group retains the changes that it has applied, even after their keys move to another group. Every group
+therefore reads its part of the history (``reading``), and the node that received the request merges the parts
+(``merging``).
 """

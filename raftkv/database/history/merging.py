@@ -1,7 +1,11 @@
-"""Puts the groups' parts of the history together. Pure.
+"""Pure functions that merge the groups' history pages into one result.
 
-A key's revisions only grow when it moves. So its state at a moment is the row that was replaced by its later
-change with the smallest revision, in any group; if there is none, its current row.
+A change record stores the row that the change replaced, and a key's revisions keep increasing when it moves
+between groups. To find a key's state at a point in time, take its later change with the lowest revision in
+any group: the replaced row is the state. If there is no later change, the state is the current row.
+
+A *gap* marks changes that were removed from an archive, for one key (``KeyGap``) or a key range
+(``RangeGap``). A state that depends on removed changes is *unavailable*.
 """
 
 from __future__ import annotations
@@ -21,25 +25,27 @@ _BY_REVISION = attrgetter("revision")
 
 
 class KeyAtTime(NamedTuple):
-    """A key's state at a moment. ``item`` is None if the key didn't exist, or that version ``is_unavailable``."""
+    """A key's state at a point in time. ``item`` is None if the key was absent, or if ``is_unavailable``."""
 
     item: Item | None
     is_unavailable: bool = False
-    # This is the key's next change. Without a moment, it is the key's last deletion.
+    # The key's next change or, in a query for deleted keys, its last deletion.
     change: ChangeRecord | None = None
-    # For a version that ``is_unavailable``, this says that the key is known to have had a lease, or no row.
+    # For an unavailable state: whether the key is known to have been either leased or absent.
     was_leased: bool = False
 
     @property
     def may_be_permanent(self) -> bool:
-        """Whether the key had a row without a lease, or that isn't known."""
-        return not self.was_leased if self.is_unavailable else self.item is not None and not self.item.lease
+        """Whether the key existed without a lease, or that can't be ruled out."""
+        if self.is_unavailable:
+            return not self.was_leased
+        return self.item is not None and not self.item.lease
 
 
 class KeyStatesOverTime(NamedTuple):
     key: bytes
     current: Item | None
-    # This has one state for each moment.
+    # One state for each requested point in time.
     past: list[KeyAtTime]
 
 
@@ -55,65 +61,76 @@ class KeyVersion(NamedTuple):
 
 
 def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
-    """The moments of a question, with the pin of each group. Raises ``RevisionCompacted``."""
-    first = pages[0]
-    groups = {each.cluster_id for each in pages}
-    if not all(groups.issuperset(moment.pins) for moment in first.moments):
+    """Return the query's points in time, pinned to each group's position. Revisions need no pinning.
+
+    Raises ``RevisionCompacted`` if a point in time is already pinned to a group that isn't in ``pages``.
+    """
+    first_page = pages[0]
+    cluster_ids = {page.cluster_id for page in pages}
+    if not all(cluster_ids.issuperset(point.pins) for point in first_page.moments):
         raise make_foreign_history_error()
-    return tuple(
-        moment
-        if moment.revision is not None
-        else PointInTime(
-            first.now_ms if moment.wall_ms is None else moment.wall_ms,
-            {each.cluster_id: each.pins[at] for each in pages},
-        )
-        for at, moment in enumerate(first.moments)
-    )
+    pinned = []
+    for index, point in enumerate(first_page.moments):
+        if point.revision is not None:
+            pinned.append(point)
+        else:
+            wall_ms = first_page.now_ms if point.wall_ms is None else point.wall_ms
+            pinned.append(PointInTime(wall_ms, {page.cluster_id: page.pins[index] for page in pages}))
+    return tuple(pinned)
 
 
 def merge_key_states(
     pages: Sequence[HistoryPage], start: bytes, end: bytes | None, *, reverse: bool
 ) -> tuple[list[KeyStatesOverTime], bytes | None]:
-    """The keys of a range that all pages cover, in order, and where the range continues.
+    """Merge the key states in the part of a range that all ``pages`` cover.
 
-    Range gaps hide which keys there were. So each gap adds its first key, which ``is_unavailable``. For a prefix
-    that has given way, that is the only key.
+    Return the states in key order, and the key at which the range continues (None at its end).
+
+    A range gap hides which keys existed, so each gap is represented by its first unavailable key. If the
+    changes of a whole prefix were evicted, no other key with that prefix is returned.
     """
-    rest = (max if reverse else min)((each.rest for each in pages if each.rest is not None), default=None)
-    rows = {key: row for each in pages for key, row in each.rows}
-    pasts = [
-        _MergedPastRange.from_ranges(formers, has_point_in_time=bool(pages[0].moments))
-        for formers in zip(*(each.formers for each in pages), strict=True)
+    # The result ends where the shortest page ends.
+    next_keys = [page.rest for page in pages if page.rest is not None]
+    next_key = max(next_keys, default=None) if reverse else min(next_keys, default=None)
+    rows = {key: row for page in pages for key, row in page.rows}
+    past_ranges = [
+        _MergedPastRange.from_ranges(group_ranges, has_point_in_time=bool(pages[0].moments))
+        for group_ranges in zip(*(page.formers for page in pages), strict=True)
     ]
     if not pages[0].moments:
-        _drop_uncertain_deletions(pasts[0].changes, pages)
-    keys = set(rows).union(*(each.changes for each in pasts), *(each.unavailable_keys for each in pasts))
-    prefixes = sorted(gap for each in pasts for gap in each.gaps if not gap.is_leased)
-    for gap in prefixes:
+        _drop_uncertain_deletions(past_ranges[0].changes, pages)
+    keys = set(rows)
+    for past in past_ranges:
+        keys.update(past.changes, past.unavailable_keys)
+
+    # Skip the evicted prefixes, and then add one key to represent each gap.
+    prefix_gaps = sorted(gap for past in past_ranges for gap in past.gaps if not gap.is_leased)
+    for gap in prefix_gaps:
         keys = {key for key in keys if not gap.contains_key(key)}
-        if not reverse and rest is not None and gap.start < rest < gap.end:
-            rest = gap.end if end is None or gap.end < end else None
-    low = rest if reverse and rest is not None else start
-    keys.update(
-        key for each in pasts for key in each.iter_first_unknown_keys(rows, low) if end is None or key < end
-    )
-    found = []
+        if not reverse and next_key is not None and gap.start < next_key < gap.end:
+            next_key = gap.end if end is None or gap.end < end else None
+    low = next_key if reverse and next_key is not None else start
+    for past in past_ranges:
+        keys.update(key for key in past.iter_first_unknown_keys(rows, low) if end is None or key < end)
+
+    states = []
     for key in sorted(keys, reverse=reverse):
-        if rest is not None and (key >= rest) != reverse:
+        if next_key is not None and (key < next_key if reverse else key >= next_key):
             break
-        now = _decode_optional_row(rows.get(key))
-        found.append(KeyStatesOverTime(key, now, [each.resolve_key(key, now) for each in pasts]))
-    return found, rest
+        current = _decode_optional_row(rows.get(key))
+        past_states = [past.resolve_key(key, current) for past in past_ranges]
+        states.append(KeyStatesOverTime(key, current, past_states))
+    return states, next_key
 
 
 def _drop_uncertain_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]) -> None:
-    """Remove the deletions that may not be their key's last.
+    """Remove the deletions that might not be their key's latest deletion.
 
-    A key whose shard has moved may have been created and deleted again in another group. That is only ruled
-    out from the time on for which all groups have their history.
+    A key whose shard has moved may have been recreated and deleted again in another group. That can only be
+    ruled out for the period that every group's history covers.
     """
-    since_ms = max(each.since_ms for each in pages)
-    epochs = [max(of_shard) for of_shard in zip(*(each.epochs for each in pages), strict=True)]
+    since_ms = max(page.since_ms for page in pages)
+    epochs = [max(shard_epochs) for shard_epochs in zip(*(page.epochs for page in pages), strict=True)]
     for key, deletion in list(deletions.items()):
         has_moved = bool(epochs) and epochs[shard_of_key(key)] > FIRST_EPOCH
         if has_moved and deletion.wall_ms < since_ms:
@@ -121,40 +138,43 @@ def _drop_uncertain_deletions(deletions: dict[bytes, ChangeRecord], pages: Seque
 
 
 class _MergedPastRange(NamedTuple):
-    """What all groups know about one moment."""
+    """The combined ``HistoricalRange`` of all groups for one point in time."""
 
     changes: dict[bytes, ChangeRecord]
     unavailable_keys: set[bytes]
     gaps: list[RangeGap]
 
     @staticmethod
-    def from_ranges(formers: Sequence[HistoricalRange], *, has_point_in_time: bool) -> _MergedPastRange:
-        records = [record for each in formers for record in each.records]
+    def from_ranges(ranges: Sequence[HistoricalRange], *, has_point_in_time: bool) -> _MergedPastRange:
+        records = [record for past in ranges for record in past.records]
 
-        # The last record of each key wins below.
+        # Each key's last record wins in the dict below: its earliest change after the point in time, or its
+        # latest deletion in a query for deleted keys.
         records.sort(key=_BY_REVISION, reverse=has_point_in_time)
         return _MergedPastRange(
-            {each.key: each for each in records},
-            {key for each in formers for key in each.unknown_keys},
-            [gap for each in formers for gap in each.range_gaps] if has_point_in_time else [],
+            {record.key: record for record in records},
+            {key for past in ranges for key in past.unknown_keys},
+            [gap for past in ranges for gap in past.range_gaps] if has_point_in_time else [],
         )
 
-    def resolve_key(self, key: bytes, now: Item | None) -> KeyAtTime:
-        gaps = [each for each in self.gaps if each.contains_key(key)]
-        if key in self.unavailable_keys or not all(each.is_leased for each in gaps):
+    def resolve_key(self, key: bytes, current: Item | None) -> KeyAtTime:
+        """Return the key's state at this point in time, given its ``current`` item."""
+        gaps = [gap for gap in self.gaps if gap.contains_key(key)]
+        if key in self.unavailable_keys or not all(gap.is_leased for gap in gaps):
             return KeyAtTime(None, is_unavailable=True)
         change = self.changes.get(key)
-        then = (
-            KeyAtTime(now) if change is None else KeyAtTime(_decode_optional_row(change.old), change=change)
-        )
-        return (
-            KeyAtTime(None, is_unavailable=True, was_leased=True)
-            if gaps and not then.may_be_permanent
-            else then
-        )
+        if change is None:
+            state = KeyAtTime(current)
+        else:
+            state = KeyAtTime(_decode_optional_row(change.old), change=change)
+
+        # These gaps only lack changes of leased keys, so a row without a lease is still reliable.
+        if gaps and not state.may_be_permanent:
+            return KeyAtTime(None, is_unavailable=True, was_leased=True)
+        return state
 
     def iter_first_unknown_keys(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
-        """Yields, for each gap, the first key from ``start`` on whose state the gap hides."""
+        """Yield each gap's first unavailable key at or after ``start``."""
         for gap in self.gaps:
             key = max(start, gap.start)
             while (
@@ -170,44 +190,52 @@ def _decode_optional_row(row: bytes | None) -> Item | None:
     return None if row is None else unpack_item(row)
 
 
-def has_same_content(one: Item | None, other: Item | None) -> bool:
-    """Returns whether two items differ at most in their revisions."""
-    if one is None or other is None:
-        return one is other
-    return (one.value, one.content_type, one.lease) == (other.value, other.content_type, other.lease)
+def has_same_content(first: Item | None, second: Item | None) -> bool:
+    """Return whether two items have the same value, content type and lease, or are both None."""
+    if first is None or second is None:
+        return first is second
+    return (first.value, first.content_type, first.lease) == (second.value, second.content_type, second.lease)
 
 
 def merge_versions(
-    parts: Sequence[KeyChanges], until: int | None, limit: int
+    group_changes: Sequence[KeyChanges], until: int | None, limit: int
 ) -> tuple[list[KeyVersion], int | None]:
-    """Returns up to ``limit`` versions of a key, newest first, and the ``until`` of the next page or None.
+    """Return up to ``limit`` versions of a key, newest first, and the next page's ``until`` (or None).
 
-    The versions end where a change is missing. The version at ``until`` was on the previous page.
+    The list stops at the first missing change. It excludes the version at ``until``, which was on the
+    previous page.
     """
-    known = max((each.records[-1].revision for each in parts if each.has_more), default=0)
-    records = [record for each in parts for record in each.records if record.revision >= known]
+    # Below this revision, some group may have records that it hasn't returned yet. 0 if no group has more.
+    min_revision = max(
+        (changes.records[-1].revision for changes in group_changes if changes.has_more), default=0
+    )
+    records = [
+        record for changes in group_changes for record in changes.records if record.revision >= min_revision
+    ]
     records.sort(key=_BY_REVISION, reverse=True)
-    row = next((each.row for each in parts if each.row is not None), None)
+    row = next((changes.row for changes in group_changes if changes.row is not None), None)
     if until is not None:
         if not records or records[0].revision != until:
-            # The version at ``until`` was removed meanwhile.
+            # The version at ``until`` has been removed since the previous page was read.
             return [], None
         row = records.pop(0).old
-    found: list[KeyVersion] = []
-    removed = max((each.gap.revision for each in parts if each.gap), default=0)
+    versions: list[KeyVersion] = []
+    gap_revision = max((changes.gap.revision for changes in group_changes if changes.gap), default=0)
     for record in records:
-        if len(found) == limit:
-            return found, found[-1].revision
-        if not (record.is_deletion if row is None else unpack_mod_revision(row) == record.revision):
+        if len(versions) == limit:
+            return versions, versions[-1].revision
+        # ``row`` must be the result of this change. Otherwise, a change in between is missing.
+        is_contiguous = record.is_deletion if row is None else unpack_mod_revision(row) == record.revision
+        if not is_contiguous:
             break
-        if record.is_deletion and record.revision < removed:
-            # The key may have been created and deleted again since.
+        if record.is_deletion and record.revision < gap_revision:
+            # The key may have been recreated and deleted again within the gap.
             break
-        found.append(KeyVersion(record.revision, _decode_optional_row(row), record))
+        versions.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
     else:
-        if found and (known or (row is not None and len(found) == limit)):
-            return found, found[-1].revision
+        if versions and (min_revision or (row is not None and len(versions) == limit)):
+            return versions, versions[-1].revision
     if row is not None:
-        found.append(KeyVersion(unpack_mod_revision(row), unpack_item(row), None))
-    return found, None
+        versions.append(KeyVersion(unpack_mod_revision(row), unpack_item(row), None))
+    return versions, None

@@ -1,4 +1,4 @@
-"""Moments of a store, as requests name them."""
+"""Parsing and encoding of the points in time (timestamps, ages or revisions) in history requests."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]
 _HistoryTime = Annotated[int, Meta(ge=0, lt=1 << 62)]
 _REVISION_RE = re.compile(r"[0-9]{1,18}")
 
-# A client's clock may be this far ahead.
+# How far ahead a client's clock may be.
 _MAX_CLOCK_SKEW_MS = 60_000
 _MS = timedelta(milliseconds=1)
 
 
 class HistoryPosition(Struct, frozen=True, array_like=True):
-    """What a moment means in one group: a revision, or else a ``HistoryTimeRange`` of its history time."""
+    """A point in time resolved for one group: a revision or, if that is None, a ``HistoryTimeRange``."""
 
     revision: Revision | None
     earliest_ms: _HistoryTime = 0
@@ -33,23 +33,23 @@ class HistoryPosition(Struct, frozen=True, array_like=True):
 
 
 class PointInTime(Struct, frozen=True, array_like=True):
-    """A time, an age or a revision; without any of them, now.
+    """A timestamp, an age or a revision. If none of them is set, it means now.
 
-    A *pinned* moment is a time with a ``HistoryPosition`` for each group. It means the same state whenever and wherever
-    it is read, whatever the clocks say.
+    A *pinned* point in time is a timestamp plus a ``HistoryPosition`` for each group. It identifies the same
+    state whenever and wherever it is read, regardless of the clocks.
     """
 
     wall_ms: _Milliseconds | None = None
-    # The pins are keyed by cluster id.
+    # Each group's position, by cluster id.
     pins: dict[str, HistoryPosition] = {}
-    # If ``wall_ms`` is set too, that time was counted back from now.
+    # If ``wall_ms`` is also set, it was computed from this age.
     age_ms: _Milliseconds | None = None
-    # A revision is a moment only for the keys of one shard.
+    # In a sharded store, a revision only identifies a point in time within one shard.
     revision: Revision | None = None
 
     @staticmethod
     def parse(text: str) -> PointInTime:
-        """Parses a moment. A time without a zone is in UTC. Raises ``BadRequest``."""
+        """Parse a point in time. The default time zone is UTC. Raises ``BadRequest``."""
         if _REVISION_RE.fullmatch(text):
             return PointInTime(revision=int(text))
         try:
@@ -70,14 +70,14 @@ class PointInTime(Struct, frozen=True, array_like=True):
             ) from None
 
     def encode(self) -> str:
-        """The text of a revision or a pinned moment. It needs no escaping in a URL, and has no dot."""
+        """Encode a revision or a pinned point in time as URL-safe text that contains no dot."""
         if self.revision is not None:
             return str(self.revision)
         data = msgspec.msgpack.encode((self.wall_ms, self.pins))
         return PINNED_PREFIX + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     def to_absolute_time(self, now_ms: int) -> PointInTime:
-        """Returns the moment with its age converted to a time.
+        """Return this point in time with its age converted to a timestamp.
 
         Raises ``BadRequest`` for a time in the future, which usually comes from a wrong time zone.
         """
@@ -94,7 +94,7 @@ NOW = PointInTime()
 
 
 def make_foreign_history_error() -> RevisionCompacted:
-    """The error for a pinned moment whose groups aren't those of this store."""
+    """Create the error for a point in time that is pinned to groups other than this store's."""
     return RevisionCompacted(
         "that moment is of another store, or from before a cluster was restored or removed: give a time, "
         "an age or a revision"

@@ -1,9 +1,11 @@
-"""Reads one group's part of the history. Questions and parts also travel between groups. The records of
-versions and deletions have wall times.
+"""Reading one group's part of the history. The queries and results are also sent between groups.
 
-The current rows are read before the archive: if a key changes in between, the archive has its former row.
-
-A part names no key outside of the question's range, because the user who asks may only read that range.
+- Current rows are read before the archive, so that if a key changes in between, the archive has its previous
+  row.
+- A result never reveals a key outside the queried range, because the user may only be permitted to read that
+  range.
+- The archive stores *history time*, which never decreases, even if the clocks are set back. Records of key
+  versions and deletions are converted to wall-clock time before they are returned.
 """
 
 from __future__ import annotations
@@ -35,8 +37,10 @@ _UNCHANGED = HistoricalRange([], [], None)
 
 
 class PageQuery(Struct, frozen=True, tag="window"):
-    """Asks for about ``limit`` keys at the beginning of a range, or at its end. Without ``moments``, it asks
-    for the keys that were deleted, and ``reverse`` is ignored.
+    """A query for about ``limit`` keys from the start of a range, or from its end with ``reverse``.
+
+    ``moments`` are the points in time to read. If it is empty, the query is for deleted keys, and ``reverse``
+    is ignored.
     """
 
     start: bytes
@@ -44,38 +48,39 @@ class PageQuery(Struct, frozen=True, tag="window"):
     moments: Annotated[tuple[PointInTime, ...], Meta(max_length=2)]
     limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_KEYS)]
     reverse: bool = False
-    # If this is set, keys that are the same at all moments and now may be left out.
+    # Whether keys may be omitted if they are the same now and at all requested points in time.
     changed_only: bool = False
 
 
 class HistoryPage(Struct):
-    """One group's keys in a range, now and at the requested moments.
+    """One group's keys in a range, now and at the requested points in time.
 
-    ``rows`` has the current rows of the shards in ``serving``. ``formers`` has the former rows for each of
-    the ``moments``, or one item with the last deletions. Both are complete up to ``rest``, and may go beyond.
+    ``rows`` holds the current rows of the shards in ``serving``. ``formers`` holds the past rows for each of
+    the ``moments`` or, in a query for deleted keys, a single item with the last deletions. Both are complete
+    up to ``rest``, the key at which the next page continues, and may extend beyond it.
     """
 
-    # This is ``GroupShardState.serving``, or empty if the store has no shards.
+    # ``GroupShardState.serving``, or empty if the store isn't sharded.
     serving: bytes
-    # For each shard, this has the epoch of the last move in which this group took part.
+    # For each shard, the epoch of the last move in which this group took part.
     epochs: list[int]
     cluster_id: str
     now_ms: int
-    # Ages in these moments are converted to times.
+    # The requested points in time, with ages converted to timestamps.
     moments: list[PointInTime]
-    # These say what the moments mean in this group.
+    # This group's position for each point in time.
     pins: list[HistoryPosition]
-    # A revision is 0 if this member doesn't know it exactly.
+    # The revision for each point in time, or 0 if this member doesn't know it exactly.
     revisions: list[int]
     rows: list[tuple[bytes, bytes]]
     formers: list[HistoricalRange]
     rest: bytes | None
-    # Deletions before this time may be missing. With 0, none are.
+    # Deletions before this time may be missing. 0 if none are missing.
     since_ms: int = 0
 
 
 class KeyQuery(Struct, frozen=True, tag="key"):
-    """Asks for a key's last changes up to the revision ``until``, or up to now if that is None."""
+    """A query for a key's latest changes up to the revision ``until`` (None for the current revision)."""
 
     key: bytes
     until: Revision | None
@@ -83,7 +88,7 @@ class KeyQuery(Struct, frozen=True, tag="key"):
 
 
 class KeyChanges(Struct):
-    """One group's changes of a key. ``records`` has the newest first, and at least two if ``has_more``."""
+    """One group's changes to a key, newest first. If ``has_more``, there are at least two ``records``."""
 
     serving: bytes
     epochs: list[int]
@@ -91,14 +96,15 @@ class KeyChanges(Struct):
     records: list[ChangeRecord]
     has_more: bool
     gap: KeyGap | None
-    # Changes before this time may be missing. With 0, none are.
+    # Changes before this time may be missing. 0 if none are missing.
     since_ms: int
 
 
 class HistoryReader:
-    """Reads this group's part of the history.
+    """Reads the local group's part of the history.
 
-    Its methods raise ``RevisionCompacted`` if the history doesn't reach back, and ``TimedOut``.
+    The methods raise ``RevisionCompacted`` if the history doesn't reach back far enough, and ``TimedOut`` if
+    the deadline passes.
     """
 
     def __init__(self, machine: KvMachine, sharding: ShardLocator, archive: Archive | None) -> None:
@@ -117,14 +123,16 @@ class HistoryReader:
 
     @property
     def _group_removed_ms(self) -> int:
-        """The wall time at which a group last left; 0 if none has."""
+        """The wall-clock time at which a group last left the store, or 0 if none has left."""
         table = self._sharding.table
         return 0 if table is None else table.lost_ms
 
     @property
     def _last_group_removal(self) -> tuple[int, int]:
-        """The revision and the history time at which a group last left; zeros if none has. Only the home
-        cluster can compare moments with that, and only within its present history.
+        """The (revision, history time) at which a group last left the store, or (0, 0) if none has left.
+
+        These values are only meaningful in the home cluster, and only within its current history. In all
+        other cases, they are also (0, 0).
         """
         table = self._sharding.table
         if table is None or not self._sharding.is_home:
@@ -135,121 +143,129 @@ class HistoryReader:
     @property
     def _shard_epochs(self) -> list[int]:
         shards = self._sharding.shards
-        return [] if shards is None else [each.epoch for each in shards.local_shards]
+        return [] if shards is None else [shard.epoch for shard in shards.local_shards]
 
-    async def read_page(self, question: PageQuery, deadline: float) -> HistoryPage:
-        """Returns this group's page for ``question``.
+    async def read_page(self, query: PageQuery, deadline: float) -> HistoryPage:
+        """Return this group's page for ``query``.
 
-        Also raises ``BadRequest``, ``FutureRevision`` and ``CrossShard`` for a moment that isn't valid.
+        Raises ``BadRequest``, ``FutureRevision`` or ``CrossShard`` for an invalid point in time.
         """
         archive = self._archive
         store = self._store
         now_ms = self._machine.wall_clock()
-        start = question.start
-        end = question.end
-        reverse = question.reverse and bool(question.moments)
-        moments = [each.to_absolute_time(now_ms) for each in question.moments]
-        pins = [self._resolve_position(each, start, end, now_ms) for each in moments]
+        start = query.start
+        end = query.end
+        reverse = query.reverse and bool(query.moments)
+        points = [point.to_absolute_time(now_ms) for point in query.moments]
+        positions = [self._resolve_position(point, start, end, now_ms) for point in points]
         try:
-            revisions = [await self._position_to_revision(pin, deadline) for pin in pins]
+            revisions = [await self._position_to_revision(position, deadline) for position in positions]
         except RevisionCompacted as error:
-            # This group's revisions after a shard has moved away mean nothing for that shard's keys.
+            # Revisions of this group after a shard moved away are meaningless for that shard's keys.
             oldest = error.extra.get("oldest")
             if isinstance(oldest, int) and (moved_at := self._shard_departure_revision(start, end)):
                 error.extra["oldest"] = min(oldest, moved_at)
             raise
-        exact = [
-            revision if pin.revision is not None or await archive.is_revision_exact(revision) else 0
-            for pin, revision in zip(pins, revisions, strict=True)
+        exact_revisions = [
+            revision if position.revision is not None or await archive.is_revision_exact(revision) else 0
+            for position, revision in zip(positions, revisions, strict=True)
         ]
         cluster_id = self._sharding.identity.incarnation
         serving = self._sharding.layout.serving
         page = HistoryPage(
-            serving, self._shard_epochs, cluster_id, now_ms, moments, pins, exact, [], [], None
+            serving, self._shard_epochs, cluster_id, now_ms, points, positions, exact_revisions, [], [], None
         )
 
-        # With shards, all rows are needed: other groups may have changed any of them.
-        is_sparse = question.changed_only and not serving
+        # A sparse page has only the current rows of changed keys. A sharded store needs all rows, because
+        # other groups may have changed any of them.
+        is_sparse = query.changed_only and not serving
         if not is_sparse:
-            page.rows, page.rest = self._read_current_rows(start, end, question.limit, reverse=reverse)
-        formers: dict[int, HistoricalRange] = {}
-        keys: set[bytes] | None = None
+            page.rows, page.rest = self._read_current_rows(start, end, query.limit, reverse=reverse)
+        past_by_revision: dict[int, HistoricalRange] = {}
+        changed_keys: set[bytes] | None = None
+        # A query for deleted keys has no revisions, so it makes one pass with the placeholder -1.
         for revision in sorted(set(revisions)) or [-1]:
             low, high = (page.rest or start, end) if reverse else (start, page.rest or end)
-            if not moments:
-                former = await archive.read_deletions(low, high, question.limit, deadline)
-                former = former._replace(records=self._convert_to_wall_times(former.records))
-                removed = (archive.timeline.to_wall_ms(each.wall_ms + 1) for each in former.range_gaps)
-                page.since_ms = max([self._history_start_ms, *removed])
+            if not points:
+                past = await archive.read_deletions(low, high, query.limit, deadline)
+                past = past._replace(records=self._convert_to_wall_times(past.records))
+                gap_ends_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in past.range_gaps)
+                page.since_ms = max([self._history_start_ms, *gap_ends_ms])
             elif revision < store.revision:
-                former = await archive.read_range_at(low, high, revision, question.limit, reverse=reverse)
+                past = await archive.read_range_at(low, high, revision, query.limit, reverse=reverse)
             else:
-                former = _UNCHANGED
-            # The earliest moment has all keys that differ.
-            if is_sparse and keys is None:
-                keys = {*(each.key for each in former.records), *former.unknown_keys}
-                page.rows = [(key, row) for key in keys if (row := store.get_row(key)) is not None]
-            formers[revision] = former if keys is None else _filter_by_keys(former, keys)
-            page.rest = former.next_key or page.rest
-        page.formers = [_clip_range_gaps(formers[each], start, end) for each in revisions or [-1]]
-        for pin, former in zip(pins, page.formers, strict=False):
-            _reject_ambiguous_time(pin, former)
+                past = _UNCHANGED
+            # The earliest point in time comes first, and its result includes every changed key.
+            if is_sparse and changed_keys is None:
+                changed_keys = {*(record.key for record in past.records), *past.unknown_keys}
+                page.rows = [(key, row) for key in changed_keys if (row := store.get_row(key)) is not None]
+            past_by_revision[revision] = past if changed_keys is None else _filter_by_keys(past, changed_keys)
+            page.rest = past.next_key or page.rest
+        page.formers = [
+            _clip_range_gaps(past_by_revision[revision], start, end) for revision in revisions or [-1]
+        ]
+        for position, past in zip(positions, page.formers, strict=False):
+            _reject_ambiguous_time(position, past)
         return page
 
     def _read_current_rows(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """The first rows of a range, and where it continues."""
+        """Return the first rows of a range, and the key at which it continues (None at its end)."""
         rows: list[tuple[bytes, bytes]] = []
-        hides = self._sharding.make_hidden_key_filter()
+        is_hidden = self._sharding.make_hidden_key_filter()
         size_bytes = 0
         for count, (key, row) in enumerate(self._store.rows(start, end, reverse=reverse)):
             if count == limit or size_bytes >= _PAGE_BYTES:
-                return rows, key + b"\0" * reverse
-            if hides is None or not hides(key):
+                # In reverse, the returned key is the exclusive end of the next page.
+                return rows, (key + b"\0" if reverse else key)
+            if is_hidden is None or not is_hidden(key):
                 rows.append((key, row))
                 size_bytes += len(key) + len(row)
         return rows, None
 
     def _resolve_position(
-        self, moment: PointInTime, start: bytes, end: bytes | None, now_ms: int
+        self, point: PointInTime, start: bytes, end: bytes | None, now_ms: int
     ) -> HistoryPosition:
-        """Returns what a moment means for a range in this group, regardless of what the archive has."""
-        if moment.revision is not None:
-            return HistoryPosition(self._to_local_revision(moment.revision, start, end))
-        if moment.wall_ms is None:
+        """Resolve a point in time to this group's position for a range, even if the archive lacks it."""
+        if point.revision is not None:
+            return HistoryPosition(self._to_local_revision(point.revision, start, end))
+        if point.wall_ms is None:
             return HistoryPosition(self._store.revision)
-        pin = self._resolve_wall_time(moment, moment.wall_ms, now_ms)
-        revision, history_ms = self._last_group_removal
-        if history_ms and (
-            pin.earliest_ms < history_ms if pin.revision is None else pin.revision <= revision
-        ):
-            raise self._history_lost_error()
-        return pin
+        position = self._resolve_wall_time(point, point.wall_ms, now_ms)
+        removal_revision, removal_ms = self._last_group_removal
+        if removal_ms:
+            if position.revision is None:
+                is_before_removal = position.earliest_ms < removal_ms
+            else:
+                is_before_removal = position.revision <= removal_revision
+            if is_before_removal:
+                raise self._history_lost_error()
+        return position
 
-    def _resolve_wall_time(self, moment: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
+    def _resolve_wall_time(self, point: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
         timeline = self._machine.timeline
-        if (pin := moment.pins.get(self._sharding.identity.incarnation)) is not None:
-            return pin
-        if moment.pins and (self._sharding.shards is None or self._sharding.is_home):
+        if (position := point.pins.get(self._sharding.identity.incarnation)) is not None:
+            return position
+        if point.pins and (self._sharding.shards is None or self._sharding.is_home):
             raise make_foreign_history_error()
 
-        # This group has joined since the moment was pinned, perhaps for the second time. If it has left or
-        # was restored since then, the home cluster refuses the moment (``_resolve_position``).
-        if moment.pins:
+        # This group joined after the point in time was pinned, perhaps for the second time. If the group has
+        # left or been restored since the pinning, the home cluster rejects the query (``_resolve_position``).
+        if point.pins:
             return HistoryPosition(timeline.begins_after)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
-            wall_ms, now_ms, is_age=moment.age_ms is not None
+            wall_ms, now_ms, is_age=point.age_ms is not None
         )
         if earliest_ms >= timeline.now_ms and timeline.covers_time(earliest_ms):
             # Pin the revision, because a later batch may still get the same time.
             return HistoryPosition(self._store.revision)
         return HistoryPosition(None, earliest_ms, min(latest_ms, timeline.now_ms))
 
-    async def _position_to_revision(self, pin: HistoryPosition, deadline: float) -> int:
-        """The revision after which the changes are later than ``pin``."""
-        if (revision := pin.revision) is None:
-            return await self._archive.revision_at(pin.earliest_ms, deadline)
+    async def _position_to_revision(self, position: HistoryPosition, deadline: float) -> int:
+        """Return the revision after which all changes are later than ``position``."""
+        if (revision := position.revision) is None:
+            return await self._archive.revision_at(position.earliest_ms, deadline)
         check_revision_applied(self._store, revision)
         await self._archive.require_revision(revision, deadline)
         return revision
@@ -265,9 +281,10 @@ class HistoryReader:
         return 0 if shards.serving[shard] else shards.local_shards[shard].frozen_revision
 
     def _to_local_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
-        """Translates a revision of a range to the revision at which this group must read its history.
+        """Translate a requested revision to the revision at which this group must read the range.
 
-        A shard's revisions only grow when it moves, but the revisions of its former groups keep growing, too.
+        A shard's revisions keep increasing when it moves, but its former groups also keep counting revisions
+        of their own.
         """
         if (shards := self._sharding.shards) is not None:
             try:
@@ -276,15 +293,18 @@ class HistoryReader:
                 raise CrossShard(
                     "these keys are in different shards, whose revisions differ: give a time or an age"
                 ) from None
-            held = shards.local_shards[shard]
+            local_shard = shards.local_shards[shard]
             if not shards.serving[shard]:
-                is_unconcerned = held == LocalShard() or 0 < held.frozen_revision <= revision
-                revision = self._store.revision if is_unconcerned else min(revision, self._store.revision)
-            elif self._group_removed_ms and revision < held.departure_revision:
+                # If the shard was never here, or had left by ``revision``, this group has no later changes to
+                # it.
+                has_no_changes = local_shard == LocalShard() or 0 < local_shard.frozen_revision <= revision
+                revision = self._store.revision if has_no_changes else min(revision, self._store.revision)
+            elif self._group_removed_ms and revision < local_shard.departure_revision:
                 error = self._history_lost_error()
-                error.extra["oldest"] = held.departure_revision
+                error.extra["oldest"] = local_shard.departure_revision
                 raise error
-            # After a loss, the shard's owner refuses each revision for which another group is needed.
+            # After a group's removal, the shard's owner rejects every revision that needs another group's
+            # history.
             timeline = self._machine.timeline
             if timeline.is_complete or (self._group_removed_ms and not shards.serving[shard]):
                 return max(revision, timeline.begins_after)
@@ -292,64 +312,66 @@ class HistoryReader:
 
     def _history_lost_error(self) -> RevisionCompacted:
         return RevisionCompacted(
-            f"the history begins at {format_rfc3339(self._group_removed_ms)}, when a group was removed or replaced: that "
-            "group had a part of the earlier changes"
+            f"the history begins at {format_rfc3339(self._group_removed_ms)}, when a group was removed or "
+            "replaced: that group had a part of the earlier changes"
         )
 
-    async def read_key_changes(self, question: KeyQuery, deadline: float) -> KeyChanges:
+    async def read_key_changes(self, query: KeyQuery, deadline: float) -> KeyChanges:
         archive = self._archive
-        key = question.key
-        hides = self._sharding.make_hidden_key_filter()
-        row = None if hides is not None and hides(key) else self._store.get_row(key)
+        key = query.key
+        is_hidden = self._sharding.make_hidden_key_filter()
+        row = None if is_hidden is not None and is_hidden(key) else self._store.get_row(key)
         serving = self._sharding.layout.serving
-        found = KeyChanges(serving, self._shard_epochs, row, [], has_more=True, gap=None, since_ms=0)
-        before = (self._store.revision if question.until is None else question.until) + 1
+        changes = KeyChanges(serving, self._shard_epochs, row, [], has_more=True, gap=None, since_ms=0)
+        before = (self._store.revision if query.until is None else query.until) + 1
         size_bytes = 0
-        while found.has_more and len(found.records) < (question.limit if size_bytes < _PAGE_BYTES else 2):
-            records, found.gap = await archive.read_key_history(key, before, question.limit, deadline)
-            found.records += self._convert_to_wall_times(records)
-            size_bytes += sum(len(key) + len(each.old or b"") for each in records)
-            found.has_more, before = bool(records), records[-1].revision if records else 0
-        found.since_ms = self._history_start_ms
-        return found
+        # Once the page is full, read on only until it has the two records that ``KeyChanges`` guarantees.
+        while changes.has_more and len(changes.records) < (query.limit if size_bytes < _PAGE_BYTES else 2):
+            records, changes.gap = await archive.read_key_history(key, before, query.limit, deadline)
+            changes.records += self._convert_to_wall_times(records)
+            size_bytes += sum(len(key) + len(record.old or b"") for record in records)
+            changes.has_more = bool(records)
+            before = records[-1].revision if records else 0
+        changes.since_ms = self._history_start_ms
+        return changes
 
     @property
     def _history_start_ms(self) -> int:
         return max(self._group_removed_ms, self._archive.history_start_ms)
 
     def _convert_to_wall_times(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
-        """Returns the records with wall times instead of history times."""
+        """Convert the records' timestamps from history time to wall-clock time."""
         timeline = self._machine.timeline
         if not timeline.rewinds:
             return records
-        return [each._replace(wall_ms=timeline.to_wall_ms(each.wall_ms)) for each in records]
+        return [record._replace(wall_ms=timeline.to_wall_ms(record.wall_ms)) for record in records]
 
 
-def _reject_ambiguous_time(pin: HistoryPosition, former: HistoricalRange) -> None:
-    """Raises ``RevisionCompacted`` if a key has changed within the period that a moment may mean."""
-    if pin.revision is not None:
+def _reject_ambiguous_time(position: HistoryPosition, past: HistoricalRange) -> None:
+    """Raise ``RevisionCompacted`` if a key changed within the uncertainty interval of ``position``."""
+    if position.revision is not None:
         return
-    for record in former.records:
-        if record.wall_ms <= pin.latest_ms:
-            doubt = format_duration(pin.latest_ms - pin.earliest_ms)
+    for record in past.records:
+        if record.wall_ms <= position.latest_ms:
+            uncertainty = format_duration(position.latest_ms - position.earliest_ms)
             key = format_stored_key(record.key[:200])
             raise RevisionCompacted(
-                f"the cluster's clocks were set back, so that moment is only known to within {doubt}, "
+                f"the cluster's clocks were set back, so that moment is only known to within {uncertainty}, "
                 f"in which the key {key!r} has changed. Give a revision, which raftkv history shows"
             )
 
 
-def _filter_by_keys(former: HistoricalRange, keys: set[bytes]) -> HistoricalRange:
-    records = [each for each in former.records if each.key in keys]
+def _filter_by_keys(past: HistoricalRange, keys: set[bytes]) -> HistoricalRange:
+    records = [record for record in past.records if record.key in keys]
     return HistoricalRange(
-        records, [key for key in former.unknown_keys if key in keys], former.next_key, former.range_gaps
+        records, [key for key in past.unknown_keys if key in keys], past.next_key, past.range_gaps
     )
 
 
-def _clip_range_gaps(former: HistoricalRange, start: bytes, end: bytes | None) -> HistoricalRange:
-    """Cuts the range gaps down to a range that they overlap, because their bounds are the names of keys."""
+def _clip_range_gaps(past: HistoricalRange, start: bytes, end: bytes | None) -> HistoricalRange:
+    """Clip the range gaps to the queried range, because their bounds could reveal keys outside it."""
     gaps = [
         gap._replace(start=max(start, gap.start), end=gap.end if end is None else min(end, gap.end))
-        for gap in former.range_gaps
+        for gap in past.range_gaps
     ]
-    return former._replace(range_gaps=tuple(gaps))
+    return past._replace(range_gaps=tuple(gaps))

@@ -1,1 +1,1 @@
-"""Queues of jobs, built from ordinary keys, transactions and leases (decision 131)."""
+"""Job queues, built from ordinary keys, transactions and leases (decision 131)."""

@@ -1,6 +1,6 @@
-"""Keeps new jobs out of the last part of the quota.
+"""Admission control that stops new jobs from filling the store's entire quota.
 
-Otherwise a backlog would leave no room for settings and locks, which its own workers may need to shrink it.
+Otherwise, a backlog would leave no capacity for the settings and locks that workers may need to process it.
 """
 
 from __future__ import annotations
@@ -18,12 +18,16 @@ _JOB_QUOTA_FRACTION = 0.95
 # The share of the remaining capacity for new jobs that one queue's tracebacks may use.
 _TRACEBACK_FRACTION = 0.1
 
-# Short errors may exceed the quota by this much. Most of the reserve for claims remains (``quota_exemptions.py``).
+# How far short errors may exceed the quota. This leaves most of the reserve for claims
+# (``quota_exemptions.py``).
 _SHORT_ERRORS_BYTES = 128 << 10
 
 
 class JobAdmissionControl:
-    """The room for the new jobs of one node. It can't count the puts in progress at other nodes."""
+    """Decides whether new jobs and failure records fit in the quota.
+
+    It counts the in-flight puts of the local node, but can't see those of other nodes.
+    """
 
     def __init__(self, store: Store, quota: Quota) -> None:
         self._store = store
@@ -52,18 +56,18 @@ class JobAdmissionControl:
         return self._used_bytes <= self._quota.limit_bytes + _SHORT_ERRORS_BYTES
 
     def make_quota_error(self) -> QuotaExceeded:
-        """The error for a put that isn't admitted."""
+        """Create the error for a put that isn't admitted."""
         quota = self._quota
         return QuotaExceeded(
-            f"no job was added: the store holds {format_size(self._used_bytes)}, and new jobs fill it only to "
-            f"{_JOB_QUOTA_FRACTION:.0%} of its quota of {format_size(quota.limit_bytes)}. Let workers catch up, delete "
-            f"jobs or keys, or {quota.increase_hint}",
+            f"no job was added: the store holds {format_size(self._used_bytes)}, and new jobs fill it only "
+            f"to {_JOB_QUOTA_FRACTION:.0%} of its quota of {format_size(quota.limit_bytes)}. "
+            f"Let workers catch up, delete jobs or keys, or {quota.increase_hint}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
 
     @contextmanager
     def reserve(self, adds_bytes: int) -> Iterator[None]:
-        """Within the block, ``adds_bytes`` count as stored."""
+        """Count ``adds_bytes`` as used for the duration of the ``with`` block."""
         self._pending_bytes += adds_bytes
         try:
             yield

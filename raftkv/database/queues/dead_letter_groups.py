@@ -1,4 +1,4 @@
-"""Groups dead letters by task and error type. Both are derived when reading, so no index is stored."""
+"""Grouping of dead letters by task name and error type. Both are derived on read, so no index is stored."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _TaskPayload(msgspec.Struct):
 
 @dataclass(slots=True)
 class DeadLetterGroupCount:
-    """The number of dead letters with one task and error type, and the first one as an example."""
+    """The number of dead letters that share a task and error type, with the first as an example."""
 
     task: str
     error_type: str
@@ -43,14 +43,13 @@ class DeadLetterFilter(NamedTuple):
     error_type: str | None
 
     def matches(self, job: DeadJob) -> bool:
-        return self.error_type in (None, extract_error_type(job)) and self.task in (
-            None,
-            extract_task_name(job),
-        )
+        if self.error_type not in (None, extract_error_type(job)):
+            return False
+        return self.task in (None, extract_task_name(job))
 
 
 class DeadLetterCursor(NamedTuple):
-    """Where a group's retry or deletion continues.
+    """The position at which a bulk retry or deletion of a dead letter group resumes.
 
     Jobs that failed after ``max_revision`` are skipped, so a job that fails again isn't retried in a loop.
     """
@@ -73,7 +72,7 @@ def extract_task_name(job: DeadJob) -> str:
 
 
 def extract_error_type(job: DeadJob) -> str:
-    """Return the start of an error such as ``OSError('full')`` or ``shop.Declined: card 7``.
+    """Return the exception name from an error such as ``OSError('full')`` or ``shop.Declined: card 7``.
 
     Any other error is its own type, so that unrelated failures don't share a group.
     """

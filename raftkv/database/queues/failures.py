@@ -17,7 +17,7 @@ _ERROR_MESSAGE_RE = re.compile(r"(: |\().*")
 
 
 class FailureRecord(NamedTuple):
-    """Why an attempt has failed, and where and since when it ran. Times are in ISO 8601.
+    """The error, worker and start time of a failed attempt. Times are in ISO 8601.
 
     Only a dead letter has ``time``, ``attempts`` and ``priority``.
     """
@@ -31,7 +31,7 @@ class FailureRecord(NamedTuple):
     priority: int = 0
 
     def __bytes__(self) -> bytes:
-        # Nodes of 0.2.0 need the error, even if it is empty.
+        # Version 0.2.0 requires the ``error`` field, even if it is empty.
         fields = {name: value for name, value in self._asdict().items() if value or name == "error"}
         return json.dumps(fields).encode()
 
@@ -40,19 +40,19 @@ class FailureRecord(NamedTuple):
         return len(self.error) + len(self.traceback) + len(self.worker)
 
     def truncate(self, error_bytes: int) -> FailureRecord:
-        """Returns the record without its details, and with only the start of its error."""
+        """Return a copy with the error cut to ``error_bytes``, and no traceback, worker or start time."""
         # JSON needs several bytes for an escaped character.
         sizes = accumulate(len(json.dumps(character)) - 2 for character in self.error[:error_bytes])
         error = self.error[: bisect_right(list(sizes), error_bytes)]
         return self._replace(error=error, traceback="", worker="", started="")
 
     def without_message(self) -> FailureRecord:
-        """Return the record with an ellipsis for the text that follows its error's type."""
+        """Return a copy in which the message after the error type is replaced by an ellipsis."""
         return self._replace(error=_ERROR_MESSAGE_RE.sub(r"\1...", self.error))
 
     @staticmethod
     def parse(value: bytes) -> FailureRecord:
-        """Reads a record. An invalid one is empty."""
+        """Parse a stored record. Return an empty record if ``value`` is invalid."""
         try:
             fields = FailureRecord()._asdict() | json.loads(value)
             return FailureRecord(

@@ -1,26 +1,29 @@
-"""The keys of a queue. Each begins with ``queues/{NAME}/``.
+"""The key layout of a job queue. Every key starts with ``queues/{NAME}/``.
 
 | key | value |
 |---|---|
-| ``jobs/DUE-ID-ATTEMPTS`` | a job: due at this time in µs, after so many attempts |
-| ``jobs/DUE-ID-ATTEMPTS.CRASHES`` | the same, if the last so many attempts ended with their worker |
-| ``jobs/.../claim`` | empty, and attached to the lease of the job's worker |
-| ``ids/ID`` | the rest of the job's key after ``jobs/`` |
-| ``later/DUE-ID`` | the priority of a delayed job, unless that is 0 |
-| ``dead/ID`` | a job that has used up its attempts |
+| ``jobs/DUE-ID-ATTEMPTS`` | a job's payload. DUE is its due time in µs; ATTEMPTS counts earlier attempts |
+| ``jobs/DUE-ID-ATTEMPTS.CRASHES`` | the same, if the worker crashed in the last CRASHES attempts |
+| ``jobs/.../claim`` | empty; attached to the lease of the worker that runs the job |
+| ``ids/ID`` | index by job id: the part of the job's key after ``jobs/`` |
+| ``later/DUE-ID`` | the priority of a delayed job; absent for priority 0 |
+| ``dead/ID`` | a dead letter: a job that has used up its attempts |
 | ``errors/ID`` | the last failure of that dead letter (``failures.py``) |
-| ``failures/ID`` | the last failure of a job that isn't dead. A node of 0.2.0 leaves it behind |
-| ``workers/LEASE`` | the name of a worker, attached to its lease. The lease's first claim writes it |
-| ``paused`` | empty. It exists while the queue is paused |
-| ``jobs/waiting/...``, ``jobs/handed/...`` | ignored. Data that 0.1.0 has written may have them |
+| ``failures/ID`` | the last failure of a job that isn't dead. Version 0.2.0 doesn't clean this key up |
+| ``workers/LEASE`` | a worker's name, attached to its lease and written with the lease's first claim |
+| ``paused`` | empty; exists while the queue is paused |
+| ``jobs/waiting/...``, ``jobs/handed/...`` | ignored; may exist in data written by version 0.1.0 |
 
-A job has one key in ``ids/``, and one in ``jobs/``, or two while it runs. So counting the keys of ranges
-tells how many jobs run.
+A job has one key in ``ids/`` and one in ``jobs/``, plus its claim while it runs. The number of running jobs
+can therefore be derived from the key counts of these ranges.
 
-The times before September 2020 are divided into a *band* for each priority other than 0. When a job with a
-priority is due, its DUE is the start of its band plus the time in ms. So the order of the keys is the order
-of priorities, except that priority 0 comes last. A band has only one DUE for each ms, so quick puts run ahead
-of the clock. A job therefore always gets a DUE after the last one in its band.
+Priorities are encoded in DUE. The timestamps before September 2020 are divided into *bands*, one for each
+non-zero priority. Once a job with such a priority is due, its DUE is the start of its band plus the due time
+in ms. Keys thus sort from highest to lowest priority, except that priority 0 comes last. A delayed job keeps
+a plain timestamp until it is due, and is then *promoted* to its band.
+
+A band has only one DUE per ms, so a burst of puts runs ahead of the clock. To preserve the order, a job
+always gets a DUE after the last one in its band.
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ from raftkv.state_machine.store.store import prefix_end
 
 QUEUES_PREFIX = b"queues/{"
 
-# A job without a delay is dated back by this much, so that it is also due by a clock that is a little behind.
+# Jobs without a delay are backdated by this much, so that they are also due on a node whose clock lags
+# slightly.
 BACKDATE_US = 1_000_000
 _BAND_WIDTH = 8 * 10**12
 _LOW_BANDS_START = MAX_PRIORITY * _BAND_WIDTH
@@ -59,7 +63,10 @@ class JobKey(NamedTuple):
     def priority(self) -> int:
         """The priority of the job's band. It is 0 for a delayed job."""
         band = self.due // _BAND_WIDTH
-        return 0 if self.due >= _BANDS_END else MAX_PRIORITY - band - (band >= MAX_PRIORITY)
+        if self.due >= _BANDS_END:
+            return 0
+        # Priority 0 has no band, so the negative priorities are shifted by one.
+        return MAX_PRIORITY - band if band < MAX_PRIORITY else MAX_PRIORITY - band - 1
 
     @property
     def due_us(self) -> int:
@@ -72,24 +79,27 @@ class JobKey(NamedTuple):
 
     @staticmethod
     def parse(name: bytes) -> JobKey:
-        """Parses what follows ``jobs/``.
+        """Parse the part of a job's key after ``jobs/``.
 
-        A key that no put has made has no attempts left. If it sorts among the due jobs, it becomes a dead
-        letter. Otherwise, it is never due.
+        A malformed key is treated as a job with no attempts left. It becomes a dead letter if it sorts among
+        the due jobs, and is never due otherwise.
         """
-        if (found := _JOB_KEY_RE.fullmatch(name)) is None:
+        if (match := _JOB_KEY_RE.fullmatch(name)) is None:
             return JobKey(10**17 - 1, name, MAX_ATTEMPTS, MAX_ATTEMPTS)
-        due, job_id, attempts, crashes = found.groups()
+        due, job_id, attempts, crashes = match.groups()
         return JobKey(int(due), job_id, int(attempts), int(crashes or 0))
 
 
 def encode_priority_due(priority: int, due_ms: int) -> int:
-    """Returns the DUE of a job that is due since ``due_ms``, and has a priority other than 0."""
-    return (MAX_PRIORITY - priority - (priority < 0)) * _BAND_WIDTH + due_ms
+    """Return the DUE of a job with a non-zero priority that became due at ``due_ms``."""
+    band = MAX_PRIORITY - priority
+    if priority < 0:
+        band -= 1  # Priority 0 has no band.
+    return band * _BAND_WIDTH + due_ms
 
 
 def priority_band_range(priority: int) -> range:
-    """Returns all DUEs of a priority other than 0."""
+    """Return the range of DUE values for a non-zero priority."""
     return range(encode_priority_due(priority, 0), encode_priority_due(priority, _BAND_WIDTH))
 
 
@@ -101,7 +111,7 @@ class QueueKeyLayout:
         self.end = prefix_range_end(prefix)
         self.jobs = prefix + b"jobs/"
 
-        # The character ":" sorts right after the digits, with which the names of jobs begin.
+        # Job names start with a digit, and ":" sorts right after the digits.
         self.jobs_end = self.jobs + b":"
         self.ids = prefix + b"ids/"
         self.later = prefix + b"later/"
@@ -115,11 +125,11 @@ class QueueKeyLayout:
 
     @property
     def low_priority_range(self) -> KeyRange:
-        """The range of the due jobs with a priority below 0."""
+        """The key range of the due jobs with a negative priority."""
         return self.key_for_due_time(_LOW_BANDS_START), self.key_for_due_time(_BANDS_END)
 
     def due_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
-        """Returns the ranges of the jobs that are due, in the order in which they are delivered."""
+        """Return the key ranges of the due jobs in delivery order: positive, zero and negative priority."""
         low = self.low_priority_range
         return (self.jobs, low[0]), (low[1], self.key_for_due_time(now_us)), low
 
@@ -130,10 +140,10 @@ class QueueKeyLayout:
         return b"%b%017d-%b" % (self.later, job.due, job.id)
 
     def promotable_range(self, now_us: int) -> KeyRange:
-        """Returns the range in ``later/`` of the jobs that have become due, and must move to their bands."""
+        """Return the ``later/`` range of the jobs that are now due and must be promoted to their bands."""
         return self.later, b"%b%017d" % (self.later, now_us)
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
-    """Returns the first key after all keys with ``prefix``, which ends with a slash."""
+    """Return the exclusive end of the key range for ``prefix``, which must end with a slash."""
     return prefix_end(prefix) or b""

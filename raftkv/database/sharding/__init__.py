@@ -1,1 +1,1 @@
-"""A store with several groups of nodes: where its keys are, and how shards move."""
+"""Sharding across several groups of nodes: locating keys, and moving shards between groups."""

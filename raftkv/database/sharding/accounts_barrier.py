@@ -1,10 +1,11 @@
-"""Makes sure that a node of a sharded store has the latest accounts, before it rejects credentials.
+"""A barrier that brings a sharded node's accounts up to date before the node rejects credentials.
 
-The home cluster acknowledges a new token even if a group hasn't received it yet. So a node asks the home
-cluster for the version of the accounts, and waits for its group's copy of that version (decision 119).
+The home cluster acknowledges a new token even if a group hasn't received it yet. A node therefore queries the
+home cluster for the accounts version, and waits until its own group's copy reaches that version (decision
+119).
 
-Any client can cause that question by guessing. So a node asks one question at a time, at a limited rate, and
-all requests that waited for a question share its answer.
+Any client can trigger this query by guessing credentials. To bound the load, a node sends one query at a
+time, at a limited rate, and all requests that waited for a query share its result.
 """
 
 from __future__ import annotations
@@ -17,30 +18,32 @@ from raftkv.database.sharding.group_status import GroupClients, rpc_deadline
 from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import NoQuorum, RaftkvError
 
-# The shortest time between two questions, and between two looks at the group's copy.
+# Minimum interval between queries, and between polls of the group's copy.
 _INTERVAL_S = 0.05
 
-# A request waits at most this long, whatever its timeout is, because its client isn't known.
+# Maximum wait regardless of the request's timeout, because the client isn't authenticated.
 _MAX_WAIT_S = 10.0
 
 
 class AccountSyncBarrier:
-    def __init__(self, sharding: ShardLocator, groups: Callable[[], GroupClients]) -> None:
-        """``groups`` returns the store's groups by name."""
+    """Waits until the local accounts have caught up with the home cluster's."""
+
+    def __init__(self, sharding: ShardLocator, get_groups: Callable[[], GroupClients]) -> None:
+        """Create a barrier. ``get_groups`` returns a client for each of the store's groups, by name."""
         self._sharding = sharding
-        self._get_groups = groups
+        self._get_groups = get_groups
         self._query_lock = asyncio.Lock()
         self._last_query_s = -inf
-        # Questions are numbered. These are the last one that was asked, and the last one that has ended.
+        # Query sequence numbers.
         self._last_started_query = 0
         self._last_finished_query = 0
-        # This is the result of the question ``_last_finished_query``. It is None if the home cluster didn't answer.
+        # The result of the last finished query, or None if the home cluster didn't respond.
         self._home_version: int | None = None
 
     async def catch_up(self, deadline: float) -> None:
-        """Returns once this node has all changes that the home cluster has acknowledged before the call.
+        """Wait until this node has all account changes that the home cluster acknowledged before the call.
 
-        Raises ``NoQuorum``, or ``GroupNotInStore`` if this group gets no changes of the accounts.
+        Raises ``NoQuorum``, or ``GroupNotInStore`` if this group doesn't receive account changes.
         """
         if not self._sharding.has_store_accounts:
             self._sharding.require_member()
@@ -59,13 +62,13 @@ class AccountSyncBarrier:
             )
 
     async def _get_latest_version(self) -> int | None:
-        """Returns the result of a question that begins after this call."""
+        """Return the accounts version from a query that starts after this call, or None on failure."""
         loop = asyncio.get_running_loop()
 
-        # NB: the answer to a question that is under way may be older than the credentials.
-        needed = self._last_started_query + 1
+        # An in-flight query isn't sufficient, because its result may predate the credentials.
+        required_query = self._last_started_query + 1
         async with self._query_lock:
-            if self._last_finished_query < needed:
+            if self._last_finished_query < required_query:
                 await asyncio.sleep(max(0.0, self._last_query_s + _INTERVAL_S - loop.time()))
                 self._last_started_query += 1
                 self._last_query_s = loop.time()
@@ -78,13 +81,13 @@ class AccountSyncBarrier:
         if table is None:
             return None
 
-        # The answer is shared, so it must not depend on the timeout of one request.
+        # The result is shared, so it must not depend on the timeout of one request.
         try:
             return await self._get_groups()[table.home].accounts_version(deadline=rpc_deadline())
         except RaftkvError:
             return None
 
     def _has_version(self, version: int) -> bool:
-        # A node of the home cluster has asked itself, and has caught up to answer.
+        # A node of the home cluster has queried itself, and had to catch up in order to respond.
         table = self._sharding.table
         return self._sharding.is_home or (table is not None and table.accounts_version >= version)

@@ -1,10 +1,11 @@
-"""Keeps the groups of a store informed of each other (decision 48).
+"""Synchronization of metadata and membership between the groups of a sharded store (decision 48).
 
-The home cluster copies its table and its accounts to the other groups, and confirms those that wait. The
-others report where they are, and learn from the answer whether they are still members.
+The home cluster copies its shard table and accounts to the other groups, and *confirms* new or restored
+groups, which makes them members. The other groups report their addresses, and learn from the response whether
+they are still members.
 
-All of this may be done by several nodes at once, and with a table that is outdated: each step names the
-state that it is meant for.
+Several nodes may do all of this concurrently, even with an outdated table, because each *step* (a sharding
+command) identifies the state that it expects.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 
 logger = get_logger(__name__)
 
-# The interval between two reports of a group.
+# How often a group reports to the home cluster.
 REPORT_INTERVAL_S = 1.0
 _RPC_TIMEOUT_S = 5.0
 
@@ -42,28 +43,29 @@ class GroupReport(NamedTuple):
 
 
 def rpc_deadline() -> float:
-    """Returns the deadline for a call between groups that no client waits for."""
+    """Return the deadline for a background RPC between groups, which no client is waiting for."""
     return asyncio.get_running_loop().time() + _RPC_TIMEOUT_S
 
 
 async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K, RaftkvError]]:
-    """Await calls of several groups together. Returns the results and the errors, by the same keys."""
+    """Await calls to several groups concurrently. Return (results, errors), both keyed like ``calls``."""
     results: dict[K, T] = {}
     errors: dict[K, RaftkvError] = {}
-    for name, found in zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True):
-        if isinstance(found, RaftkvError):
-            errors[name] = found
-        elif isinstance(found, BaseException):
-            raise found
+    outcomes = await asyncio.gather(*calls.values(), return_exceptions=True)
+    for name, result in zip(calls, outcomes, strict=True):
+        if isinstance(result, RaftkvError):
+            errors[name] = result
+        elif isinstance(result, BaseException):
+            raise result
         else:
-            results[name] = found
+            results[name] = result
     return results, errors
 
 
 async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str, GroupReport]:
-    """Asks the groups for their state. Groups that don't answer are left out."""
+    """Query the state of each group. Omit groups that don't respond or aren't sharded."""
     states, errors = await gather_group_calls(
-        {name: each.state(deadline=deadline) for name, each in groups.items()}
+        {name: group.state(deadline=deadline) for name, group in groups.items()}
     )
     for name, error in errors.items():
         logger.debug("Group doesn't answer", group=name, reason=error.detail)
@@ -75,100 +77,119 @@ async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str
 
 
 async def send_steps(
-    group: GroupClient, home: str, sent: Iterable[ShardingStep], *, deadline: float
+    group: GroupClient, home: str, sharding_steps: Iterable[ShardingStep], *, deadline: float
 ) -> list[str]:
-    """Applies steps of the incarnation ``home``. Returns for each step why it was rejected, or ""."""
-    return await group.steps(home, [encode(step) for step in sent], deadline=deadline)
+    """Apply steps in ``group`` on behalf of the home cluster incarnation ``home``.
+
+    Return each step's rejection reason, or "" if it was applied.
+    """
+    return await group.steps(home, [encode(step) for step in sharding_steps], deadline=deadline)
 
 
 async def send_step(group: GroupClient, home: str, step: ShardingStep, *, deadline: float) -> None:
-    """Apply one step of the incarnation ``home``. Raises ``InvalidMoveStep`` if it isn't possible."""
-    if why := (await send_steps(group, home, [step], deadline=deadline))[0]:
-        raise InvalidMoveStep(why)
+    """Apply one step like ``send_steps``. Raises ``InvalidMoveStep`` if the step is rejected."""
+    rejections = await send_steps(group, home, [step], deadline=deadline)
+    if rejections[0]:
+        raise InvalidMoveStep(rejections[0])
 
 
 async def save_owners(
-    change_table: TableUpdater, seen: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
+    change_table: TableUpdater, base_table: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
 ) -> ShardOwnerTable:
-    """Stores ``owners``, which were decided from the table ``seen``, as far as that is still current."""
+    """Store ``owners``, which were derived from ``base_table``. Skip shards whose entry has changed since."""
 
     def change(table: ShardOwnerTable) -> ShardOwnerTable:
-        # A group was replaced meanwhile, and what it had no longer counts.
-        if table.fenced != seen.fenced:
+        # If a group was replaced in the meantime, decisions based on its shards are no longer valid.
+        if table.fenced != base_table.fenced:
             return table
         return table.with_owners(
-            {at: each for at, each in owners.items() if table.owners[at] == seen.owners[at]}
+            {
+                shard: owner
+                for shard, owner in owners.items()
+                if table.owners[shard] == base_table.owners[shard]
+            }
         )
 
     return await change_table(change, deadline)
 
 
-# -- what the home cluster does ----------------------------------------------------------------------------
+# -- tasks of the home cluster -----------------------------------------------------------------------------
 
 
 async def publish_table_and_accounts(
-    table: ShardOwnerTable, groups: GroupClients, states: Mapping[str, GroupReport], deadline: float
+    table: ShardOwnerTable, groups: GroupClients, reports: Mapping[str, GroupReport], deadline: float
 ) -> dict[str, RaftkvError]:
-    """Give the groups in ``states`` the table and the current accounts. Returns why some didn't get them."""
+    """Send the table and accounts to the groups in ``reports`` that lag. Return the errors by group."""
     home = groups[table.home]
     version = await home.accounts_version(deadline=deadline)
-    others = {name: seen.state for name, seen in states.items() if name != table.home}
-    lacking = {name for name, state in others.items() if state.accounts_version < version}
-    version, accounts = await home.accounts(deadline=deadline) if lacking else (version, None)
-    copy = table._replace(accounts_version=version).encode()
+    other_states = {name: report.state for name, report in reports.items() if name != table.home}
+    needs_accounts = {name for name, state in other_states.items() if state.accounts_version < version}
+    accounts = None
+    if needs_accounts:
+        version, accounts = await home.accounts(deadline=deadline)
+    encoded_table = table._replace(accounts_version=version).encode()
     _, errors = await gather_group_calls(
         {
-            name: groups[name].keep(copy, accounts if name in lacking else None, deadline=deadline)
-            for name, state in others.items()
-            if name in lacking or state.version < table.version
+            name: groups[name].keep(
+                encoded_table, accounts if name in needs_accounts else None, deadline=deadline
+            )
+            for name, state in other_states.items()
+            if name in needs_accounts or state.version < table.version
         }
     )
     return errors
 
 
 async def confirm_waiting_groups(
-    groups: GroupClients, states: Mapping[str, GroupReport], change_table: TableUpdater, deadline: float
+    groups: GroupClients, reports: Mapping[str, GroupReport], change_table: TableUpdater, deadline: float
 ) -> list[str]:
-    """Confirms the table's groups that aren't members yet, and tells them what they own.
+    """Confirm the table's groups that aren't members yet, and tell them which shards they own.
 
-    Returns the names of the groups that must answer first.
+    Return the names of the unresponsive groups that block the confirmation.
     """
-    # NB: read the table after the states. While a group isn't a member, it neither gets nor loses a shard.
+    # The table must be read after the reports. A group neither gains nor loses a shard while it isn't a
+    # member.
     table = await change_table(lambda table: table, deadline)
-    states = {
-        name: seen for name, seen in states.items() if table.find_group_name(seen.state.cluster_id) == name
+    reports = {
+        name: report
+        for name, report in reports.items()
+        if table.find_group_name(report.state.cluster_id) == name
     }
     waiting = {
-        name: seen.shards for name, seen in states.items() if needs_confirmation(table, name, seen.shards)
+        name: report.shards
+        for name, report in reports.items()
+        if needs_confirmation(table, name, report.shards)
     }
-    if undone := _find_moves_to_revert(table, waiting):
-        table = await save_owners(change_table, table, undone, deadline)
-    # All groups learn of a new incarnation first. Otherwise one could still send requests to the old one.
-    failed = await publish_table_and_accounts(table, groups, states, deadline)
-    missing = [
+    if reverted_owners := _find_moves_to_revert(table, waiting):
+        table = await save_owners(change_table, table, reverted_owners, deadline)
+    # All groups must learn of a new incarnation first, or they could still send requests to the old one.
+    errors = await publish_table_and_accounts(table, groups, reports, deadline)
+    unresponsive = [
         name
         for name, group in table.groups.items()
-        if (name in failed or name not in states)
+        if (name in errors or name not in reports)
         and not (group.is_leaving and name not in table.involved_groups())
     ]
-    if missing or _find_moves_to_revert(table, waiting):
-        return missing
+    if unresponsive or _find_moves_to_revert(table, waiting):
+        return unresponsive
     epochs = [owner.epoch for owner in table.owners]
 
     # The home cluster comes last, because clients wait for it.
     for name in sorted(waiting, key=lambda name: name == table.home):
         shards = waiting[name]
         stages = bytes(
-            plan_confirmation(table.owners[at], name, held)[0] for at, held in enumerate(shards.local_shards)
+            plan_confirmation(table.owners[shard], name, local_shard)[0]
+            for shard, local_shard in enumerate(shards.local_shards)
         )
         step = steps.Confirm(shards.membership.changed_revision, epochs, stages)
-        if not (await send_steps(groups[name], table.home_incarnation, [step], deadline=deadline))[0]:
+        rejections = await send_steps(groups[name], table.home_incarnation, [step], deadline=deadline)
+        if not rejections[0]:
             logger.info("Group confirmed", group=name)
     return []
 
 
 def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardState) -> bool:
-    """Whether a group of the table must be confirmed."""
+    """Return whether a group in the table awaits confirmation, or was added back after its removal."""
     status = shards.membership.status
     return status is GroupStatus.WAITING or (
         status is GroupStatus.REMOVED and not table.groups[name].is_leaving
@@ -178,48 +199,52 @@ def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardStat
 def _find_moves_to_revert(
     table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]
 ) -> dict[int, ShardOwner]:
-    """The owners that must be stored before these groups can be confirmed."""
-    return {
-        shard: after
-        for name, shards in waiting.items()
-        for shard, owner in enumerate(table.owners)
-        if (after := plan_confirmation(owner, name, shards.local_shards[shard])[1]) != owner
-    }
+    """Return the owner updates that must be stored before the ``waiting`` groups can be confirmed."""
+    updates = {}
+    for name, shards in waiting.items():
+        for shard, owner in enumerate(table.owners):
+            _, new_owner = plan_confirmation(owner, name, shards.local_shards[shard])
+            if new_owner != owner:
+                updates[shard] = new_owner
+    return updates
 
 
-# -- what each group does ----------------------------------------------------------------------------------
+# -- tasks of every group ----------------------------------------------------------------------------------
 
 
 async def report_to_home_cluster(
     table: ShardOwnerTable, name: str, groups: GroupClients, successors: GroupClients
 ) -> None:
-    """Tells the home cluster where the group ``name`` is, and stops the group if it is no longer a member.
+    """Report the addresses of the local group ``name``, and stop it serving if it is no longer a member.
 
-    ``successors`` reaches the other groups, in whichever incarnation is at their addresses.
+    ``successors`` are clients for the other groups that accept whichever incarnation runs at their addresses.
     """
-    own = (await fetch_group_reports({name: groups[name]}, rpc_deadline())).get(name)
-    if own is None or not own.shards.is_member:
+    local = (await fetch_group_reports({name: groups[name]}, rpc_deadline())).get(name)
+    if local is None or not local.shards.is_member:
         return
-    affiliation = own.shards.membership
+    membership = local.shards.membership
     status = None
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
-        return group.report(own.state.cluster_id, affiliation.home, own.state.urls, deadline=rpc_deadline())
+        return group.report(
+            local.state.cluster_id, membership.home, local.state.urls, deadline=rpc_deadline()
+        )
 
     if name != table.home:
         with suppress(RaftkvError):
             status = await report_to(groups[table.home])
 
-    # The home cluster may have been replaced, and only the new store knows that.
+    # The home cluster itself may have been replaced, which only the groups of the new store know.
     if status is None:
         calls = {other: report_to(group) for other, group in successors.items()}
-        if GroupStatus.REPLACED in (await gather_group_calls(calls))[0].values():
+        statuses, _ = await gather_group_calls(calls)
+        if GroupStatus.REPLACED in statuses.values():
             status = GroupStatus.REPLACED
     deadline = rpc_deadline()
     if status is GroupStatus.REPLACED:
-        await groups[name].fence(own.state.cluster_id, deadline=deadline)
+        await groups[name].fence(local.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:
         await send_step(
-            groups[name], affiliation.home, steps.Leave(affiliation.changed_revision), deadline=deadline
+            groups[name], membership.home, steps.Leave(membership.changed_revision), deadline=deadline
         )
         logger.warning("Group was removed from the store: it serves no client", group=name)

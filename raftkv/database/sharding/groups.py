@@ -1,9 +1,10 @@
-"""The calls that a mover makes to its own group, or to another group through one of its nodes.
+"""The RPC interface of a group, used for shard moves and administration.
 
-``GroupRpcHandler`` answers them, and ``GroupClient`` makes them: ``await group.steps(...)``.
+``GroupRpcHandler`` serves the calls, and ``GroupClient`` makes them (``await group.steps(...)``), either to
+the local group or to a node of another group.
 
-NB: a call is sent as the method's name and its arguments in order, and the other group may run an earlier
-release. So the names, the order of the arguments and the fields of the results are a format.
+A call is sent as a method name and positional arguments, and the other group may run an earlier release.
+Method names, argument order and result fields are therefore a wire format, and must stay compatible.
 """
 
 from __future__ import annotations
@@ -40,41 +41,42 @@ logger = get_logger(__name__)
 P = ParamSpec("P")
 T = TypeVar("T")
 
+# The version that a group reports if it has no copy of the table or accounts.
 NO_COPY = -1
 
-# One command changes at most this much of the users, roles and tokens, to stay within the work budget.
+# Limits on the account changes (users, roles and tokens) in one command, to stay within the work budget.
 _MAX_CHANGES_PER_COMMAND = 100
 _MAX_BYTES_PER_COMMAND = 256 << 10
 
 
-# This is cached because the mover asks every second, and the shards seldom change.
+# Cached because the mover polls every second, and the shards seldom change.
 _decode_shards = lru_cache(maxsize=32)(GroupShardState.decode)
 
 
 class GroupState(NamedTuple):
-    """What a cluster says of itself."""
+    """A cluster's response to the ``state`` RPC."""
 
     cluster_id: str
     urls: Sequence[str]
-    # This is the result of ``GroupShardState.encode``, or b"" if the cluster has no shards.
+    # The result of ``GroupShardState.encode``, or b"" if the cluster isn't sharded.
     held: bytes
     restored_revision: int
-    # ``version`` and ``accounts_version`` are the versions of the group's copies of the table and the
-    # accounts. They are ``NO_COPY`` if the group has no copies from the home cluster that it obeys.
+    # The versions of the group's copies of the shard table and of the accounts. Both are ``NO_COPY`` if the
+    # group has no copies from its current home cluster.
     version: int
     accounts_version: int
 
     def decode_shards(self) -> GroupShardState | None:
-        """Returns the cluster's shards, or None if it has none. Don't modify them: they are cached."""
+        """Return the shard state, or None if unsharded. The result is cached, so don't modify it."""
         return _decode_shards(self.held, self.restored_revision) if self.held else None
 
 
 TableUpdater = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], Awaitable[ShardOwnerTable]]
-"""Applies a function to the home cluster's current table, until a deadline, and returns the result."""
+"""``(change, deadline)``: apply ``change`` to the home cluster's current table, and return the result."""
 
 
 class ShardAdminHost(Protocol):
-    """What the administration of shards needs of this node. The members are those of ``Database``."""
+    """The subset of ``Database`` that shard administration needs."""
 
     @property
     def service(self) -> NodeInterface: ...
@@ -92,7 +94,7 @@ class ShardAdminHost(Protocol):
 
 
 class GroupRpcHandler:
-    """The group of this node. Use its methods through ``call``, which waits for a barrier first."""
+    """Serves RPCs for the local group. Invoke the methods through ``call``, which adds a read barrier."""
 
     def __init__(self, host: ShardAdminHost, machine: KvMachine, change_table: TableUpdater) -> None:
         self._host = host
@@ -100,71 +102,74 @@ class GroupRpcHandler:
         self._machine = machine
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        """Calls a method by name. Also raises ``BadRequest`` for an unknown method or wrong arguments."""
-        found = _RPC_METHODS.get(method)
-        if found is None:
+        """Call an RPC method by name. Raises ``BadRequest`` for an unknown method or invalid arguments."""
+        handler = _RPC_METHODS.get(method)
+        if handler is None:
             raise BadRequest(f"unknown method {method!r}")
 
         # These two methods need no barrier, because the log orders them.
         if method not in ("steps", "freeze"):
             await self._host.service.read_barrier(deadline)
         try:
-            return await found(self, *arguments, deadline=deadline)
+            return await handler(self, *arguments, deadline=deadline)
         except (copying.ShardNotFrozenError, copying.ShardPinnedError, CompactedError) as error:
             raise InvalidMoveStep(str(error)) from None
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{method}: {error}") from None
 
     async def state(self, *, deadline: float) -> GroupState:
-        """Returns the group's addresses and shards, and the versions of its copies."""
+        """Return the group's addresses and shard state, and the versions of its table and accounts."""
         service = self._host.service
         shards = self._machine.shards
-        copy = self._get_home_table_copy()
+        table = self._get_home_table_copy()
         members = service.status()["members"]
         return GroupState(
             service.cluster_id,
             tuple(url for member in members if (url := service.client_url(member))),
             b"" if shards is None else shards.encode(),
             self._machine.store.restored_revision,
-            NO_COPY if copy is None else copy.version,
-            NO_COPY if copy is None else copy.accounts_version,
+            NO_COPY if table is None else table.version,
+            NO_COPY if table is None else table.accounts_version,
         )
 
     async def table(self, *, deadline: float) -> bytes:
-        """Returns the group's copy of the home cluster's table, or b"" if it has none."""
+        """Return the group's copy of the home cluster's table, or b"" if it has none."""
         table = self._host.sharding.table
         return b"" if table is None else table.encode()
 
     async def is_empty(self, *, deadline: float) -> bool:
-        """Returns whether the group has neither keys nor leases."""
+        """Return whether the group has neither keys nor leases."""
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.list_page(MIN_ID - 1, 1))
 
     async def steps(self, home: str, encoded: Sequence[bytes], /, *, deadline: float) -> list[str]:
-        """Applies steps that the incarnation ``home`` sends. Returns for each why it was rejected, or "".
+        """Apply sharding steps sent by the home cluster incarnation ``home``.
 
-        Raises ``QuotaExceeded`` or ``DiskFull``, and applies no step, if there is no room for their rows.
+        Return each step's rejection reason, or "" if it was applied. If the imported rows don't fit, raise
+        ``QuotaExceeded`` or ``DiskFull`` without applying any step.
         """
-        steps = [decode_step(each) for each in encoded]
+        steps = [decode_step(data) for data in encoded]
         if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
             await self._host.admit_shard_import(adds_bytes, deadline)
-        proposed = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
-        results = await asyncio.gather(*proposed, return_exceptions=True)
+        proposals = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
+        results = await asyncio.gather(*proposals, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, InvalidMoveStep):
                 raise result
         return [result.detail if isinstance(result, InvalidMoveStep) else "" for result in results]
 
-    # -- moves: see ``state_machine.engine.copying`` ------------------------------------------------------------------
+    # -- shard moves: see ``state_machine.engine.sharding.copying`` ----------------------------------------
 
     async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.ShardChunk:
+        """Return the next chunk of the shards' rows, from the cursor ``after``."""
         return copying.read_rows(self._machine, frozenset(shards), after)
 
     async def pinned(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
+        """Return the subset of ``shards`` that can't move because leases pin them."""
         return sorted(set(shards).intersection(await self.pins(deadline=deadline)))
 
     async def pins(self, *, deadline: float) -> dict[int, PinnedShard]:
-        """Return the pinned shards by number. 0.3.0 lacks this method."""
+        """Return the pinned shards by number. Version 0.3.0 lacks this method."""
         shards: dict[int, PinnedShard] = {}
         await TimeSlicer().collect(collect_pins(self._machine, shards))
         return shards
@@ -172,46 +177,57 @@ class GroupRpcHandler:
     async def changes(
         self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
     ) -> copying.ShardChunk:
+        """Return the next chunk of changes to the shards, from the cursor ``since``."""
         return copying.read_changes(self._machine, frozenset(shards), since)
 
     async def freeze(
         self,
         home: str,
-        lot: Sequence[tuple[int, int]],
+        shard_epochs: Sequence[tuple[int, int]],
         since: Sequence[int],
         copied_ms: int,
         /,
         *,
         deadline: float,
     ) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
-        """Stops serving the shards in ``lot``, which has pairs of a shard and the epoch of its move.
+        """Stop serving the shards in ``shard_epochs``, a list of (shard, epoch of its move).
 
-        Returns the first results of ``changes`` and ``rest``. Raises ``InvalidMoveStep`` if another group may serve
-        one of the shards.
+        Return the first results of ``changes`` and ``rest``. Raises ``InvalidMoveStep`` if another group
+        might be serving one of the shards.
         """
-        await self.steps(home, [encode(Freeze(*each)) for each in lot], deadline=deadline)
-        shards = frozenset(shard for shard, _ in lot)
-        rest = copying.read_metadata_page(self._machine, dict(lot), copied_ms)
-        return copying.read_changes(self._machine, shards, since), rest
+        await self.steps(
+            home, [encode(Freeze(*shard_epoch)) for shard_epoch in shard_epochs], deadline=deadline
+        )
+        shards = frozenset(shard for shard, _ in shard_epochs)
+        metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copied_ms)
+        return copying.read_changes(self._machine, shards, since), metadata
 
     async def rest(
-        self, lot: Sequence[tuple[int, int]], copied_ms: int, after: Sequence[Any], /, *, deadline: float
+        self,
+        shard_epochs: Sequence[tuple[int, int]],
+        copied_ms: int,
+        after: Sequence[Any],
+        /,
+        *,
+        deadline: float,
     ) -> copying.ShardMetadataPage:
-        return copying.read_metadata_page(self._machine, dict(lot), copied_ms, after)
+        """Return the next page of the frozen shards' metadata, such as leases and idempotency keys."""
+        return copying.read_metadata_page(self._machine, dict(shard_epochs), copied_ms, after)
 
     async def left(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
+        """Return a page of the keys left over from ``shards``, by shard, and the next page's cursor."""
         return copying.read_leftover_keys(self._machine, frozenset(shards), after)
 
-    # -- copies of what the home cluster has ----------------------------------------------------------------
+    # -- copies of the home cluster's table and accounts ---------------------------------------------------
 
     async def accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
-        """The version of the users, roles and tokens, and all their rows."""
+        """Return the version of the accounts (users, roles and tokens), and all their rows."""
         store = self._machine.store
         rows = {key: item.value for key, item in _read_account_rows(store)}
 
-        # If a root token is what requires credentials, the row may not be written yet.
+        # If authentication is required because of a root token, this row may not have been written yet.
         if self._host.accounts.auth_required:
             rows[AUTH_REQUIRED_KEY] = b""
         return store.mod_revision(CHANGE_MARKER_KEY), list(rows.items())
@@ -222,10 +238,10 @@ class GroupRpcHandler:
     async def keep(
         self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, /, *, deadline: float
     ) -> None:
-        """Stores the home cluster's table and accounts, where they are newer than this group's copies.
+        """Store the home cluster's table and accounts, each only if it is newer than this group's copy.
 
-        ``accounts`` may be None. Otherwise this returns when the group's nodes have applied them. Raises
-        ``InvalidMoveStep`` if the group obeys another home cluster.
+        If ``accounts`` is given, wait until the group's nodes have applied them. Raises ``InvalidMoveStep``
+        if the group follows another home cluster.
         """
         while not await self._try_store_table_and_accounts(ShardOwnerTable.decode(table), accounts, deadline):
             pass
@@ -235,45 +251,45 @@ class GroupRpcHandler:
     async def _try_store_table_and_accounts(
         self, table: ShardOwnerTable, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
     ) -> bool:
-        """Makes one attempt of ``keep``. Returns False if another change came in between.
+        """Make one attempt at ``keep``. Return False on a conflict with a concurrent change.
 
         ``accounts`` are at the version ``table.accounts_version``.
         """
         store = self._machine.store
         shards = self._machine.shards
-        known = self._get_home_table_copy()
+        local_table = self._get_home_table_copy()
         if shards is None or shards.membership.home != table.home_incarnation:
             raise InvalidMoveStep("this cluster obeys another home cluster")
-        version = NO_COPY if known is None else known.accounts_version
+        version = NO_COPY if local_table is None else local_table.accounts_version
         changes: list[Put | Delete] = []
         if accounts is not None and table.accounts_version > version:
             changes = _diff_accounts(store, accounts)
             version = table.accounts_version
-        newest = table if known is None or table.version > known.version else known
+        newest = table if local_table is None or table.version > local_table.version else local_table
         newest = newest._replace(accounts_version=version)
-        if newest == known:
+        if newest == local_table:
             return True
 
-        # Each command applies only if the table and the accounts are as the previous command left them. So
-        # two copies that arrive together aren't mixed.
+        # Each command is conditional on the table and accounts being as the previous command left them, so
+        # that two concurrent copies can't interleave.
         revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
         commands: list[list[Put | Delete]] = [
-            [*page, Put(CHANGE_MARKER_KEY, b"")] for page in _batch_changes(changes)
+            [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _batch_changes(changes)
         ]
         commands.append([Put(TABLE_KEY, newest.encode())])
-        for then in commands:
+        for operations in commands:
             unchanged = [
-                Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, at)
-                for key, at in revisions.items()
+                Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
+                for key, revision in revisions.items()
             ]
-            result = await self._host.service.propose(encode(Txn(unchanged, then, [])), deadline)
+            result = await self._host.service.propose(encode(Txn(unchanged, operations, [])), deadline)
             if not result.succeeded:
                 return False
             revisions[CHANGE_MARKER_KEY] = result.revision
         return True
 
     def _get_home_table_copy(self) -> ShardOwnerTable | None:
-        """The table, if it is from the home cluster that this group obeys."""
+        """Return the local copy of the table, or None unless it is from this group's current home cluster."""
         table = self._host.sharding.table
         shards = self._machine.shards
         is_current = (
@@ -282,7 +298,7 @@ class GroupRpcHandler:
         return table if is_current else None
 
     async def fence(self, incarnation: str, /, *, deadline: float) -> None:
-        """Stop serving for good, if this is the ``incarnation`` that was replaced."""
+        """Permanently stop serving if this cluster is the replaced ``incarnation``."""
         if incarnation == self._host.service.cluster_id:
             await self.steps("", [encode(Fence())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
@@ -290,14 +306,15 @@ class GroupRpcHandler:
     async def report(
         self, incarnation: str, home: str, urls: Sequence[str], /, *, deadline: float
     ) -> GroupStatus:
-        """Takes another group's report of its addresses and its home cluster. Returns that group's status.
+        """Handle another group's report of its addresses and home cluster, and return that group's status.
 
-        Only the home cluster can tell that the group was removed, and records its addresses.
+        Only the home cluster records the addresses, and only it can determine that the group was removed.
         """
         sharding = self._host.sharding
         table = self._get_home_table_copy()
 
-        # A group that is newer than all backups is in neither list. Other groups have its shards now.
+        # Check ``home`` too: a group that was added after all backups is neither in the table nor fenced
+        # itself, but other groups now own its shards.
         if (
             table is not None
             and not table.find_group_name(incarnation)
@@ -309,23 +326,23 @@ class GroupRpcHandler:
             return GroupStatus.MEMBER
         if table.find_group_name(incarnation) is None:
             return GroupStatus.REMOVED
-        await self._change_table(lambda now: now.with_group_urls(incarnation, urls), deadline)
+        await self._change_table(lambda current: current.with_group_urls(incarnation, urls), deadline)
         return GroupStatus.MEMBER
 
 
 def _make_rpc_stub(
     method: Callable[Concatenate[GroupRpcHandler, P], Awaitable[T]],
-    read_result: Callable[[Any], T] | None = None,
+    decode_result: Callable[[Any], T] | None = None,
 ) -> Callable[Concatenate[GroupClient, P], Coroutine[Any, Any, T]]:
-    """Returns a method of ``GroupClient`` that has the signature of ``method``, and calls it in the group.
+    """Create a ``GroupClient`` method that has the signature of ``method`` and calls it over RPC.
 
-    ``read_result`` restores the classes of the result, which arrives as plain lists and numbers.
+    ``decode_result`` restores the types of the result, which arrives as plain lists and numbers.
     """
 
     async def call(client: GroupClient, /, *arguments: P.args, **options: P.kwargs) -> T:
         deadline = cast(float, options["deadline"])
         result = await client._api.call(method.__name__, *arguments, deadline=deadline)
-        return cast(T, result) if read_result is None else read_result(result)
+        return cast(T, result) if decode_result is None else decode_result(result)
 
     return call
 
@@ -335,18 +352,18 @@ def _decode_pins_result(result: Any) -> dict[int, PinnedShard]:
 
 
 def _decode_freeze_result(result: Any) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
-    changes, rest = result
-    return copying.ShardChunk._make(changes), copying.ShardMetadataPage._make(rest)
+    changes, metadata = result
+    return copying.ShardChunk._make(changes), copying.ShardMetadataPage._make(metadata)
 
 
 class GroupClient:
-    """Calls the methods of ``GroupRpcHandler`` in any group. They raise ``RaftkvError``.
+    """RPC client for the ``GroupRpcHandler`` of any group. All methods can raise ``RaftkvError``.
 
-    In another group's results, plain tuples arrive as lists.
+    In results from a remote group, plain tuples arrive as lists.
     """
 
-    def __init__(self, api: GroupRpcChannel) -> None:
-        self._api = api
+    def __init__(self, channel: GroupRpcChannel) -> None:
+        self._api = channel
 
     state = _make_rpc_stub(GroupRpcHandler.state, GroupState._make)
     table = _make_rpc_stub(GroupRpcHandler.table)
@@ -366,7 +383,7 @@ class GroupClient:
     fence = _make_rpc_stub(GroupRpcHandler.fence)
 
 
-# A group answers exactly the calls that a client can make.
+# The handler exposes exactly the methods that ``GroupClient`` has stubs for.
 _RPC_METHODS = {
     name: getattr(GroupRpcHandler, name) for name in vars(GroupClient) if not name.startswith("_")
 }
@@ -377,7 +394,7 @@ def _read_account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
 
 
 def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[Put | Delete]:
-    """The changes that turn this group's accounts into ``accounts``."""
+    """Return the changes that make this group's accounts equal to ``accounts``."""
     new = {
         key: value for key, value in accounts if key.startswith(ACCOUNTS_PREFIX) and key != CHANGE_MARKER_KEY
     }
@@ -387,21 +404,21 @@ def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> lis
 
 
 def _batch_changes(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
-    page: list[Put | Delete] = []
+    batch: list[Put | Delete] = []
     size_bytes = 0
     for change in changes:
-        page.append(change)
+        batch.append(change)
         size_bytes += len(encode(change))
-        if len(page) == _MAX_CHANGES_PER_COMMAND or size_bytes >= _MAX_BYTES_PER_COMMAND:
-            yield page
-            page = []
+        if len(batch) == _MAX_CHANGES_PER_COMMAND or size_bytes >= _MAX_BYTES_PER_COMMAND:
+            yield batch
+            batch = []
             size_bytes = 0
-    if page:
-        yield page
+    if batch:
+        yield batch
 
 
 def unpack_call(data: bytes) -> tuple[str, list[Any]]:
-    """Decodes a call into its method and arguments. Raises ``BadRequest``."""
+    """Decode an RPC request into its method name and arguments. Raises ``BadRequest``."""
     try:
         method, *arguments = msgpack.unpackb(data, strict_map_key=False)
     except (ValueError, TypeError, msgpack.UnpackException) as error:

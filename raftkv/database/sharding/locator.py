@@ -1,7 +1,8 @@
-"""Where the keys of a sharded store are. A store with a single group has no table, and pays nothing for this.
+"""Shard ownership checks, and the interface for forwarding requests to other groups.
 
-The group's own log decides what it serves (``state_machine/engine/shards.py``). The table says which group to ask for
-the rest.
+The local group's replicated state determines which shards it serves (``state_machine/engine/shards.py``). The
+shard table says which group to contact for the others. An unsharded store has no table, and incurs no
+overhead.
 """
 
 from __future__ import annotations
@@ -34,15 +35,15 @@ from raftkv.state_machine.engine.shards import (
 from raftkv.state_machine.store.locks import shard_of_row
 from raftkv.state_machine.store.ring import shard_of_key
 
-# A response that has begun by its deadline gets this much longer for its body.
+# Extra time for reading the body of a response that started before its deadline.
 _BODY_GRACE_S = 1.0
 
 
 class GroupResponse(NamedTuple):
-    """A response from a node of another group. Read or close it, unless it has an ``error``.
+    """A response from a node of another group. Unless it has an ``error``, it must be read or closed.
 
-    ``headers`` have lower-case names. Iterating ``chunks`` may raise ``RaftkvError``. ``error`` is the error
-    that the body describes.
+    Header names are lowercase. Iterating over ``chunks`` may raise ``RaftkvError``. ``error`` is decoded from
+    the body of an error response.
     """
 
     status: int
@@ -52,10 +53,10 @@ class GroupResponse(NamedTuple):
     error: RaftkvError | None = None
 
     async def read(self, deadline: float) -> bytes:
-        """Returns the whole body, and closes the response. Raises ``RaftkvError``."""
+        """Return the whole body, and close the response. Raises ``RaftkvError``."""
         try:
             async with asyncio.timeout_at(deadline + _BODY_GRACE_S):
-                return b"".join([piece async for piece in self.chunks])
+                return b"".join([chunk async for chunk in self.chunks])
         except TimeoutError:
             raise TimedOut("another group's response did not end in time", outcome=Outcome.UNKNOWN) from None
         finally:
@@ -63,7 +64,7 @@ class GroupResponse(NamedTuple):
 
 
 class ForwardedRequest(NamedTuple):
-    """A request for another group.
+    """An HTTP request to forward to another group.
 
     ``path`` includes the query, but not ``timeout`` and ``wait``, which depend on when the request is sent.
     """
@@ -74,18 +75,20 @@ class ForwardedRequest(NamedTuple):
     body: bytes
     # Whether applying the request twice does no harm.
     is_idempotent: bool = False
-    # This is when the request's ``wait`` ends. The time after that is its ``timeout``.
+    # When the request's ``wait`` ends. The time from then to the deadline is its ``timeout``.
     wait_until: float | None = None
 
     def remaining_wait_s(self, now_s: float) -> float:
-        """Returns what is left of the request's ``wait``."""
         return 0.0 if self.wait_until is None else max(0.0, self.wait_until - now_s)
 
 
 class ShardLayout(NamedTuple):
-    """Which rows this group lists. A list read while the layout changed may have too many or too few."""
+    """The shard state that determines which rows this group lists.
 
-    # This is ``GroupShardState.serving``, or empty if the store has no shards.
+    If the layout changes during a listing, the result may have extra or missing rows.
+    """
+
+    # ``GroupShardState.serving``, or empty if the store isn't sharded.
     serving: bytes
     hides_rows: bool
 
@@ -93,27 +96,25 @@ class ShardLayout(NamedTuple):
 class GroupTransport(Protocol):
     """Connections to the nodes of other groups."""
 
-    # This returns the identity of this node's group. The node's ``Database`` sets it.
+    # Returns the local group's identity. Set by the node's ``Database``.
     get_local_identity: Callable[[], GroupIdentity]
-    # This limits streams and other requests that wait, because each keeps a connection open.
+    # The limit on streams and other long-running requests, each of which keeps a connection open.
     max_waiting: int
 
     def has_credentials(self) -> bool:
-        """Returns whether this node can prove that it is a node, with a certificate or a root token."""
+        """Return whether this node can authenticate as a node, with a certificate or a root token."""
         ...
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupRpcChannel:
-        """Returns the group at ``urls``. Only a cluster with ``identity`` may answer, or any if it
-        is None.
-        """
+        """Return an RPC channel to the cluster at ``urls``, which must match ``identity`` if given."""
         ...
 
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
     ) -> GroupResponse:
-        """Sends a request to one of a group's nodes, and returns the response.
+        """Send a request to one of a group's nodes, and return the response.
 
-        Raises a ``RaftkvError`` if no node answers. Its outcome is ``not_applied`` if no node can have
+        Raises a ``RaftkvError`` if no node responds. Its outcome is ``not_applied`` if no node can have
         applied the request.
         """
         ...
@@ -122,28 +123,28 @@ class GroupTransport(Protocol):
 
 
 class _GroupStateClient(Protocol):
-    """The part of ``get_group_clients.GroupClient`` that ``find_unresponsive_groups`` needs."""
+    """The part of ``groups.GroupClient`` that ``find_unresponsive_groups`` needs."""
 
     def state(self, *, deadline: float) -> Awaitable[object]: ...
 
 
 class ShardLocator:
-    """What this node knows of the groups."""
+    """This node's view of which group serves which shard, and the request checks based on that view."""
 
     def __init__(self, machine: KvMachine, cluster_id: str = "") -> None:
         self._machine = machine
         self._cluster_id = cluster_id
         self._store = machine.store
-        # This returns the groups by name. By default, none can be reached.
+        # Returns a client for each group, by name. The default returns an empty dict.
         self.get_group_clients: Callable[[], Mapping[str, _GroupStateClient]] = dict
-        # This is the row that ``_table`` was decoded from.
+        # The row from which the cached ``_table`` was decoded.
         self._table_row: bytes | None = None
         self._table: ShardOwnerTable | None = None
         self.load_tracker = ShardLoadTracker(machine.store)
 
     @property
     def shards(self) -> GroupShardState | None:
-        """This group's shards, or None if this node knows of no other groups.
+        """The local group's shard state, or None if this node considers the store unsharded.
 
         On a lagging node, None may be outdated: check again after a barrier or a write.
         """
@@ -151,7 +152,7 @@ class ShardLocator:
 
     @property
     def table(self) -> ShardOwnerTable | None:
-        """This node's copy of the table, with its version."""
+        """This node's copy of the shard table, with its version filled in."""
         row = self._store.get_row(TABLE_KEY)
         if row is not self._table_row:
             self._table_row = row
@@ -163,7 +164,7 @@ class ShardLocator:
 
     @property
     def is_home(self) -> bool:
-        """Whether this group keeps the table."""
+        """Whether the local group is the home cluster, which maintains the shard table."""
         table = self.table
         shards = self.shards
         return table is not None and shards is not None and table.home == shards.group
@@ -173,8 +174,8 @@ class ShardLocator:
         """The identity of this group."""
         if self.shards is None:
             return GroupIdentity("", "", self._cluster_id)
-        own = self.shards.membership
-        return GroupIdentity(own.store_id, own.group_id, self._cluster_id)
+        membership = self.shards.membership
+        return GroupIdentity(membership.store_id, membership.group_id, self._cluster_id)
 
     @property
     def layout(self) -> ShardLayout:
@@ -184,7 +185,7 @@ class ShardLocator:
 
     @property
     def has_store_accounts(self) -> bool:
-        """Whether the users and tokens that this group has are its store's. Only members get changes."""
+        """Whether this group's users and tokens are those of its store. Only members receive updates."""
         shards = self.shards
         if shards is None or shards.is_member:
             return True
@@ -197,21 +198,21 @@ class ShardLocator:
         return shards is not None and shards.membership.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
 
     def has_group(self, cluster_id: str) -> bool:
-        """Returns whether ``cluster_id`` is a group of the store, or was one until it was restored."""
+        """Return whether ``cluster_id`` is a group of the store, or was one until a restore replaced it."""
         table = self.table
         return table is not None and (
             table.find_group_name(cluster_id) is not None or cluster_id in table.fenced
         )
 
     def require_member(self) -> None:
-        """Raises ``GroupNotInStore`` unless this group answers clients."""
+        """Raise ``GroupNotInStore`` unless this group may serve clients."""
         shards = self.shards
         if shards is not None and not shards.is_member:
             extra: dict[str, object] = {"group_status": shards.membership.status.name.lower()}
             raise GroupNotInStore(shards.non_member_reason(), retry_after_ms=1000, extra=extra)
 
     def check_sender(self, sender: GroupIdentity) -> None:
-        """Raises ``GroupNotInStore`` unless both this group and ``sender`` are members of the same store."""
+        """Raise ``GroupNotInStore`` unless both this group and ``sender`` are members of the same store."""
         self.require_member()
         table = self.table
         name = None if table is None else table.find_group_name(sender.incarnation)
@@ -220,22 +221,22 @@ class ShardLocator:
             raise GroupNotInStore(detail, retry_after_ms=1000)
 
     async def find_unresponsive_groups(self, deadline: float) -> list[str]:
-        """Returns the names of the groups that don't answer a linearizable read by the deadline."""
+        """Return the names of the groups that don't complete a linearizable read by the deadline."""
         groups = dict(self.get_group_clients())
         calls = (group.state(deadline=deadline) for group in groups.values())
-        answers = await asyncio.gather(*calls, return_exceptions=True)
-        return [name for name, answer in zip(groups, answers, strict=True) if isinstance(answer, Exception)]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        return [name for name, result in zip(groups, results, strict=True) if isinstance(result, Exception)]
 
-    # -- checks: each raises ``ShardMoved`` if another group serves the keys ---------------------------------
+    # -- checks, which raise ``ShardMoved`` if another group serves the keys -------------------------------
 
     def require_local_shard(self, shard: int | None) -> None:
-        """Checks that this group serves ``shard``. None stands for rows that aren't clients' data."""
+        """Check that this group serves ``shard``. None stands for internal rows, and always passes."""
         shards = self.shards
         if shards is not None and shard is not None and not shards.serving[shard]:
             raise self.make_moved_error(shard)
 
     def admit_key_request(self, key: bytes) -> None:
-        """Check and count a request for one key."""
+        """Check that this group serves ``key``, and count the request in the shard's load."""
         shards = self._machine.shards
         shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_row(key)
         if shards is None or shard is None:
@@ -245,7 +246,7 @@ class ShardLocator:
         self.load_tracker.request_counts[shard] += 1
 
     def spans_groups(self, start: bytes, end: bytes | None) -> bool:
-        """Whether the keys of a range may be in several groups. Raises ``ShardMoved``."""
+        """Return whether a key range may span several groups. If it can't, check that it is local."""
         if self.shards is None:
             return False
         try:
@@ -255,13 +256,16 @@ class ShardLocator:
         return False
 
     def require_local_range(self, start: bytes, end: bytes | None) -> int | None:
-        """Checks a range, and returns its shard, or None without shards. Also raises ``CrossShard``."""
+        """Check that this group serves a range, and return its shard (None in an unsharded store).
+
+        Raises ``CrossShard`` if the range spans several shards.
+        """
         shard = None if self.shards is None else _require_single_shard(start, end)
         self.require_local_shard(shard)
         return shard
 
     def admit_command(self, command: UserCommand) -> None:
-        """Check and count a command. Raises ``CrossShard``, too."""
+        """Check a command like ``require_local_command``, and count it in the shard's load."""
         if self.shards is None:
             return
 
@@ -272,8 +276,9 @@ class ShardLocator:
             self.load_tracker.request_counts[shard] += 1
 
     def require_local_command(self, command: UserCommand) -> int | None:
-        """Check that all of a command is for one shard of this group, and return that shard; None if it has
-        none. Raises ``CrossShard``, too.
+        """Check that this group serves the command's shard, and return that shard (None if it has none).
+
+        Raises ``CrossShard`` if the command spans several shards.
         """
         if self.shards is None:
             return None
@@ -289,13 +294,13 @@ class ShardLocator:
         return shard
 
     def _count_batch(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
-        """Counts the commands of a batch, which are all for one shard."""
+        """Count a batch's commands in the load of the shard that they all belong to."""
         with suppress(MultipleShardsError, IndexError):
             shard = shards.shard_of_command(commands[0])
             self.load_tracker.request_counts[shard or 0] += len(commands)
 
     def require_local_watch_key(self, key: bytes, since: int) -> None:
-        """Check a key whose changes after the revision ``since`` are waited for. The error has ``since``."""
+        """Check that this group serves a watched key. The error includes the watch's revision ``since``."""
         try:
             self.require_local_range(key, key + b"\0")
         except ShardMoved as error:
@@ -314,36 +319,37 @@ class ShardLocator:
         return error
 
     def to_local_revision(self, start: bytes, end: bytes | None, revision: int) -> int:
-        """What ``revision`` of a range means in this group: before a move, its shard had other numbers.
-        Raises ``RevisionCompacted`` if it is too old.
+        """Translate a range's ``revision`` to this group's numbering, which differs after a shard move.
+
+        Raises ``RevisionCompacted`` if the revision is too old.
         """
         if self.shards is None or not revision:
             return revision
         shard = self.require_local_range(start, end)
-        found = revision if shard is None else self.shards.translate_revision(shard, revision)
-        if found is None:
+        local_revision = revision if shard is None else self.shards.translate_revision(shard, revision)
+        if local_revision is None:
             oldest = self.shards.local_shards[shard or 0].arrival_revision
             detail = (
                 f"revision {revision} is from before the shard moved; the oldest that can be read is {oldest}"
             )
             raise RevisionCompacted(detail, extra={"oldest": oldest})
-        return found
+        return local_revision
 
     def shard_arrival_revision(self, start: bytes, end: bytes | None) -> int:
-        """Returns the revision at which a range's shard came to this group, or 0 if it was always here."""
+        """Return the revision at which a range's shard arrived in this group, or 0 if it was always here."""
         shard = None if self.shards is None else _require_single_shard(start, end)
         return 0 if self.shards is None or shard is None else self.shards.local_shards[shard].arrival_revision
 
     def make_ownership_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
-        """A function that raises ``ShardMoved`` once the shard of a range has left, even if it is back."""
+        """Return a check that raises ``ShardMoved`` once the range's shard has left, even if it is back."""
         if self.shards is None:
             return self._require_unsharded
         shard = _require_single_shard(start, end)
-        came_at = self.shard_arrival_revision(start, end)
+        arrival_revision = self.shard_arrival_revision(start, end)
 
         def check() -> None:
             self.require_local_shard(shard)
-            if shard is not None and came_at != self.shard_arrival_revision(start, end):
+            if shard is not None and arrival_revision != self.shard_arrival_revision(start, end):
                 raise self.make_moved_error(shard)
 
         return check
@@ -353,20 +359,21 @@ class ShardLocator:
             raise ShardMoved("the store was sharded during this read: repeat it", retry_after_ms=10)
 
     def shard_departure_revision(self, start: bytes, end: bytes | None) -> int | None:
-        """Returns the revision at which a range's shard left this group: None if it is here, 0 if unknown."""
+        """Return the revision at which a range's shard left this group: None if it is here, 0 if unknown."""
         shard = None if self.shards is None else _require_single_shard(start, end)
         if self.shards is None or shard is None or self.shards.serving[shard]:
             return None
         return self.shards.local_shards[shard].frozen_revision
 
     def make_hidden_key_filter(self) -> Callable[[bytes], bool] | None:
-        """Returns a test for keys that are here only because their shard is moving, or None if there are
-        none.
+        """Return a predicate for the keys that this group stores but doesn't serve, due to a shard move.
+
+        Return None if there are no such keys.
         """
         shards = self.shards
         if shards is None or not any(
-            (each.has_rows or each.last_chunk) and not serves
-            for each, serves in zip(shards.local_shards, shards.serving, strict=True)
+            (local_shard.has_rows or local_shard.last_chunk) and not is_serving
+            for local_shard, is_serving in zip(shards.local_shards, shards.serving, strict=True)
         ):
             return None
         serving = shards.serving
@@ -379,7 +386,7 @@ class ShardLocator:
 
 
 def _require_single_shard(start: bytes, end: bytes | None) -> int | None:
-    """Returns ``shard_of_range``, but raises ``CrossShard`` if the range has several shards."""
+    """Return the range's shard. Raises ``CrossShard`` if the range spans several shards."""
     try:
         return shard_of_range(start, end)
     except MultipleShardsError as error:

@@ -1,8 +1,11 @@
-"""``raftkv shards confirm``: decides which clusters form the store after a restore, and who owns each shard.
+"""The server side of ``raftkv shards confirm``, which reassembles a sharded store after a restore.
 
-Decision 48 has the design. Nothing is changed until all groups have answered and fit together. The decision
-is one change of the home cluster's table; ``group_status.confirm_waiting_groups`` carries it out. After a failure in
-between, the same command continues.
+Restoring a group creates a new *incarnation*: a cluster with a new id, which serves no clients until it is
+confirmed. This module decides which clusters form the store, and which of them owns each shard (decision 48).
+
+Nothing changes until all groups have responded and are consistent with each other. The decision is stored as
+a single update of the home cluster's table, and ``group_status.confirm_waiting_groups`` carries it out. After
+a failure partway through, repeating the command resumes it.
 """
 
 from __future__ import annotations
@@ -36,20 +39,21 @@ from raftkv.state_machine.engine.shards import GroupMembership, GroupStatus
 logger = get_logger(__name__)
 
 GroupConnector = Callable[[Sequence[str], GroupIdentity | None], GroupClient]
-"""Returns a client of the group at some URLs. See ``GroupTransport.connect``."""
+"""A function that returns a client for the group at the given URLs. See ``GroupTransport.connect``."""
 
 _Urls = tuple[str, ...]
 
-# Calls to clusters that may be gone get this share of the remaining time.
+# The fraction of the remaining time allowed for calls to clusters that may no longer exist.
 _PROBE_TIME_FRACTION = 0.25
 
 
 class DiscoveredCluster(NamedTuple):
-    """A cluster that has answered. ``client`` reaches only this incarnation."""
+    """A cluster that responded to a probe. ``client`` is bound to this incarnation."""
 
     client: GroupClient
     urls: tuple[str, ...]
     state: GroupState
+    # None if the cluster isn't a group of a sharded store.
     affiliation: GroupMembership | None
     table: ShardOwnerTable | None
     # Whether the cluster isn't a group, and has no keys or leases.
@@ -66,10 +70,10 @@ class DiscoveredCluster(NamedTuple):
 
 
 class ConfirmationResult(NamedTuple):
-    """The result of a confirmation.
+    """The result of ``raftkv shards confirm``.
 
-    ``incomplete_shards`` lists the shards that their owners don't have, because they were elsewhere during the
-    backup.
+    ``incomplete_shards`` lists the shards whose owners lack their data, because the shards were in another
+    group at the time of the backup.
     """
 
     table: ShardOwnerTable
@@ -77,7 +81,7 @@ class ConfirmationResult(NamedTuple):
 
 
 async def probe_cluster(connect: GroupConnector, urls: Sequence[str], deadline: float) -> DiscoveredCluster:
-    """Ask whichever cluster is at ``urls`` what it is. Raises ``RaftkvError``."""
+    """Identify the cluster that is running at ``urls``. Raises ``RaftkvError``."""
     state = await connect(urls, None).state(deadline=deadline)
     shards = state.decode_shards()
     ids = ("", "") if shards is None else (shards.membership.store_id, shards.membership.group_id)
@@ -105,21 +109,23 @@ async def _fetch_cluster_details(
 
 
 class RestoreConfirmation:
-    """One ``raftkv shards confirm``, on a node of the home cluster."""
+    """One run of ``raftkv shards confirm``, on a node of the home cluster."""
 
     def __init__(
         self,
-        own: GroupClient,
+        local_group: GroupClient,
         connect: GroupConnector,
         change_table: TableUpdater,
         ancestors: Sequence[str],
         *,
         replace: bool,
     ) -> None:
-        """``ancestors`` are the clusters that this cluster was restored from. With ``replace``, the restored
-        groups take the places of the old groups. Otherwise, they become a separate store.
+        """Prepare a confirmation.
+
+        ``ancestors`` are the ids of the clusters that this cluster was restored from. With ``replace``, the
+        restored groups replace the old groups. Otherwise, they become a separate store.
         """
-        self._local_group = own
+        self._local_group = local_group
         self._connect = connect
         self._change_table = change_table
         self._ancestors = ancestors
@@ -128,79 +134,89 @@ class RestoreConfirmation:
     async def commit_new_table(
         self, addresses: Mapping[str, Sequence[str]], deadline: float
     ) -> ConfirmationResult:
-        """Stores the table with the new incarnations. Raises ``ChangeRefused`` if they don't form a store.
+        """Store the table with the new incarnations. Raises ``ChangeRefused`` if they don't form a store.
 
-        ``addresses`` has the URLs of the groups that aren't where the table says, by name.
+        ``addresses`` maps group names to URLs, for the groups whose addresses differ from the table's.
         """
         home = await _fetch_cluster_details(
             self._local_group, (), await self._local_group.state(deadline=deadline), deadline
         )
         _check_is_home_cluster(home, addresses)
-        old, found = await self._discover_clusters(home, addresses, deadline)
-        if not (new := self._find_new_incarnations(old, found)):
-            if all(each.is_live for each in found.values()):
+        old_table, clusters = await self._discover_clusters(home, addresses, deadline)
+        new_groups = self._find_new_incarnations(old_table, clusters)
+        if not new_groups:
+            if all(cluster.is_live for cluster in clusters.values()):
                 raise ChangeRefused(
                     "all groups serve, so there is nothing to confirm. If a restored one is elsewhere, name "
                     "it with --group NAME=URLS"
                 )
             # An earlier run has already stored the decision.
-            return ConfirmationResult(old, [])
+            return ConfirmationResult(old_table, [])
         try:
-            states = await self._adopt_clusters(old, found, deadline)
+            reports = await self._adopt_clusters(old_table, clusters, deadline)
             if self._replace:
-                await self._fence_old_incarnations(old, new, deadline)
+                await self._fence_old_incarnations(old_table, new_groups, deadline)
             table = await self._change_table(
-                lambda now: self._build_new_table(now, old, found, states), deadline
+                lambda current: self._build_new_table(current, old_table, clusters, reports), deadline
             )
         except RaftkvError as error:
             error.detail = f"the confirmation isn't complete, so repeat it: {error.detail}"
             error.outcome = Outcome.UNKNOWN
             raise
-        held = {name: seen.shards.local_shards for name, seen in states.items() if name in new}
+        shards_by_group = {
+            name: report.shards.local_shards for name, report in reports.items() if name in new_groups
+        }
         incomplete = [
             shard
             for shard, owner in enumerate(table.owners)
-            if owner.group in held and not held[owner.group][shard].is_complete
+            if owner.group in shards_by_group and not shards_by_group[owner.group][shard].is_complete
         ]
-        logger.warning("Restore confirmed", groups=new, replace=self._replace, incomplete_shards=incomplete)
+        logger.warning(
+            "Restore confirmed", groups=new_groups, replace=self._replace, incomplete_shards=incomplete
+        )
         return ConfirmationResult(table, incomplete)
 
-    # -- which clusters there are --------------------------------------------------------------------------
+    # -- discovering and validating clusters ---------------------------------------------------------------
 
     async def _discover_clusters(
         self, home: DiscoveredCluster, addresses: Mapping[str, Sequence[str]], deadline: float
     ) -> tuple[ShardOwnerTable, dict[str, DiscoveredCluster]]:
-        """Returns the latest table, and a cluster for each group.
+        """Return the latest table, and the cluster for each group name.
 
-        After a restore of the home cluster, the other groups know better which groups there are.
+        If the home cluster was restored, other groups may have a newer table that lists more groups. Probing
+        therefore repeats until no new addresses turn up.
         """
         table = home.table
-        is_current = home.table is not None and home.table.home_incarnation == home.state.cluster_id
-        answers: dict[_Urls, DiscoveredCluster] = {}
+        is_home_current = home.table is not None and home.table.home_incarnation == home.state.cluster_id
+        discovered: dict[_Urls, DiscoveredCluster] = {}
         errors: dict[_Urls, RaftkvError] = {}
         while True:
-            former = {} if table is None else {name: group.urls for name, group in table.groups.items()}
-            places = {name: tuple(urls) for name, urls in {**former, **addresses}.items()}
+            table_urls = {} if table is None else {name: group.urls for name, group in table.groups.items()}
+            group_urls = {name: tuple(urls) for name, urls in {**table_urls, **addresses}.items()}
             if table is not None:
                 if table.home in addresses:
                     raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
-                del places[table.home]
-                if not (self._replace or is_current or set(home.urls) & set(former[table.home])):
-                    _require_group_addresses([name for name in places if name not in addresses])
-            # The clusters that are replaced may still run, and know of groups that no backup has.
-            wanted = (*places.values(), *(former.values() if self._replace and not is_current else ()))
-            left = [urls for urls in dict.fromkeys(wanted) if urls not in answers and urls not in errors]
-            if not left:
+                del group_urls[table.home]
+                if not (self._replace or is_home_current or set(home.urls) & set(table_urls[table.home])):
+                    _require_group_addresses([name for name in group_urls if name not in addresses])
+            # The clusters being replaced may still be running, and may know of groups that are in no backup.
+            candidates = list(group_urls.values())
+            if self._replace and not is_home_current:
+                candidates.extend(table_urls.values())
+            unprobed = [
+                urls for urls in dict.fromkeys(candidates) if urls not in discovered and urls not in errors
+            ]
+            if not unprobed:
                 break
-            until = _probe_deadline(deadline)
-            results, failed = await gather_group_calls(
-                {urls: probe_cluster(self._connect, urls, until) for urls in left}
+            probe_deadline = _probe_deadline(deadline)
+            results, failures = await gather_group_calls(
+                {urls: probe_cluster(self._connect, urls, probe_deadline) for urls in unprobed}
             )
-            answers = answers | results
-            errors = errors | failed
-            if not is_current:
-                table = self._select_latest_table(home, list(answers.values()))
-        for name, urls in places.items():
+            discovered = discovered | results
+            errors = errors | failures
+            if not is_home_current:
+                table = self._select_latest_table(home, list(discovered.values()))
+        for name, urls in group_urls.items():
             if urls in errors:
                 raise ChangeRefused(
                     f"nothing was changed: group {name} doesn't answer at {','.join(urls)} "
@@ -209,169 +225,198 @@ class RestoreConfirmation:
                 )
         if table is None:
             raise ChangeRefused("this cluster was not restored from the home cluster of these groups")
-        found = {name: answers[urls] for name, urls in places.items()}
+        clusters = {name: discovered[urls] for name, urls in group_urls.items()}
 
         # The last table of a removed group still lists that group.
-        if self._replace and not is_current:
-            found = {name: each for name, each in found.items() if not each.is_removed}
-        return table, {table.home: home, **found}
+        if self._replace and not is_home_current:
+            clusters = {name: cluster for name, cluster in clusters.items() if not cluster.is_removed}
+        return table, {table.home: home, **clusters}
 
     def _select_latest_table(
         self, home: DiscoveredCluster, others: Sequence[DiscoveredCluster]
     ) -> ShardOwnerTable | None:
-        """Returns this store's latest table: that of the live groups, or else that of the last backup."""
-        own_ids = self._ancestors if home.affiliation is None else [home.affiliation.group_id]
-        having = [
-            ((each.is_live, table.version), table)
-            for each in (home, *others)
-            if (table := each.table) is not None
-            and (table.groups[table.home].id in own_ids or table.home_incarnation in self._ancestors)
-        ]
-        return max(having, key=itemgetter(0))[1] if having else None
+        """Return this store's latest table, preferring the tables of live groups to those from backups."""
+        home_ids = self._ancestors if home.affiliation is None else [home.affiliation.group_id]
+        ranked_tables = []
+        for cluster in (home, *others):
+            table = cluster.table
+            if table is None:
+                continue
+            if table.groups[table.home].id in home_ids or table.home_incarnation in self._ancestors:
+                rank = (cluster.is_live, table.version)
+                ranked_tables.append((rank, table))
+        return max(ranked_tables, key=itemgetter(0))[1] if ranked_tables else None
 
     def _find_new_incarnations(
-        self, old: ShardOwnerTable, found: Mapping[str, DiscoveredCluster]
+        self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
     ) -> list[str]:
-        """The names of the groups whose clusters aren't those in the table. Raises ``ChangeRefused``."""
-        home = found[old.home].state.cluster_id
-        new = [name for name, each in found.items() if old.find_group_name(each.state.cluster_id) != name]
-        for name, each in found.items():
-            if why := self._find_rejection_reason(old, name, each, home):
-                raise ChangeRefused(f"nothing was changed: the cluster at {','.join(each.urls)} {why}")
-        if new and not self._replace:
-            if live := [name for name in found if name not in new]:
+        """Return the names of the groups whose clusters differ from those in ``old_table``.
+
+        Raises ``ChangeRefused`` if the clusters can't form a store.
+        """
+        home_id = clusters[old_table.home].state.cluster_id
+        new_groups = [
+            name
+            for name, cluster in clusters.items()
+            if old_table.find_group_name(cluster.state.cluster_id) != name
+        ]
+        for name, cluster in clusters.items():
+            if reason := self._find_rejection_reason(old_table, name, cluster, home_id):
+                raise ChangeRefused(f"nothing was changed: the cluster at {','.join(cluster.urls)} {reason}")
+        if new_groups and not self._replace:
+            if live := [name for name in clusters if name not in new_groups]:
                 raise ChangeRefused(
-                    f"nothing was changed: {', '.join(new)} would serve together with {', '.join(live)} of "
+                    f"nothing was changed: {', '.join(new_groups)} would serve together with {', '.join(live)} of "
                     "the running store. To replace the old groups for good, add --replace. For a separate "
                     "store, restore all groups, and name them with --group NAME=URLS"
                 )
-            if lacking := [name for name, each in found.items() if each.affiliation is None]:
+            if unsharded := [name for name, cluster in clusters.items() if cluster.affiliation is None]:
                 raise ChangeRefused(
-                    f"nothing was changed: the cluster for {lacking[0]} was not restored from a backup of "
+                    f"nothing was changed: the cluster for {unsharded[0]} was not restored from a backup of "
                     "this store. To use it all the same, add --replace"
                 )
-        return new
+        return new_groups
 
     def _find_rejection_reason(
-        self, old: ShardOwnerTable, name: str, found: DiscoveredCluster, home: str
+        self, old_table: ShardOwnerTable, name: str, cluster: DiscoveredCluster, home_id: str
     ) -> str:
-        """Returns why a cluster can't be the group ``name``, or "" if it can. ``home`` is this
-        cluster's id.
-        """
-        joined = found.affiliation
-        group = old.groups.get(name)
-        cluster_id = found.state.cluster_id
-        if cluster_id in old.fenced or (joined is not None and joined.status is GroupStatus.REPLACED):
-            return "was replaced for good. Restore it again"
-        if joined is None:
-            is_fit = name == old.home or (found.is_empty and group is not None and cluster_id != home)
-            return "" if is_fit else f"is neither group {name}, nor an empty cluster that could replace it"
+        """Return why ``cluster`` can't serve as the group ``name``, or "" if it can.
 
-        # The group was removed after the backup.
+        ``home_id`` is the id of the local cluster.
+        """
+        membership = cluster.affiliation
+        group = old_table.groups.get(name)
+        cluster_id = cluster.state.cluster_id
+        if cluster_id in old_table.fenced or (
+            membership is not None and membership.status is GroupStatus.REPLACED
+        ):
+            return "was replaced for good. Restore it again"
+        if membership is None:
+            is_usable = name == old_table.home or (
+                cluster.is_empty and group is not None and cluster_id != home_id
+            )
+            return "" if is_usable else f"is neither group {name}, nor an empty cluster that could replace it"
+
+        # A group that isn't in the table was removed after its backup.
         if group is None:
-            is_same = joined.name == name and (joined.store_id == old.store_id or joined.home == home)
+            is_same = membership.name == name and (
+                membership.store_id == old_table.store_id or membership.home == home_id
+            )
         else:
-            is_same = joined.name == name and joined.group_id == group.id
+            is_same = membership.name == name and membership.group_id == group.id
         if not is_same:
             return f"is not group {name} of this store"
-        is_free = joined.status is GroupStatus.WAITING and joined.home in ("", home)
-        return (
-            ""
-            if is_free or old.find_group_name(cluster_id) == name
-            else "belongs to another store, or was removed"
-        )
+        is_unclaimed = membership.status is GroupStatus.WAITING and membership.home in ("", home_id)
+        if is_unclaimed or old_table.find_group_name(cluster_id) == name:
+            return ""
+        return "belongs to another store, or was removed"
 
-    # -- the decision --------------------------------------------------------------------------------------
+    # -- building the new store ----------------------------------------------------------------------------
 
-    def _choose_store_id(self, old: ShardOwnerTable, found: Mapping[str, DiscoveredCluster]) -> str:
-        return old.store_id if self._replace else found[old.home].state.cluster_id
+    def _choose_store_id(self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]) -> str:
+        return old_table.store_id if self._replace else clusters[old_table.home].state.cluster_id
 
     async def _adopt_clusters(
-        self, old: ShardOwnerTable, found: Mapping[str, DiscoveredCluster], deadline: float
+        self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
     ) -> dict[str, GroupReport]:
-        """Makes all clusters obey this home cluster, and returns their states.
+        """Make all clusters follow this home cluster, and return their reports.
 
-        The states no longer change then, unless this home cluster wasn't restored.
+        If this home cluster was restored, the reported states no longer change afterwards.
         """
-        home = found[old.home].state.cluster_id
-        store_id = self._choose_store_id(old, found)
-        revision = max(each.state.restored_revision for each in found.values())
-        if any(each.affiliation is None for name, each in found.items() if name != old.home):
+        home_id = clusters[old_table.home].state.cluster_id
+        store_id = self._choose_store_id(old_table, clusters)
+        revision = max(cluster.state.restored_revision for cluster in clusters.values())
+        if any(cluster.affiliation is None for name, cluster in clusters.items() if name != old_table.home):
             # An empty cluster starts at an unused revision, as it would after a restore.
-            revision = choose_unused_revision(max(revision, old.version), time.time())
-        for name, each in found.items():
+            revision = choose_unused_revision(max(revision, old_table.version), time.time())
+        for name, cluster in clusters.items():
             step: ShardingStep
-            if each.affiliation is not None:
-                step = steps.Follow(store_id, each.affiliation.home, revision)
-            elif name == old.home:
-                step = steps.TakeOver(old.encode())
+            if cluster.affiliation is not None:
+                step = steps.Follow(store_id, cluster.affiliation.home, revision)
+            elif name == old_table.home:
+                step = steps.TakeOver(old_table.encode())
             else:
-                step = steps.Join(name, store_id, old.groups[name].id, old.first_lease, revision)
-            await send_step(each.client, home, step, deadline=deadline)
-        states = await fetch_group_reports({name: each.client for name, each in found.items()}, deadline)
-        if missing := [name for name in found if name not in states]:
-            raise NoQuorum(f"there is no answer from {', '.join(missing)}")
-        return states
+                step = steps.Join(name, store_id, old_table.groups[name].id, old_table.first_lease, revision)
+            await send_step(cluster.client, home_id, step, deadline=deadline)
+        reports = await fetch_group_reports(
+            {name: cluster.client for name, cluster in clusters.items()}, deadline
+        )
+        if unresponsive := [name for name in clusters if name not in reports]:
+            raise NoQuorum(f"there is no answer from {', '.join(unresponsive)}")
+        return reports
 
     def _build_new_table(
         self,
-        now: ShardOwnerTable,
-        old: ShardOwnerTable,
-        found: Mapping[str, DiscoveredCluster],
-        states: Mapping[str, GroupReport],
+        current_table: ShardOwnerTable,
+        old_table: ShardOwnerTable,
+        clusters: Mapping[str, DiscoveredCluster],
+        reports: Mapping[str, GroupReport],
     ) -> ShardOwnerTable:
-        """Returns the table with the new incarnations.
+        """Return the table with the new incarnations.
 
-        ``now`` is the home cluster's table. ``old`` is the table that ``found`` was checked against.
+        ``current_table`` is the home cluster's table. ``old_table`` is the table that ``clusters`` were
+        validated against.
         """
-        home = found[old.home].state.cluster_id
+        home_id = clusters[old_table.home].state.cluster_id
         groups = {
-            name: GroupEntry(states[name].shards.membership.group_id, each.state.cluster_id, each.urls)
-            for name, each in found.items()
+            name: GroupEntry(reports[name].shards.membership.group_id, cluster.state.cluster_id, cluster.urls)
+            for name, cluster in clusters.items()
         }
-        if _collect_cluster_ids(now.groups) == _collect_cluster_ids(groups):
-            # Another run of the same command was faster.
-            return now
-        if now.home_incarnation == home and _collect_cluster_ids(now.groups) != _collect_cluster_ids(
-            old.groups
+        current_ids = _collect_cluster_ids(current_table.groups)
+        if current_ids == _collect_cluster_ids(groups):
+            # A concurrent run of the same command has already stored this table.
+            return current_table
+        if current_table.home_incarnation == home_id and current_ids != _collect_cluster_ids(
+            old_table.groups
         ):
             raise ChangeRefused("the groups have changed meanwhile")
-        former = {group.cluster_id for name, group in old.groups.items() if name in found}
+        former_ids = {group.cluster_id for name, group in old_table.groups.items() if name in clusters}
 
-        # A home cluster whose confirmation was interrupted is in no table.
-        former |= {each.affiliation.home for each in found.values() if each.affiliation is not None}
-        replaced = sorted(former - {"", *_collect_cluster_ids(groups), *old.fenced})
-        fenced = (*old.fenced, *replaced) if self._replace else ()
-        if now.home_incarnation == home:
+        # Include the groups' previous home clusters, because one whose confirmation was interrupted is in no
+        # table.
+        former_ids |= {
+            cluster.affiliation.home for cluster in clusters.values() if cluster.affiliation is not None
+        }
+        replaced = sorted(former_ids - {"", *_collect_cluster_ids(groups), *old_table.fenced})
+        fenced = (*old_table.fenced, *replaced) if self._replace else ()
+        if current_table.home_incarnation == home_id:
             groups = {
-                name: group._replace(is_leaving=now.groups.get(name, group).is_leaving)
+                name: group._replace(is_leaving=current_table.groups.get(name, group).is_leaving)
                 for name, group in groups.items()
             }
-            return now._replace(groups=groups, fenced=fenced)
-        live = [name for name, seen in states.items() if seen.shards.is_member]
+            return current_table._replace(groups=groups, fenced=fenced)
+        # The home cluster itself was restored, so recover the shard owners from the groups' states.
+        live = [name for name, report in reports.items() if report.shards.is_member]
         owners = [
             recover_owner(
                 owner,
-                old.home,
-                {name: seen.shards.local_shards[shard] for name, seen in states.items()},
+                old_table.home,
+                {name: report.shards.local_shards[shard] for name, report in reports.items()},
                 live,
             )
-            for shard, owner in enumerate(old.owners)
+            for shard, owner in enumerate(old_table.owners)
         ]
-        return now._replace(
-            groups=groups, owners=owners, store_id=self._choose_store_id(old, found), fenced=fenced
+        return current_table._replace(
+            groups=groups, owners=owners, store_id=self._choose_store_id(old_table, clusters), fenced=fenced
         )
 
     async def _fence_old_incarnations(
-        self, old: ShardOwnerTable, new: Sequence[str], deadline: float
+        self, old_table: ShardOwnerTable, new_groups: Sequence[str], deadline: float
     ) -> None:
-        """Fences the old incarnations that answer. The others learn of it when they next ask any group."""
-        until = _probe_deadline(deadline)
-        former = {name: old.group_identity(name) for name in new if name in old.groups}
+        """Fence the old incarnations that respond, so that they permanently stop serving.
+
+        The others learn that they were replaced when they next report to any group.
+        """
+        probe_deadline = _probe_deadline(deadline)
+        old_identities = {
+            name: old_table.group_identity(name) for name in new_groups if name in old_table.groups
+        }
         _, errors = await gather_group_calls(
             {
-                name: self._connect(old.groups[name].urls, each).fence(each.incarnation, deadline=until)
-                for name, each in former.items()
+                name: self._connect(old_table.groups[name].urls, identity).fence(
+                    identity.incarnation, deadline=probe_deadline
+                )
+                for name, identity in old_identities.items()
             }
         )
         if errors:
@@ -379,35 +424,36 @@ class RestoreConfirmation:
 
 
 def _probe_deadline(deadline: float) -> float:
-    """The deadline of calls to clusters that may be gone."""
+    """Return the deadline for calls to clusters that may no longer exist."""
     now = asyncio.get_running_loop().time()
     return now + (deadline - now) * _PROBE_TIME_FRACTION
 
 
 def _check_is_home_cluster(home: DiscoveredCluster, addresses: Mapping[str, Sequence[str]]) -> None:
-    """Raises an error unless this cluster can be a home cluster."""
-    joined = home.affiliation
+    """Raise ``NotFound`` or ``ChangeRefused`` unless this cluster can act as the home cluster."""
+    membership = home.affiliation
     table = home.table
-    if joined is None:
+    if membership is None:
         if not addresses:
             raise NotFound(
                 "this store has a single group. If it was restored from a backup that is older than its "
                 "other groups, name them with --replace --group NAME=URLS"
             )
-    elif table is None or table.home != joined.name:
+    elif table is None or table.home != membership.name:
         raise ChangeRefused(
-            f"this is group {joined.name}: send the command to the home cluster, with --group "
-            f"{joined.name}={','.join(home.urls)}"
+            f"this is group {membership.name}: send the command to the home cluster, with --group "
+            f"{membership.name}={','.join(home.urls)}"
         )
 
 
-def _require_group_addresses(unnamed: Sequence[str]) -> None:
-    """Raises ``ChangeRefused`` if there are groups whose addresses weren't given.
+def _require_group_addresses(missing_groups: Sequence[str]) -> None:
+    """Raise ``ChangeRefused`` if there are groups whose addresses weren't given.
 
-    A copy on other machines doesn't even try the old addresses: what runs there isn't part of the copy.
+    A copy of the store on other machines never tries the old addresses, because the clusters there aren't
+    part of the copy.
     """
-    if unnamed:
-        options = " ".join(f"--group {name}=URLS" for name in unnamed)
+    if missing_groups:
+        options = " ".join(f"--group {name}=URLS" for name in missing_groups)
         raise ChangeRefused(
             "nothing was changed: this home cluster was restored at new addresses. For a separate store, "
             f"restore all groups, and add {options}. To replace the old home cluster for good, add --replace"

@@ -1,7 +1,7 @@
-"""Counts the requests and the size of this node's shards, so that hot shards can be moved or divided.
+"""Per-shard load statistics of this node, used to find hot shards that should be moved or split.
 
-Requests are counted as they come. Keys and bytes are counted by going through the store in small pieces, when
-they are asked for and the last count is old: keeping them up to date would cost every write.
+Requests are counted as they arrive. Keys and bytes are counted on demand, because running totals would slow
+down every write. If the cached counts are stale, the store is scanned in small batches.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 from raftkv.state_machine.store.store import Store
 
-# Counting this many rows takes about a millisecond.
+# Rows to scan before yielding to the event loop. This takes about a millisecond.
 _SLICE_ROWS = 1_000
 _RECOUNT_INTERVAL_S = 60.0
 
-# A request waits at most this long for a count, such as the first count of a large store.
+# The longest that a request waits for a scan, such as the first scan of a large store.
 _MAX_COUNT_WAIT_S = 1.0
 
 
 class ShardStats(NamedTuple):
-    """The load of a shard: reads and writes since the node's start, keys, and bytes of keys and values."""
+    """A shard's load: reads and writes since node startup, key count, and size of keys and values."""
 
     requests: int
     keys: int
@@ -36,13 +36,18 @@ class ShardStats(NamedTuple):
 EMPTY_SHARD_STATS = ShardStats(0, 0, 0)
 
 
-def combine_shard_stats(loads: Iterable[Sequence[int]]) -> ShardStats:
-    """Combines several nodes' loads of a shard. Each served its own requests, but all have the same keys."""
-    requests, keys, sizes = zip(*loads, strict=True)
+def combine_shard_stats(stats_per_node: Iterable[Sequence[int]]) -> ShardStats:
+    """Merge the statistics that several nodes report for one shard.
+
+    Only the requests are summed, because each node serves its own requests, but replicas store the same keys.
+    """
+    requests, keys, sizes = zip(*stats_per_node, strict=True)
     return ShardStats(sum(requests), max(keys), max(sizes))
 
 
 class ShardLoadTracker:
+    """Holds this node's per-shard request counters, and a cache of the shard sizes."""
+
     def __init__(self, store: Store) -> None:
         self._store = store
         self.request_counts = [0] * SHARDS
@@ -51,7 +56,7 @@ class ShardLoadTracker:
         self._next_count_at = 0.0
 
     async def get_stats(self) -> list[ShardStats]:
-        """Returns each shard's load. Sizes are at most a minute old, unless counting takes over a second."""
+        """Return each shard's load. Sizes are at most a minute old, unless the scan takes over a second."""
         loop = asyncio.get_running_loop()
         if (self._count_task is None or self._count_task.done()) and loop.time() >= self._next_count_at:
             self._count_task = loop.create_task(self._count_shard_sizes())
@@ -65,15 +70,16 @@ class ShardLoadTracker:
     async def _count_shard_sizes(self) -> None:
         keys = [0] * SHARDS
         sizes = [0] * SHARDS
-        after: bytes | None = FIRST_KEY
-        while after is not None:
-            start, after = after, None
+        next_start: bytes | None = FIRST_KEY
+        while next_start is not None:
+            # ``next_start`` stays None if the batch is empty, which ends the scan.
+            start, next_start = next_start, None
             for key, row in islice(self._store.rows(start, None), _SLICE_ROWS):
                 shard = shard_of_row(key)
                 if shard is not None:
                     keys[shard] += 1
                     sizes[shard] += len(key) + len(row)
-                after = key + b"\0"
+                next_start = key + b"\0"
             await yield_to_event_loop()
         self._sizes = list(zip(keys, sizes, strict=True))
         self._next_count_at = asyncio.get_running_loop().time() + _RECOUNT_INTERVAL_S
