@@ -1,4 +1,4 @@
-"""The REST API over ``database.Database``. docs/reference/rest.md lists its calls and errors."""
+"""The REST API, built on ``database.Database``. docs/reference/rest.md lists its endpoints and errors."""
 
 from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.limits import ApiLimits

@@ -1,1 +1,1 @@
-"""The routes that operators use: members, metrics, backups, accounts and shards."""
+"""REST routes for operators: members, metrics, backups, accounts and shards."""

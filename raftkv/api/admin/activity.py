@@ -1,7 +1,8 @@
-"""``GET /v1/activity``: the busiest users, clients and prefixes, and the slow requests, of all nodes.
+"""``GET /v1/activity``: the busiest users, clients and prefixes, and the slow requests, across all nodes.
 
-The node that is asked asks all others, with the user's credentials. So one reachable node is enough for the
-command line and the dashboard, also behind a load balancer (decision 119).
+The node that receives the request queries all other nodes with the user's credentials, and merges their
+reports. The CLI and the dashboard therefore need to reach only one node, even behind a load balancer
+(decision 119).
 """
 
 from __future__ import annotations
@@ -23,20 +24,20 @@ from raftkv.errors import RaftkvError
 
 routes = RouteTable("nodes", served_by="own_cluster")
 
-# The other nodes must answer within this time.
+# Timeout for the other nodes' reports.
 _REPORT_TIMEOUT_S = 2.0
 _MAX_TOP_ENTRIES = 10
 _VERSION_MISMATCH_REASON = "it runs another version of raftkv, whose report this node can't read"
 
-# A prefix is left out if a longer one has this share of its requests.
+# A prefix is omitted if a single longer prefix accounts for this share of its requests.
 _DOMINANT_PREFIX_SHARE = 0.9
 
 
 class ActivityReport(ApiDocument, forbid_unknown_fields=False):
-    """The requests that clients have sent in the last minute, and the latest slow ones.
+    """Client requests in the last minute, and the most recent slow requests.
 
-    `nodes`, `users`, `clients` and `prefixes` map names to requests, the busiest first. On a busy node, the
-    numbers are estimates. `warnings` name the nodes that have a slow disk, and those that are missing.
+    `nodes`, `users`, `clients` and `prefixes` map names to request counts, busiest first. On a busy node, the
+    counts are estimates. `warnings` lists nodes that have a slow disk or whose report is missing.
     """
 
     nodes: dict[str, int]
@@ -48,7 +49,7 @@ class ActivityReport(ApiDocument, forbid_unknown_fields=False):
 
 
 class _RemoteNode(NamedTuple):
-    """Another node. ``group`` is None in this cluster, and ``url`` is None if it is unknown."""
+    """A node to query. ``group`` is None for a member of this cluster, and ``url`` is None if unknown."""
 
     name: str
     group: str | None
@@ -59,43 +60,47 @@ class _RemoteNode(NamedTuple):
     "GET /v1/activity", TIMEOUT, returns=json_response_spec("The activity", ActivityReport), shows_state=True
 )
 async def get_activity(request: Request) -> Response:
-    """Show who makes the load, and which requests were slow, on all nodes of all groups.
+    """Show the sources of load and the slow requests on all nodes of all groups.
 
-    It needs the permission `admin`.
+    Requires the `admin` permission.
     """
     if (session := request.database.session) is not None:
         session.require_admin()
     request.exchange.is_long_running = True
-    own = _build_local_report(request)
+    local_report = _build_local_report(request)
     if request.is_forwarded:
-        return json_response(own)
+        return json_response(local_report)
     request.deadline = min(request.deadline, asyncio.get_running_loop().time() + _REPORT_TIMEOUT_S)
-    reports = [own]
-    others = list(_iter_remote_nodes(request))
-    answers = await asyncio.gather(*(_fetch_report(request, node) for node in others), return_exceptions=True)
-    for node, found in zip(others, answers, strict=True):
-        if isinstance(found, BaseException):
-            raise found
-        is_repeated = any(found.nodes.keys() & each.nodes.keys() for each in reports)
+    reports = [local_report]
+    remote_nodes = list(_iter_remote_nodes(request))
+    results = await asyncio.gather(
+        *(_fetch_report(request, node) for node in remote_nodes), return_exceptions=True
+    )
+    for node, result in zip(remote_nodes, results, strict=True):
+        if isinstance(result, BaseException):
+            raise result
+        is_duplicate = any(result.nodes.keys() & report.nodes.keys() for report in reports)
         reports.append(
-            _build_placeholder_report(node, "another node answers at its URL") if is_repeated else found
+            _build_placeholder_report(node, "another node answers at its URL") if is_duplicate else result
         )
     return json_response(_merge_reports(reports))
 
 
 def _build_local_report(request: Request) -> ActivityReport:
-    activity = request.context.request_metrics.stats
+    stats = request.context.request_metrics.stats
     node = request.database.service.node_id
     name = _qualify_node_name(request, node)
-    users, clients, prefixes = map(activity.most_common, DIMENSIONS)
-    slow = [msgspec.structs.replace(each, node=name) for each in activity.slow_requests]
-    slow_disk = request.database.node.brief_status().get("warnings", {}).get(f"{node}/disk_slow")
-    warnings = [slow_disk.replace(f" {node}:", f" {name}:")] if slow_disk else []
-    return ActivityReport({name: activity.count_recent_requests()}, users, clients, prefixes, slow, warnings)
+    users, clients, prefixes = map(stats.most_common, DIMENSIONS)
+    slow_requests = [msgspec.structs.replace(slow_request, node=name) for slow_request in stats.slow_requests]
+    disk_warning = request.database.node.brief_status().get("warnings", {}).get(f"{node}/disk_slow")
+    warnings = [disk_warning.replace(f" {node}:", f" {name}:")] if disk_warning else []
+    return ActivityReport(
+        {name: stats.count_recent_requests()}, users, clients, prefixes, slow_requests, warnings
+    )
 
 
 def _qualify_node_name(request: Request, node: str) -> str:
-    """Return the name of a member of this cluster. Members of different groups may have the same id."""
+    """Prefix a member's id with this cluster's group, if any, because ids are only unique within a group."""
     shards = request.database.sharding.shards
     return node if shards is None else f"{shards.group}/{node}"
 
@@ -113,15 +118,15 @@ def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
 
 
 async def _fetch_report(request: Request, node: _RemoteNode) -> ActivityReport:
-    """Return a node's own report, or an empty one that says why it is missing."""
+    """Fetch a node's local report. On failure, return an empty report with the reason as a warning."""
     if node.url is None:
         return _build_placeholder_report(node, "it hasn't connected to this node")
     if request.http.secure and not node.url.startswith("https:"):
         return _build_placeholder_report(node, "it has no TLS, so it gets no credentials")
     try:
         async with asyncio.timeout_at(request.deadline):
-            found, _ = await request.context.forwarder.call_group(request, node.group, urls=[node.url])
-        return msgspec.convert(found, ActivityReport)
+            body, _ = await request.context.forwarder.call_group(request, node.group, urls=[node.url])
+        return msgspec.convert(body, ActivityReport)
     except TimeoutError:
         return _build_placeholder_report(node, "it didn't answer in time")
     except msgspec.ValidationError:
@@ -135,27 +140,35 @@ def _build_placeholder_report(node: _RemoteNode, reason: str) -> ActivityReport:
 
 
 def _merge_reports(reports: Sequence[ActivityReport]) -> ActivityReport:
-    def total(kind: Dimension) -> Counter[str]:
-        return sum((Counter[str](getattr(each, kind)) for each in reports), Counter[str]())
+    def sum_counts(dimension: Dimension) -> Counter[str]:
+        return sum((Counter[str](getattr(report, dimension)) for report in reports), Counter[str]())
 
-    nodes = Counter({name: requests for each in reports for name, requests in each.nodes.items()})
-    slow = sorted((request for each in reports for request in each.slow), key=lambda each: each.time)
+    nodes = Counter({name: requests for report in reports for name, requests in report.nodes.items()})
+    slow = sorted(
+        (request for report in reports for request in report.slow), key=lambda request: request.time
+    )
     return ActivityReport(
         nodes=dict(nodes.most_common()),
-        users=dict(total("users").most_common(_MAX_TOP_ENTRIES)),
-        clients=dict(total("clients").most_common(_MAX_TOP_ENTRIES)),
-        prefixes=_select_top_prefixes(total("prefixes")),
+        users=dict(sum_counts("users").most_common(_MAX_TOP_ENTRIES)),
+        clients=dict(sum_counts("clients").most_common(_MAX_TOP_ENTRIES)),
+        prefixes=_select_top_prefixes(sum_counts("prefixes")),
         slow=slow[-MAX_SLOW_REQUESTS:],
-        warnings=[text for each in reports for text in each.warnings],
+        warnings=[warning for report in reports for warning in report.warnings],
     )
 
 
 def _select_top_prefixes(prefixes: Counter[str]) -> dict[str, int]:
-    """Return the busiest prefixes, without those whose requests are nearly all for one longer prefix."""
+    """Return the busiest prefixes, omitting any prefix whose requests nearly all go to one longer prefix."""
     busiest = prefixes.most_common(10 * _MAX_TOP_ENTRIES)
 
-    def is_explained(prefix: str, requests: int) -> bool:
-        longer = (count for name, count in busiest if name != prefix and name.startswith(prefix))
-        return prefix.endswith(("/", ":")) and max(longer, default=0) >= _DOMINANT_PREFIX_SHARE * requests
+    def is_redundant(prefix: str, requests: int) -> bool:
+        longer_prefix_counts = (
+            count for name, count in busiest if name != prefix and name.startswith(prefix)
+        )
+        return (
+            prefix.endswith(("/", ":"))
+            and max(longer_prefix_counts, default=0) >= _DOMINANT_PREFIX_SHARE * requests
+        )
 
-    return dict([each for each in busiest if not is_explained(*each)][:_MAX_TOP_ENTRIES])
+    selected = [(prefix, requests) for prefix, requests in busiest if not is_redundant(prefix, requests)]
+    return dict(selected[:_MAX_TOP_ENTRIES])

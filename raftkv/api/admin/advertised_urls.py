@@ -1,8 +1,9 @@
-"""Chooses which URLs of the members a client is given.
+"""Chooses whether a client receives the members' advertised URLs or their internal URLs.
 
 A node in a container may advertise a port that is published on its host, such as ``http://127.0.0.1:8001``.
-Other containers can't use that. So such a node also has an *internal* URL (``Config.internal_url``), and a
-client that hasn't come through the published port is told the internal URLs of all members.
+Because other containers can't reach that URL, such a node also has an *internal* URL
+(``Config.internal_url``). A client that didn't connect through the published port receives the internal URLs
+of all members.
 """
 
 from __future__ import annotations
@@ -15,22 +16,28 @@ from raftkv.database.status import NodeStatus
 
 
 def select_internal_urls(database: Database, status: NodeStatus, host: str) -> dict[str, str]:
-    """Return the members' internal URLs by id, or {} if the client needs the advertised ones.
+    """Return the members' internal URLs by node id, or {} if the client needs the advertised URLs.
 
-    ``status`` is that of this node, and ``host`` is the ``Host`` header of the client's request.
+    ``status`` is this node's status, and ``host`` is the request's ``Host`` header.
     """
     if "internal_url" not in status or not _is_internal_client(host, status["url"], status["internal_url"]):
         return {}
     reports = {peer.node: peer.status or {} for peer in database.node.peers()}
     reports[status["node"]] = status
-    return {node: url for node, each in reports.items() if type(url := each.get("internal_url")) is str}
+    return {node: url for node, report in reports.items() if type(url := report.get("internal_url")) is str}
 
 
-def _is_internal_client(host: str, advertised: str, internal: str) -> bool:
+def _is_internal_client(host: str, advertised_url: str, internal_url: str) -> bool:
+    """Return whether the ``Host`` header shows that the client connected to the internal port.
+
+    If the internal and advertised port numbers are equal, a loopback host indicates the published port.
+    """
     try:
-        asked = urlsplit(f"//{host}")
-        if asked.port != urlsplit(internal).port:
+        target = urlsplit(f"//{host}")
+        if target.port != urlsplit(internal_url).port:
             return False
-        return asked.port != urlsplit(advertised).port or not Address(asked.hostname or "", 0).is_loopback
+        return (
+            target.port != urlsplit(advertised_url).port or not Address(target.hostname or "", 0).is_loopback
+        )
     except ValueError:
         return False

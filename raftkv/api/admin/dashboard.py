@@ -37,7 +37,7 @@ _PEER_FIELDS = ("role", "term", "leader", "commit_index", "last_applied", "disk_
 async def get_dashboard(request: Request) -> Response:
     """Open the dashboard.
 
-    The page has no data. If the cluster requires credentials, it asks for them.
+    The page contains no data. It prompts for credentials if they are required.
     """
     return _respond_with_page(request, "/ui")
 
@@ -54,9 +54,9 @@ async def get_dashboard_file(request: Request) -> Response:
     """Download a script or style sheet of the dashboard."""
     if not request[_FILE]:
         return _respond_with_page(request, "/ui/")
-    if (found := dashboard.get_static_file(request[_FILE])) is None:
+    if (static_file := dashboard.get_static_file(request[_FILE])) is None:
         raise NotFound("there is no such file; the dashboard is at /ui")
-    headers, body = found
+    headers, body = static_file
     return Response(headers=headers, body=body)
 
 
@@ -78,7 +78,7 @@ async def get_overview(request: Request) -> Response:
     For the dashboard: the format may change.
     """
     database = request.database
-    histograms = database.node.metrics
+    metrics = database.node.metrics
     table = database.sharding.table
     overview = {
         **database.node.brief_status(),
@@ -92,11 +92,11 @@ async def get_overview(request: Request) -> Response:
             | {name: (peer.status or {}).get(name) for name in _PEER_FIELDS}
             for peer in database.node.peers()
         ],
-        "commits": sum(histograms.commit.counts),
-        "commit_s": histograms.commit.sum,
-        "group": database.sharding.shards and database.sharding.shards.group,
+        "commits": sum(metrics.commit.counts),
+        "commit_s": metrics.commit.sum,
+        "group": None if database.sharding.shards is None else database.sharding.shards.group,
         "shards_version": 0 if table is None else table.version,
-        **histograms.events.get_recent(float("inf") if request[_ALL_EVENTS] else _RECENT_EVENTS_S),
+        **metrics.events.get_recent(float("inf") if request[_ALL_EVENTS] else _RECENT_EVENTS_S),
         "user": _describe_user(database.session),
     }
     if request[_GROUPS]:
@@ -112,6 +112,7 @@ async def get_overview(request: Request) -> Response:
 
 
 def _describe_user(session: Session | None) -> dict[str, Any]:
+    """Return the user's name and permitted key ranges. Without a session, access is unrestricted."""
     access = ADMIN_PERMISSIONS if session is None else session.permissions
     permissions = {
         action.value: [
@@ -121,4 +122,5 @@ def _describe_user(session: Session | None) -> dict[str, Any]:
         ]
         for action in KEY_ACTIONS
     }
-    return {"name": session and session.user, "is_admin": access.is_admin, "permissions": permissions}
+    name = None if session is None else session.user
+    return {"name": name, "is_admin": access.is_admin, "permissions": permissions}

@@ -1,4 +1,7 @@
-"""``/v1/import``: receives the parts of ``raftkv import``. See ``state_machine/engine/etcd/importing.py``."""
+"""``POST /v1/import``: the endpoint to which ``raftkv import`` sends data from etcd.
+
+An import is split into *parts*, one per request. See ``state_machine/engine/etcd/importing.py``.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_clie
 
 routes = RouteTable("nodes", served_by="own_cluster", is_memory_intensive=True)
 
-# A part must have room for the largest value that etcd accepts, and for its own fields.
+# Added to the request size limit, so that a part can hold the largest value that etcd accepts plus the part's
+# own fields.
 _OVERHEAD_BYTES = 1 << 10
 
 
@@ -53,20 +57,20 @@ async def import_part(request: Request) -> Response:
         raise BadRequest(f"the body isn't a part of an import: {error}") from None
     if isinstance(command.part, ImportChanges):
         _check_key_sizes(command.part, request.limits.max_key_bytes)
-    adds_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
-    done = await etcd.import_part(command, adds_bytes, request.deadline)
-    return request.respond(ImportPartResponse(done.revision, done.more))
+    added_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
+    result = await etcd.import_part(command, added_bytes, request.deadline)
+    return request.respond(ImportPartResponse(result.revision, result.more))
 
 
-def _check_key_sizes(part: ImportChanges, most_bytes: int) -> None:
+def _check_key_sizes(part: ImportChanges, max_key_bytes: int) -> None:
     """Raise ``TooLarge`` if a key is too long.
 
-    Such a key could be neither written nor used as the cursor of a page (decision 71).
+    Once imported, such a key could be neither written nor used as a pagination cursor (decision 71).
     """
     for _, key, _ in part.changes:
-        if key >= FIRST_KEY and (size_bytes := len(to_client_key(key))) > most_bytes:
+        if key >= FIRST_KEY and (size_bytes := len(to_client_key(key))) > max_key_bytes:
             raise TooLarge(
-                f"etcd has a key that is {format_over_limit(size_bytes, most_bytes)}. It begins with "
-                f"{format_stored_key(key[:60])!r}. Raise --max-key-bytes, or delete the key in etcd and compact its "
-                "history. Then run the import again"
+                f"etcd has a key that is {format_over_limit(size_bytes, max_key_bytes)}. It begins with "
+                f"{format_stored_key(key[:60])!r}. Raise --max-key-bytes, or delete the key in etcd and "
+                "compact its history. Then run the import again"
             )

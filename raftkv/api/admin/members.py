@@ -42,12 +42,12 @@ class MoveMemberRequest(ApiDocument):
 
 
 class Member(ApiDocument):
-    """A member of the cluster, and how far its log has caught up.
+    """A cluster member and its replication progress.
 
-    `version` is the release of raftkv that it last reported.
+    `version` is the raftkv release that it last reported.
 
     A learner doesn't replace its predecessor while the predecessor has history that would be lost. The reason
-    is in `waiting` if the delay will end by itself, and in `blocked` if it won't.
+    is in `waiting` if the delay will end automatically, and in `blocked` if it won't.
     """
 
     id: str
@@ -147,7 +147,7 @@ async def _change_membership(request: Request, change: MembershipChange, *, forc
 
 
 def parse_peer_address(value: str) -> str:
-    """Check and normalize a peer address, which is HOST:PORT. Raises ``BadRequest``."""
+    """Validate and normalize a HOST:PORT peer address. Raises ``BadRequest``."""
     try:
         address = Address.parse(value, "address")
     except FatalNodeError:

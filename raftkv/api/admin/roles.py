@@ -1,4 +1,4 @@
-"""``/v1/roles``, for administrators. docs/operations/security.md explains permissions."""
+"""``/v1/roles``: role management for administrators. docs/operations/security.md explains permissions."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ _ADMIN_SCHEMA: Schema = {"properties": {"actions": {"contains": {"const": "admin
 
 
 class PermissionRequest(KeyOrRangeSelector, kw_only=True):
-    """Allows `actions` on one `key`, the keys with a `prefix`, or those from `start` to before `end`. `admin`
-    allows everything, and stands alone.
+    """Allows `actions` on one `key`, a `prefix`, or the keys from `start` to before `end`.
+
+    `admin` allows everything, and must be used alone.
     """
 
     schema_rules: ClassVar[Schema] = {
@@ -49,7 +50,7 @@ class PermissionRequest(KeyOrRangeSelector, kw_only=True):
 
 
 class PutRoleRequest(ApiDocument):
-    """The permissions that a role is to have."""
+    """A role's new permissions."""
 
     permissions: Annotated[list[PermissionRequest], extra_schema(maxItems=MAX_ROLE_PERMISSIONS)]
 
@@ -117,12 +118,12 @@ async def put_role(request: Request) -> Response:
     """
     accounts = request.database.accounts
     name = request[_ROLE_NAME]
-    given = (await request.parse_body(PutRoleRequest, _MAX_DOCUMENT_BYTES)).permissions
-    if len(given) > MAX_ROLE_PERMISSIONS:
+    requested = (await request.parse_body(PutRoleRequest, _MAX_DOCUMENT_BYTES)).permissions
+    if len(requested) > MAX_ROLE_PERMISSIONS:
         raise BadRequest(
             f"permissions must be a list of at most {MAX_ROLE_PERMISSIONS}: grant prefixes, not each key"
         )
-    role = account_rows.Role(name, tuple(_parse_permission(each) for each in given))
+    role = account_rows.Role(name, tuple(_parse_permission(permission) for permission in requested))
     is_new = await accounts.put_role(name, role.permissions, deadline=request.deadline)
     return await respond_to_account_change(request, _build_role_response(role), status=201 if is_new else 200)
 
@@ -136,39 +137,45 @@ _PERMISSION_ROUTE_OPTIONS: dict[str, Any] = {
 
 @routes.add("POST /v1/roles/{name}/grant", _ROLE_NAME, TIMEOUT, **_PERMISSION_ROUTE_OPTIONS)
 async def grant_permission(request: Request) -> Response:
-    """Add one permission to a role, and keep its others. Repeating this changes nothing."""
+    """Add one permission to a role's existing permissions. This is idempotent."""
     return await _update_permission(request, permissions.add_permission)
 
 
 @routes.add("POST /v1/roles/{name}/revoke", _ROLE_NAME, TIMEOUT, **_PERMISSION_ROUTE_OPTIONS)
 async def revoke_permission(request: Request) -> Response:
-    """Remove actions from a role's permission for exactly these keys. Repeating this changes nothing.
+    """Remove actions from a role's permission for exactly these keys. This is idempotent.
 
-    It is refused if a wider permission of the role would still allow one of these actions on all the keys.
+    The request fails if a wider permission of the role would still allow one of these actions on all the
+    keys.
     """
     return await _update_permission(request, permissions.remove_permission)
 
 
 async def _update_permission(
     request: Request,
-    change: Callable[
+    apply_change: Callable[
         [Iterable[permissions.Permission], permissions.Permission], list[permissions.Permission]
     ],
 ) -> Response:
+    """Grant or revoke the permission in the request body, and respond with the updated role.
+
+    ``apply_change`` takes the role's current permissions and the requested permission, and returns the new
+    permissions.
+    """
     accounts = request.database.accounts
     name = request[_ROLE_NAME]
-    given = _parse_permission(await request.parse_body(PermissionRequest, _MAX_DOCUMENT_BYTES))
-    after = account_rows.Role(name, ())
+    permission = _parse_permission(await request.parse_body(PermissionRequest, _MAX_DOCUMENT_BYTES))
+    updated_role = account_rows.Role(name, ())
 
-    def permissions_after(before: account_rows.Role | None) -> Iterable[permissions.Permission]:
-        nonlocal after
-        if before is None:
+    def compute_permissions(current_role: account_rows.Role | None) -> Iterable[permissions.Permission]:
+        nonlocal updated_role
+        if current_role is None:
             raise NotFound(f"there is no role {name!r}")
-        after = account_rows.Role(name, tuple(change(before.permissions, given)))
-        return after.permissions
+        updated_role = account_rows.Role(name, tuple(apply_change(current_role.permissions, permission)))
+        return updated_role.permissions
 
-    await accounts.update_role(name, permissions_after, deadline=request.deadline)
-    return await respond_to_account_change(request, _build_role_response(after))
+    await accounts.update_role(name, compute_permissions, deadline=request.deadline)
+    return await respond_to_account_change(request, _build_role_response(updated_role))
 
 
 @routes.add(
@@ -186,21 +193,21 @@ async def delete_role(request: Request) -> Response:
     )
 
 
-def _parse_permission(given: PermissionRequest) -> permissions.Permission:
-    allowed = frozenset(given.actions)
-    if Action.ADMIN in allowed:
-        if given != PermissionRequest(actions=given.actions) or len(allowed) > 1:
+def _parse_permission(requested: PermissionRequest) -> permissions.Permission:
+    actions = frozenset(requested.actions)
+    if Action.ADMIN in actions:
+        if requested != PermissionRequest(actions=requested.actions) or len(actions) > 1:
             raise BadRequest("admin allows everything: give no other actions, and no keys")
-        return permissions.Permission(allowed)
-    selection = given.key_or_range
+        return permissions.Permission(actions)
+    selection = requested.key_or_range
     if isinstance(selection, bytes):
         if not selection:
             raise BadRequest("a key can't be empty: for all keys, give an empty prefix")
-        return permissions.Permission(allowed, to_stored_key(selection), to_stored_key(selection) + b"\0")
+        return permissions.Permission(actions, to_stored_key(selection), to_stored_key(selection) + b"\0")
     start, end = selection
     if end is not None and end <= start:
         raise BadRequest("a permission's range contains no key: start must be before end")
-    return permissions.Permission(allowed, start, end)
+    return permissions.Permission(actions, start, end)
 
 
 def _build_role_response(role: account_rows.Role) -> RoleResponse:

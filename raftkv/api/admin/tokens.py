@@ -1,4 +1,4 @@
-"""``/v1/tokens``, for administrators. A token is returned once, when it is created."""
+"""``/v1/tokens``: access token management for administrators. A secret is only returned on creation."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class CreateTokenRequest(ApiDocument):
 
 
 class TokenMetadata(AccountChangeResponse):
-    """An access token, without its secret. Times are in seconds since 1970."""
+    """An access token, without its secret. Times are Unix time in seconds."""
 
     id: str
     user: str
@@ -51,7 +51,7 @@ class TokenMetadata(AccountChangeResponse):
 
 
 class CreateTokenResponse(TokenMetadata):
-    """A new access token. The secret in `token` is never shown again. Times are in seconds since 1970."""
+    """A new access token. The secret in `token` is never shown again. Times are Unix time in seconds."""
 
     token: str
 
@@ -67,7 +67,7 @@ async def list_tokens(request: Request) -> Response:
     """List the tokens, without their secrets."""
     await request.ensure_fresh()
     tokens = await TimeSlicer().collect(
-        TokenMetadata(*_get_public_fields(each)) for each in request.database.accounts.iter_tokens()
+        TokenMetadata(*_get_public_fields(token)) for token in request.database.accounts.iter_tokens()
     )
     return request.respond(ListTokensResponse(tokens))
 
@@ -112,5 +112,5 @@ async def delete_token(request: Request) -> Response:
 
 
 def _get_public_fields(token: account_rows.Token) -> tuple[str, str, str, int, int | None]:
-    """Return the fields of a ``TokenMetadata``, in their order."""
+    """Return the positional arguments for ``TokenMetadata``."""
     return token.id, token.user, token.description, token.created_s, token.expires_s or None

@@ -1,5 +1,7 @@
-"""``/v1/users``, for administrators. Passwords are never returned. docs/operations/security.md explains
-users.
+"""``/v1/users`` and ``/v1/credentials``: user management for administrators.
+
+Passwords are never returned. The role and token routes share this module's helpers for *accounts*, the
+collective term for users, roles and tokens. See docs/operations/security.md.
 """
 
 from __future__ import annotations
@@ -39,21 +41,24 @@ _MAX_LIMIT = 1_000_000_000
 def account_name_param(
     name: str,
     component: str,
-    of: str,
+    description: str,
     pattern: str = NAME_PATTERN,
-    form: str = NAME_RULE_TEXT,
+    pattern_description: str = NAME_RULE_TEXT,
 ) -> Parameter[str]:
     """Declare a path parameter that names a user, role or token.
 
-    ``of`` describes the parameter, and ``form`` describes ``pattern`` in words, for the error message.
+    If a value doesn't match ``pattern``, the error message joins ``description`` ("The token's id") and
+    ``pattern_description`` ("is like ...").
     """
 
     def parse(data: bytes, _: ApiLimits) -> str:
         if re.fullmatch(pattern, decode_utf8(data)) is None or decode_utf8(data).encode() != data:
-            raise BadRequest(f"{of} {form}, got {decode_utf8(data)[:100]!r}")
+            raise BadRequest(f"{description} {pattern_description}, got {decode_utf8(data)[:100]!r}")
         return decode_utf8(data)
 
-    return Parameter(name, of, string_schema(pattern=f"^{pattern}$"), parse, "", "path", component=component)
+    return Parameter(
+        name, description, string_schema(pattern=f"^{pattern}$"), parse, "", "path", component=component
+    )
 
 
 _USER_NAME = account_name_param("name", "UserName", "The user's name")
@@ -63,7 +68,7 @@ _LimitValue = Annotated[int, Meta(ge=0, le=_MAX_LIMIT)] | UnsetType
 
 
 class AccountChangeResponse(ApiDocument, kw_only=True):
-    """The fields that the responses to all changes of users, roles and tokens have in common."""
+    """Common fields of the responses to user, role and token changes."""
 
     unconfirmed_groups: (
         Annotated[
@@ -92,7 +97,7 @@ class UserLimits(ApiDocument):
 
 
 class PutUserRequest(ApiDocument):
-    """The roles, password and limits that a user is to have. What isn't given stays as it is."""
+    """A user's new roles, password and limits. Omitted fields are unchanged."""
 
     roles: list[AccountName] | UnsetType = UNSET
     password: _Password | UnsetType | None = UNSET
@@ -115,13 +120,13 @@ class ListUsersResponse(ApiDocument):
 
 
 class RequireCredentialsRequest(ApiDocument):
-    """Whether the nodes are to require credentials."""
+    """Whether the nodes should require credentials."""
 
     required: bool
 
 
 class RequireCredentialsResponse(AccountChangeResponse):
-    """Whether the answering node requires credentials."""
+    """Whether the responding node requires credentials."""
 
     required: bool
 
@@ -161,7 +166,7 @@ async def get_user(request: Request) -> Response:
 async def put_user(request: Request) -> Response:
     """Create a user, or change its roles and password.
 
-    What isn't given stays as it is. `"password": null` removes the password: then the user can only use
+    Omitted fields are unchanged. `"password": null` removes the password, so that the user can only use
     tokens. Each node applies the `limits` separately, and 0 means unlimited.
     """
     accounts = request.database.accounts
@@ -169,18 +174,19 @@ async def put_user(request: Request) -> Response:
     body = await request.parse_body(PutUserRequest)
     roles = None if body.roles is UNSET else body.roles
     password = body.password
-    stored: str | None = None
+    # For ``accounts.put_user``, None keeps the current password, and "" removes it.
+    password_hash: str | None = None
     if password is None:
-        stored = ""
+        password_hash = ""
     elif password is not UNSET:
         if not _MIN_PASSWORD_CHARS <= len(password) <= MAX_PASSWORD_CHARS:
             raise BadRequest(f"a password has {_MIN_PASSWORD_CHARS} to {MAX_PASSWORD_CHARS} characters")
-        stored = await asyncio.to_thread(hash_password, password)
+        password_hash = await asyncio.to_thread(hash_password, password)
         if asyncio.get_running_loop().time() >= request.deadline:
             raise TimedOut("hashing the password took longer than the request's timeout: allow more time")
     limits = msgspec.to_builtins(body.limits)
     is_new = await accounts.put_user(
-        name, roles=roles, password=stored, limits=limits, deadline=request.deadline
+        name, roles=roles, password=password_hash, limits=limits, deadline=request.deadline
     )
 
     # Another request may have deleted the user by now.
@@ -235,10 +241,12 @@ async def require_credentials(request: Request) -> Response:
 async def respond_to_account_change(
     request: Request, document: AccountChangeResponse, status: int = 200
 ) -> Response:
-    """Respond to a change of the accounts, once the other groups that can be reached have applied it."""
+    """Respond to an account change once all other reachable groups have applied it."""
     database = request.database
-    if database.sharding.is_home and (names := await database.shard_admin.copy_accounts(request.deadline)):
-        document.unconfirmed_groups = names
+    if database.sharding.is_home:
+        unconfirmed_groups = await database.shard_admin.copy_accounts(request.deadline)
+        if unconfirmed_groups:
+            document.unconfirmed_groups = unconfirmed_groups
     return request.respond(document, status=status)
 
 

@@ -1,1 +1,4 @@
-"""What all routes share: connections, requests, responses and limits. This package knows no handler."""
+"""HTTP infrastructure shared by all routes: connections, requests, responses and limits.
+
+This package doesn't depend on any route handler.
+"""

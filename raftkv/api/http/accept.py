@@ -1,6 +1,6 @@
-"""The response formats that a client accepts: its ``Accept`` header (RFC 9110 section 12.5.1).
+"""Content negotiation: parses the ``Accept`` header and picks a response format (RFC 9110 section 12.5.1).
 
-Malformed parts are ignored. Java's default header, for example, has ``*`` instead of ``*/*``.
+Malformed parts are tolerated. Java's default header, for example, has ``*`` instead of ``*/*``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from multidict import MultiMapping
 
-# This matches a parameter's quoted value, which may contain separators.
+# Quoted parameter values are removed before splitting, because they may contain separators.
 _QUOTED_STRING = re.compile(r'"[^"]*"')
 _WEIGHT = re.compile(r"q[ \t]*=[ \t]*([0-9]{1,9}\.?[0-9]{0,9}|\.[0-9]{1,9})")
 _PROBLEM_JSON = "application/problem+json"
@@ -32,38 +32,49 @@ class MediaRange(NamedTuple):
             return 3
         if self.name == f"{media_type.partition('/')[0]}/*":
             return 2
-        return int(self.name == "*/*")
+        if self.name == "*/*":
+            return 1
+        return 0
 
 
 def get_accept_header(headers: MultiMapping[str]) -> str:
-    """Return all lines of the ``Accept`` header, joined. Without the header, all types are accepted."""
+    """Return all ``Accept`` header lines joined by commas, or ``*/*`` if the header is missing."""
     lines = headers.getall("Accept", ())
-    return lines[0] if len(lines) == 1 else ", ".join(lines) or "*/*"
+    if len(lines) == 1:
+        return lines[0]
+    return ", ".join(lines) or "*/*"
 
 
 @lru_cache(maxsize=128)
 def parse_media_ranges(accept: str) -> tuple[MediaRange, ...]:
-    """The media ranges in an ``Accept`` header, in their order."""
-    found = []
+    """Parse an ``Accept`` header into media ranges, preserving their order."""
+    ranges = []
     for element in _QUOTED_STRING.sub("", accept).lower().split(","):
         name, *parameters = (part.strip() for part in element.split(";"))
-        weights = (match for each in parameters if (match := _WEIGHT.fullmatch(each)))
-        weight = next((min(float(match[1]), 1.0) for match in weights), 1.0)
+        weight = 1.0
+        for parameter in parameters:
+            if match := _WEIGHT.fullmatch(parameter):
+                weight = min(float(match[1]), 1.0)
+                break
         if name:
-            found.append(MediaRange("*/*" if name == "*" else name, weight))
-    return tuple(found)
+            ranges.append(MediaRange("*/*" if name == "*" else name, weight))
+    return tuple(ranges)
 
 
 @lru_cache(maxsize=128)
 def preferred_types(accept: str) -> tuple[str, ...]:
-    """Return the types and ranges with the highest weight.
+    """Return the media types and ranges with the highest weight.
 
-    The media type of errors is ignored, because clients that are generated from an OpenAPI document name it
-    in addition to the others.
+    ``application/problem+json``, the type of error responses, is ignored, because clients generated from an
+    OpenAPI document list it alongside the other types.
     """
-    ranges = [each for each in parse_media_ranges(accept) if each.weight and each.name != _PROBLEM_JSON]
-    highest = max((each.weight for each in ranges), default=0.0)
-    return tuple(each.name for each in ranges if each.weight == highest)
+    ranges = [
+        media_range
+        for media_range in parse_media_ranges(accept)
+        if media_range.weight and media_range.name != _PROBLEM_JSON
+    ]
+    highest = max((media_range.weight for media_range in ranges), default=0.0)
+    return tuple(media_range.name for media_range in ranges if media_range.weight == highest)
 
 
 @lru_cache(maxsize=128)
@@ -76,13 +87,14 @@ def negotiate_media_type(offers: tuple[str, ...], accept: str) -> str:
     ranges = parse_media_ranges(accept)
 
     def rank(offer: str) -> tuple[float, int, int]:
-        matches = [(each.match_specificity(offer), -place) for place, each in enumerate(ranges)]
-        closest, place = max(matches, default=(0, 0))
-        if not closest:
+        # Indexes are negated, so that the earlier range wins a tie.
+        matches = [(media_range.match_specificity(offer), -index) for index, media_range in enumerate(ranges)]
+        specificity, negated_index = max(matches, default=(0, 0))
+        if not specificity:
             return 0.0, 0, 0
-        weight = ranges[-place].weight
+        weight = ranges[-negated_index].weight
 
-        # An offer with the weight 0 is rejected by the client, and comes last.
-        return (weight, closest, place) if weight else (-1.0, 0, 0)
+        # Weight 0 means "not acceptable", so such an offer ranks last.
+        return (weight, specificity, negated_index) if weight else (-1.0, 0, 0)
 
     return max(offers, key=rank)

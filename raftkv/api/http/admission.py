@@ -1,16 +1,19 @@
-"""Who may make a request, and how many. All APIs of the client port share these rules (decision 1).
+"""Admission control: authentication and per-user limits for all APIs on the client port (decision 1).
 
-Whatever carries a request, it takes these steps:
+Every request goes through these steps, regardless of its protocol:
 
-1. ``AdmissionController.admit`` finds its user, and applies that user's limits. The API only says how its
-   ``RequestCredentials`` name a user. The database that it gets back checks the permissions.
-2. ``AdmissionController.acquire_request_slot`` limits how many requests the user has in progress, until ``release_request_slot``. Only
-   etcd's API skips this step.
-3. An ``MemoryReservation`` keeps the request's memory, until ``release``.
+1. ``AdmissionController.admit`` authenticates the user and applies the user's limits. Each API only supplies
+   its own ``RequestCredentials``. Permissions are checked by the database view that ``admit`` returns.
+2. ``AdmissionController.acquire_request_slot`` limits the user's concurrent requests. The slot is held until
+   ``release_request_slot``. Only etcd's API skips this step.
+3. A ``MemoryReservation`` accounts for the request's memory until ``release``.
 4. ``RequestMetrics`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
-An admitted request may carry further ones, such as the messages of a stream. For each of them,
-``count_request`` replaces the first step.
+An admitted request may carry nested requests, such as the messages of a stream. For these, ``count_request``
+replaces the first step.
+
+*Accounts* are the replicated users, roles and tokens. A node's copy may be stale, so admission sometimes has
+to catch up with the log first.
 """
 
 from __future__ import annotations
@@ -25,50 +28,55 @@ from raftkv.database.authorized import UserDatabase
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 
-# A request that only shows the node's state waits this long for the latest users and tokens.
+# How long a status request (``shows_state``) waits for the accounts to catch up.
 _STATE_TIMEOUT_S = 0.5
 
 
 class RequestCredentials(Protocol):
-    """What a request presents to name its user, in the form that its API has for that."""
+    """A request's credentials, in the format of its API."""
 
     def needs_account_lookup(self) -> bool:
-        """Whether the user can only be found with recent accounts."""
+        """Return whether verifying the credentials requires up-to-date accounts."""
         ...
 
     def may_be_newly_created(self) -> bool:
-        """Whether newer accounts could accept them. That is never so for the root token of another node."""
+        """Return whether the credentials could belong to an account that hasn't reached this node yet.
+
+        This is never the case for another node's root token.
+        """
         ...
 
     async def authenticate(self, deadline: float) -> UserDatabase:
-        """Return the user's database, and note it for the audit log, because the request may yet be rejected.
+        """Verify the credentials, and return the user's view of the database.
 
-        Raises a ``RaftkvError`` if the credentials are missing or invalid.
+        Also record the user for the audit log, because admission may still reject the request. Raises a
+        ``RaftkvError`` if the credentials are missing or invalid.
         """
         ...
 
 
 class UserConnection(Hashable, Protocol):
-    """A client's connection. When it is lost, it must call ``usage.disconnected``."""
+    """A connection that counts towards a user's limits. It must call ``usage.on_disconnect`` when lost."""
 
-    # This is the usage of the last user with limits who sent a request on the connection.
+    # The limiter of the last user with limits who sent a request on this connection.
     usage: UsageLimiter | None
 
     @property
     def transport(self) -> object:
-        """None if the client is gone."""
+        """The transport, or None if the client has disconnected."""
         ...
 
 
 class AdmissionController:
-    """Admits the requests of one port. ``database`` has no user's restrictions."""
+    """Admission control for one port. ``database`` is the node's unrestricted database."""
 
     def __init__(self, database: Database, max_connections: int) -> None:
         self._database = database
         self._accounts = database.accounts
         self._max_connections = max_connections
 
-        # This counts the requests in progress. A connection that has any is never closed to make room.
+        # Requests in progress, per user. They are limited because a connection with a request in progress is
+        # never evicted for a new connection.
         self._in_progress = FairShareQuota()
 
     async def admit(
@@ -80,17 +88,18 @@ class AdmissionController:
         is_write: bool,
         shows_state: bool,
     ) -> Database:
-        """Return the database with the permissions of a request's user.
+        """Authenticate a request, and return a view of the database with the user's permissions.
 
-        If this node may have missed changes of the accounts, it first catches up, for at most ``timeout_s``.
-        A request that ``shows_state`` of the node or its cluster waits only briefly. It needs no quorum,
-        unless the accounts must verify its credentials (decision 119).
+        If this node may have missed account changes, it first catches up, for at most ``timeout_s``. A
+        request for node or cluster status (``shows_state``) waits only briefly, and needs no quorum unless
+        its credentials require an account lookup (decision 119).
 
-        While ``accounts.allows_anonymous``, this returns the node's own database, so a caller may skip it.
+        While ``accounts.allows_anonymous`` is true, this returns the unrestricted database, so callers may
+        skip the call.
 
-        Raises the errors of ``RequestCredentials.authenticate``, ``AccountStore.catch_up`` and
-        ``AccountSyncBarrier.catch_up``, ``NoQuorum``, ``PermissionDenied`` for a user without any role, and
-        ``UserLimitExceeded``.
+        Raises ``NoQuorum``, ``UserLimitExceeded``, ``PermissionDenied`` for a user without any role, and the
+        errors of ``RequestCredentials.authenticate``, ``AccountStore.catch_up`` and
+        ``AccountSyncBarrier.catch_up``.
         """
         accounts = self._accounts
         deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
@@ -99,7 +108,7 @@ class AdmissionController:
                 not accounts.can_check_credentials(for_write=is_write) and credentials.needs_account_lookup()
             )
         else:
-            # A node that has just started may yet learn that credentials are required.
+            # Just after startup, an entry that isn't applied yet may enable authentication.
             must_catch_up = not accounts.check_caught_up()
         if must_catch_up:
             try:
@@ -113,21 +122,23 @@ class AdmissionController:
         try:
             database = await credentials.authenticate(deadline)
         except (Unauthenticated, PermissionDenied):
-            # Hashing a password may have used up the time. A healthy node still has to say that it is wrong.
+            # Password hashing may have used up the timeout. A healthy node resets the deadline, so that it
+            # still reports a wrong password as wrong.
             has_leader = accounts.can_check_credentials(for_write=True)
             if has_leader:
                 deadline = asyncio.get_running_loop().time() + timeout_s
 
             # The credentials may have been created since this node last heard from a leader.
-            is_doubtful = credentials.may_be_newly_created() or not has_leader
-            if is_doubtful and not must_catch_up and credentials.needs_account_lookup():
+            accounts_may_be_stale = credentials.may_be_newly_created() or not has_leader
+            if accounts_may_be_stale and not must_catch_up and credentials.needs_account_lookup():
                 await self._sync_accounts(deadline)
 
-            # They may also have been created since this group last heard from the home cluster.
+            # They may also have been created since this group last synced with the home cluster.
             if self._database.sharding.shards is not None and credentials.may_be_newly_created():
                 await self._database.shard_admin.accounts_barrier.catch_up(deadline)
 
-            # A second check of a wrong password would count as a second guess.
+            # Retry only if the accounts have changed, because rechecking a wrong password would count as a
+            # second guess.
             if accounts.version == checked_version:
                 raise
             database = await credentials.authenticate(deadline)
@@ -145,14 +156,17 @@ class AdmissionController:
                 raise
             detail = "this node is behind the others, and can't check credentials yet: use another node"
 
-            # Released clients and programs expect this code from a node that is still catching up.
+            # Existing clients and programs expect this error code from a node that is still catching up.
             raise NoQuorum(detail, leader=error.leader, retry_after_ms=1000) from error
 
     def acquire_request_slot(self, user: str) -> None:
-        """Count a request of ``user`` as in progress, until ``release_request_slot``. Raises ``UserLimitExceeded``."""
+        """Count a request as in progress until ``release_request_slot``.
+
+        Raises ``UserLimitExceeded`` if ``user`` has used up its fair share of the slots.
+        """
         if user != NO_USER:
-            what = "requests in progress (--max-connections)"
-            check_fair_share(self._in_progress, user, self._max_connections, what)
+            resource = "requests in progress (--max-connections)"
+            check_fair_share(self._in_progress, user, self._max_connections, resource)
         self._in_progress.add(user, 1)
 
     def release_request_slot(self, user: str) -> None:
@@ -169,6 +183,7 @@ def count_request(usage: UsageLimiter, connection: UserConnection) -> None:
     usage.admit_request(connection, asyncio.get_running_loop().time())
     connection.usage = usage
 
-    # The client may have left while its request waited. Then nothing else would end the connection's count.
+    # If the client disconnected while the request was waiting, nothing else would remove the connection from
+    # the user's count.
     if connection.transport is None:
         usage.on_disconnect(connection)

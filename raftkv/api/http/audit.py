@@ -1,12 +1,11 @@
-"""The audit log: who did what, to which keys, and with what outcome. One line of JSON for each request.
+"""The audit log: one JSON line per request, with the user, the operation, the keys and the outcome.
 
-Rules:
-
-- It never contains values, passwords or tokens: only the fields of ``AuditRecord`` describe a request.
-- Writing it delays no request. If the disk can't keep up, or too many requests have no valid credentials,
-  records are dropped, and a line says how many.
-- The file is opened anew for each write, so that it can be renamed at any time.
-- The file may be a pipe. A reader that stalls or is missing holds up neither the node's start nor its stop.
+- The log never contains values, passwords or tokens. A request is described only by the fields of
+  ``AuditRecord``.
+- Logging never delays a request. If the disk can't keep up, or too many requests are unauthenticated, records
+  are dropped, and the number of dropped records is logged.
+- The file is reopened for each write, so that it can be renamed at any time.
+- The file may be a named pipe. A stalled or missing reader blocks neither startup nor shutdown.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ from raftkv.state_machine.commands.commands import UserCommand
 
 logger = get_logger(__name__)
 
-# Records are gathered for this long, and then written together.
+# Records are buffered for this long, and then written in one batch.
 _FLUSH_DELAY_S = 0.1
 _MAX_BUFFERED_BYTES = 32 << 20
 
-# One attempt to write waits at most this long for the reader of a pipe.
+# The longest that one write attempt waits for a pipe's reader.
 _PIPE_WAIT_S = 1.0
 
 # A record lists at most this many operations.
@@ -50,9 +49,9 @@ _MAX_ANONYMOUS_PATH_CHARS = 200
 
 @dataclass(slots=True)
 class AuditRecord:
-    """What the audit log and ``RequestStats`` know about a request.
+    """The details of one request, collected for the audit log and ``RequestStats``.
 
-    ``client`` is the client's address. ``query`` is only set once all its parameters are known to be valid,
+    ``client`` is the client's address. ``query`` is only set after its parameters have been validated,
     because unknown parameters could contain anything. ``commands`` are the parts of a transaction or batch.
     """
 
@@ -61,17 +60,18 @@ class AuditRecord:
     path: str  # percent-encoded
     query: str = ""
 
-    # ``database`` is the user's view of the database, or None if the request has no valid credentials.
+    # The user's view of the database, or None if the request has no valid credentials.
     database: Database | None = None
     commands: list[UserCommand] = field(default_factory=list)
+    # Also set in advance to exclude a request from the audit log.
     is_written: bool = False
 
-    # These times are by ``perf_counter``: when the request arrived, and when each of its phases ended.
+    # ``perf_counter`` times: the request's arrival, and a (name, end time) pair for each phase.
     started_s: float = field(default_factory=perf_counter)
     phases: tuple[tuple[str, float], ...] = ()
 
     def end_phase(self, name: str) -> None:
-        """Note for ``raftkv slow`` what the request has waited for since its previous phase."""
+        """Record the end of a phase, so that ``raftkv slow`` can show where the request spent its time."""
         self.phases += ((name, perf_counter()),)
 
 
@@ -85,21 +85,20 @@ class AuditLog:
         self._buffered_bytes = 0
         self._lost_records = 0
 
-        # ``_anonymous_records`` counts the records without valid credentials in the second that began at
-        # ``_window_start_s``.
+        # The number of unauthenticated records in the one-second window starting at ``_window_start_s``.
         self._anonymous_records = 0
         self._window_start_s = 0.0
         self._flush_task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
 
     def check_writable(self) -> None:
-        """Raises ``OSError`` if the file can't be written."""
+        """Raise ``OSError`` if the file can't be written."""
         _append_to_file(self._path, b"")
 
     def write(self, record: AuditRecord, status: int | None, error: RaftkvError | None = None) -> None:
-        """Add a record to the log, unless it is written already. A stream's record is written at its start.
+        """Log a record, unless it has already been written. Streams are logged when they start.
 
-        ``status`` is the response's HTTP status, or None if the client was gone.
+        ``status`` is the response's HTTP status, or None if the client disconnected.
         """
         if record.is_written:
             return
@@ -125,12 +124,17 @@ class AuditLog:
             "duration_ms": round((perf_counter() - record.started_s) * 1000, 1),
         }
         if record.commands:
-            needs = (need for command in record.commands for need in iter_required_permissions(command))
-            fields["operations"] = [_format_operation(each) for each in islice(needs, _MAX_OPERATIONS)]
-            fields["more_operations"] = sum(1 for _ in needs)
+            permissions = (
+                permission for command in record.commands for permission in iter_required_permissions(command)
+            )
+            fields["operations"] = [
+                _format_operation(permission) for permission in islice(permissions, _MAX_OPERATIONS)
+            ]
+            fields["more_operations"] = sum(1 for _ in permissions)
         self._buffer_line(msgspec.json.encode(fields) + b"\n")
 
     def _admit_anonymous_record(self) -> bool:
+        """Count an unauthenticated record, and return whether it is within the rate limit."""
         now_s = time.monotonic()
         if now_s - self._window_start_s >= 1:
             self._anonymous_records = 0
@@ -152,11 +156,14 @@ class AuditLog:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_FLUSH_DELAY_S):
                     await self._closing.wait()
-            lines, self._lines, self._buffered_bytes = self._lines, [], 0
-            lost, self._lost_records = self._lost_records, 0
-            end = msgspec.json.encode({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
+            lines = self._lines
+            self._lines = []
+            self._buffered_bytes = 0
+            lost = self._lost_records
+            self._lost_records = 0
+            trailer = msgspec.json.encode({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
             try:
-                await self._append_all(b"".join(lines) + end)
+                await self._append_all(b"".join(lines) + trailer)
             except OSError as error:
                 logger.error("Audit records lost", path=str(self._path), reason=str(error))
                 self._lost_records += lost + len(lines)
@@ -170,43 +177,43 @@ class AuditLog:
             await asyncio.sleep(_FLUSH_DELAY_S)
 
     async def close(self) -> None:
-        """Write the remaining records."""
+        """Flush the remaining records."""
         self._closing.set()
         if self._flush_task is not None:
             await self._flush_task
 
 
 def _append_to_file(path: Path, data: bytes) -> bytes:
-    """Append ``data``, and return the rest that a pipe hasn't taken in time."""
+    """Append ``data``, and return the unwritten remainder if a pipe didn't accept everything in time."""
     try:
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
     except OSError as error:
-        # The pipe has no reader at the moment.
+        # ENXIO means that the pipe currently has no reader.
         if error.errno == errno.ENXIO and path.is_fifo():
             return data
         raise
-    rest = memoryview(data)
+    remaining = memoryview(data)
     deadline_s = time.monotonic() + _PIPE_WAIT_S
     try:
-        while rest:
+        while remaining:
             try:
-                rest = rest[os.write(fd, rest) :]
+                remaining = remaining[os.write(fd, remaining) :]
             except BlockingIOError:
                 if not _wait_until_writable(fd, deadline_s):
                     break
     finally:
         os.close(fd)
-    return bytes(rest)
+    return bytes(remaining)
 
 
 def _wait_until_writable(fd: int, deadline_s: float) -> bool:
     poll = select.poll()
     poll.register(fd, select.POLLOUT)
-    left_s = deadline_s - time.monotonic()
-    return left_s > 0 and bool(poll.poll(left_s * 1000))
+    remaining_s = deadline_s - time.monotonic()
+    return remaining_s > 0 and bool(poll.poll(remaining_s * 1000))
 
 
-def _format_operation(need: RequiredPermission) -> str:
-    if need.lease:
-        return f"{need.action}:lease {need.lease}"
-    return format_permission([need.action], need.start, need.end)
+def _format_operation(permission: RequiredPermission) -> str:
+    if permission.lease:
+        return f"{permission.action}:lease {permission.lease}"
+    return format_permission([permission.action], permission.start, permission.end)

@@ -1,10 +1,11 @@
-"""Identifies the user of a request, by the ``Authorization`` header or else by the client certificate.
+"""Request authentication, by the ``Authorization`` header or, in its absence, the client certificate.
 
-A request that another group forwards has its user's header, or the name that a node has read in the user's
-certificate. The node's own certificate gives such a request no rights.
+A request forwarded by another group carries the user's original header, or the name that the forwarding node
+read from the user's certificate. The forwarding node's own certificate grants such a request no permissions.
 
-A user's database is cached by the header, so that a client's login is checked only once. The cache stays
-correct: a session always has the current permissions, and knows when its credentials have ended.
+Authentication yields a ``UserDatabase``, a view of the database with the user's permissions. Views are cached
+by header value, so that credentials are verified only once. The cache needs no invalidation, because a
+session always reflects the current permissions, and detects when its credentials are no longer valid.
 """
 
 from __future__ import annotations
@@ -34,49 +35,47 @@ from raftkv.errors import Unauthenticated
 
 AUTHORIZATION_HEADER = "Authorization"
 
-# A node has several tokens while the root token is being replaced.
+# A node sends several tokens while the root token is being rotated.
 _MAX_NODE_TOKENS = 16
 _MAX_CACHED_CREDENTIALS = 10_000
 
-# This prefix marks the cached tokens that only etcd's API accepts. No header can contain it.
+# The cache key prefix for tokens that only etcd's API accepts. No header value can contain it.
 _ETCD_ONLY_PREFIX = "\n"
 
 
 class RequestAuthenticator:
-    """Checks credentials for all APIs of a node. ``database`` has no user's restrictions."""
+    """Verifies credentials for all of a node's APIs. ``database`` is the node's unrestricted database."""
 
     def __init__(self, database: NodeDatabase) -> None:
         self.database = database
         self._authentication = Authenticator(database.accounts)
 
-        # The key is the header's value, or a NUL and the name in a certificate, or two NULs for a node's
-        # certificate.
+        # Keyed by the ``Authorization`` header value, a NUL plus a certificate's common name, two NULs for a
+        # node certificate, or ``_ETCD_ONLY_PREFIX`` plus a token.
         self._cache: dict[str, UserDatabase] = {}
 
     def _get_cached_user(self, headers: MultiMapping[str]) -> UserDatabase | None:
-        """Return the user's database if the header was accepted before, or None if it must be checked."""
-        found = self._cache.get(headers.get(AUTHORIZATION_HEADER, ""))
-        if found is None or not found.session.is_valid or len(headers.getall(AUTHORIZATION_HEADER)) > 1:
+        """Return the cached database for the ``Authorization`` header, or None if it must be verified."""
+        cached = self._cache.get(headers.get(AUTHORIZATION_HEADER, ""))
+        if cached is None or not cached.session.is_valid or len(headers.getall(AUTHORIZATION_HEADER)) > 1:
             return None
-        return found
+        return cached
 
     def authenticate_certificate(self, transport: Any) -> UserDatabase | None:
-        """Return the database of the user that a client certificate names, or None without a certificate.
+        """Return the database for the user in the client certificate, or None without a certificate.
 
         Raises ``Unauthenticated``.
         """
         return self._authenticate_common_name(get_common_name(transport.get_extra_info("peercert")))
 
     def _authenticate_common_name(self, name: str) -> UserDatabase | None:
-        """Return the database of the user that a verified certificate names, or None if ``name`` is empty."""
-        return (
-            self._authenticate_cached(f"\0{name}", self._authentication.authenticate_certificate, name)
-            if name
-            else None
-        )
+        """Return the database for a verified certificate's common name, or None if ``name`` is empty."""
+        if not name:
+            return None
+        return self._authenticate_cached(f"\0{name}", self._authentication.authenticate_certificate, name)
 
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
-        """Whether a node has forwarded the request, as its certificate or the root token proves."""
+        """Return whether a node forwarded the request, as proven by a node certificate or the root token."""
         if FORWARDED_HEADER not in http.headers:
             return False
         tokens = http.headers.get(NODE_TOKEN_HEADER, "").split()[:_MAX_NODE_TOKENS]
@@ -85,7 +84,7 @@ class RequestAuthenticator:
         )
 
     def resolve_client_address(self, http: web.BaseRequest) -> str:
-        """The address of the client, also of a forwarded request."""
+        """Return the client's address. For a request forwarded by a node, this is the original client."""
         return (
             http.headers[FORWARDED_HEADER]
             if self.is_forwarded_by_node(http)
@@ -93,19 +92,18 @@ class RequestAuthenticator:
         )
 
     def needs_account_lookup(self, http: web.BaseRequest) -> bool:
-        """Whether the accounts must verify the request's credentials.
+        """Return whether the request's credentials must be verified against the replicated accounts.
 
-        They needn't verify the root token, or the certificate of a node.
+        The root token and node certificates need no lookup.
         """
         if AUTHORIZATION_HEADER not in http.headers:
-            return CERT_NAME_HEADER in http.headers or _get_certificate_name(http.transport) not in (
-                None,
-                NODE_URI,
-            )
+            if CERT_NAME_HEADER in http.headers:
+                return True
+            return _get_certificate_name(http.transport) not in (None, NODE_URI)
         return not self._has_root_token(http)
 
     def etcd_needs_account_lookup(self, token: str, transport: Any) -> bool:
-        """Whether the accounts must verify a call's token, or else the client's certificate."""
+        """Return whether an etcd call's token, or else its certificate, needs an account lookup."""
         if not token:
             return bool(_get_peer_certificate(transport))
         return not self._authentication.is_root_token(token.removeprefix("Bearer "))
@@ -118,8 +116,11 @@ class RequestAuthenticator:
         return scheme.lower() == "bearer" and self._authentication.is_root_token(token.strip())
 
     async def authenticate(self, http: web.BaseRequest) -> UserDatabase:
-        """The database of the user that sends ``http``. Raises ``Unauthenticated`` and ``TooManyLogins``."""
-        given = http.headers.getall(AUTHORIZATION_HEADER, ())
+        """Authenticate a request, and return the user's database.
+
+        Raises ``Unauthenticated`` and ``TooManyLogins``.
+        """
+        auth_headers = http.headers.getall(AUTHORIZATION_HEADER, ())
         if CERT_NAME_HEADER in http.headers and not self.is_forwarded_by_node(http):
             raise Unauthenticated(f"only nodes may send {CERT_NAME_HEADER}, with requests that they forward")
         name = (
@@ -128,24 +129,27 @@ class RequestAuthenticator:
             else _get_certificate_name(http.transport)
         )
 
-        # In a call between groups, the token may be valid only in the sender's group.
-        is_call = SENDER_HEADER in http.headers and FORWARDED_HEADER not in http.headers
-        if name == NODE_URI and (is_call or not given):
+        # In an RPC between groups, the node certificate takes precedence, because the token may be valid only
+        # in the sender's group.
+        is_group_rpc = SENDER_HEADER in http.headers and FORWARDED_HEADER not in http.headers
+        if name == NODE_URI and (is_group_rpc or not auth_headers):
             return self._authenticate_cached("\0\0", self._authentication.create_node_session)
-        if not given:
-            found = self._authenticate_common_name(unquote(name or ""))
-            if found is None:
+        if not auth_headers:
+            database = self._authenticate_common_name(unquote(name or ""))
+            if database is None:
                 raise Unauthenticated(
                     "this cluster requires credentials: send a token, or a user and a password"
                 )
-            return found
-        if len(given) > 1:
-            raise Unauthenticated(f"the request has {len(given)} {AUTHORIZATION_HEADER} headers: send one")
-        if (known := self._get_cached_user(http.headers)) is not None:
-            if known.session.has_password:
-                self._throttle_password_login(http, known.session)
-            return known
-        scheme, _, credentials = given[0].partition(" ")
+            return database
+        if len(auth_headers) > 1:
+            raise Unauthenticated(
+                f"the request has {len(auth_headers)} {AUTHORIZATION_HEADER} headers: send one"
+            )
+        if (cached := self._get_cached_user(http.headers)) is not None:
+            if cached.session.has_password:
+                self._throttle_password_login(http, cached.session)
+            return cached
+        scheme, _, credentials = auth_headers[0].partition(" ")
         match scheme.lower():
             case "bearer":
                 session = self._authentication.authenticate_token(credentials.strip())
@@ -160,10 +164,10 @@ class RequestAuthenticator:
                 raise Unauthenticated(
                     f"{AUTHORIZATION_HEADER} must be: Bearer TOKEN, or Basic with a user and a password"
                 )
-        return self._cache_session(given[0], session)
+        return self._cache_session(auth_headers[0], session)
 
     def _throttle_password_login(self, http: web.BaseRequest, session: Session) -> None:
-        """Apply the throttle on password guessing, unless this connection has already logged in."""
+        """Apply the password-guessing rate limit, unless this connection has logged in with ``session``."""
         connection = _get_connection(http)
         if connection is None or connection.password_session is not session:
             self._authentication.password_verifier.check_rate_limit(
@@ -175,8 +179,8 @@ class RequestAuthenticator:
     async def log_in(self, source: LoginSource, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
         """Log in to etcd's API, and return a token and the user's database.
 
-        If ``password`` is itself a token of the user, that token is returned. Raises the same errors as
-        ``authenticate``.
+        ``source`` is (client address, user name). If ``password`` is one of the user's access tokens, that
+        token is returned. Raises the same errors as ``authenticate``.
         """
         if (session := self._authentication.try_user_token(source[1], password)) is not None:
             return password, UserDatabase(self.database, session)
@@ -187,49 +191,55 @@ class RequestAuthenticator:
         return token, UserDatabase(self.database, session)
 
     async def authenticate_etcd_token(self, token: str, deadline: float) -> UserDatabase:
-        """Return the database for a token from ``log_in``, or any raftkv token. Raises
-        ``Unauthenticated``.
+        """Return the user's database for a token from ``log_in``, or for any raftkv token.
+
+        Raises ``Unauthenticated``.
         """
-        logins = self.database.etcd_tokens
-        is_login = token.startswith(ETCD_LOGIN_PREFIX)
-        if is_login and not logins.touch_token(token):
+        login_tokens = self.database.etcd_tokens
+        is_login_token = token.startswith(ETCD_LOGIN_PREFIX)
+        if is_login_token and not login_tokens.touch_token(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)
-            if not logins.touch_token(token):
+            if not login_tokens.touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        found = self._cache.get(name := _ETCD_ONLY_PREFIX + token)
-        if found is None:
+        cache_key = _ETCD_ONLY_PREFIX + token
+        database = self._cache.get(cache_key)
+        if database is None:
             session = (
-                logins.create_session(token)
-                if is_login
+                login_tokens.create_session(token)
+                if is_login_token
                 else self._authentication.authenticate_token(token.removeprefix("Bearer "))
             )
-            found = self._cache_session(name, session)
-        _ = found.session.permissions
-        return found
+            database = self._cache_session(cache_key, session)
+        # Reading the permissions raises if the session is no longer valid.
+        _ = database.session.permissions
+        return database
 
     def _authenticate_cached(
-        self, credentials: str, check: Callable[..., Session], *user: str
+        self, cache_key: str, create_session: Callable[..., Session], *args: str
     ) -> UserDatabase:
-        known = self._cache.get(credentials)
-        if known is not None and known.session.is_valid:
-            return known
-        return self._cache_session(credentials, check(*user))
+        """Return the cached database if its session is valid, or else cache ``create_session(*args)``."""
+        cached = self._cache.get(cache_key)
+        if cached is not None and cached.session.is_valid:
+            return cached
+        return self._cache_session(cache_key, create_session(*args))
 
-    def _cache_session(self, credentials: str, session: Session) -> UserDatabase:
+    def _cache_session(self, cache_key: str, session: Session) -> UserDatabase:
         if len(self._cache) >= _MAX_CACHED_CREDENTIALS:
             self._cache.clear()
-        found = self._cache[credentials] = UserDatabase(self.database, session)
-        return found
+        database = self._cache[cache_key] = UserDatabase(self.database, session)
+        return database
 
 
 class HttpCredentials:
-    """The ``admission.RequestCredentials`` in an HTTP request. Its user is noted in ``record``."""
+    """Implements ``admission.RequestCredentials`` for HTTP. Stores the user in the audit ``record``."""
 
     __slots__ = ("_audit_record", "_authenticator", "_http")
 
-    def __init__(self, logins: RequestAuthenticator, http: web.BaseRequest, record: AuditRecord) -> None:
-        self._authenticator = logins
+    def __init__(
+        self, authenticator: RequestAuthenticator, http: web.BaseRequest, record: AuditRecord
+    ) -> None:
+        self._authenticator = authenticator
         self._http = http
         self._audit_record = record
 
@@ -241,28 +251,32 @@ class HttpCredentials:
         return looks_like_token(token.strip()) if scheme.lower() == "bearer" else self.needs_account_lookup()
 
     async def authenticate(self, deadline: float) -> UserDatabase:
-        """Raises the errors of ``RequestAuthenticator.authenticate``, and ``GroupNotInStore``."""
-        logins = self._authenticator
+        """Authenticate the request, and return the user's database.
+
+        Raises ``GroupNotInStore``, and the errors of ``RequestAuthenticator.authenticate``.
+        """
+        authenticator = self._authenticator
         http = self._http
-        database = await logins.authenticate(http)
+        database = await authenticator.authenticate(http)
 
         # The forwarding node has already counted the request towards the user's limits.
-        if FORWARDED_HEADER in http.headers and logins.is_forwarded_by_node(http):
+        if FORWARDED_HEADER in http.headers and authenticator.is_forwarded_by_node(http):
             session = replace(database.session, counts_toward_limits=False)
 
-            # The user's name may be vouched for only by the node's own token, which can be revoked.
+            # The forwarding node's token may be the only proof of the user's name. That token can be revoked,
+            # so the session must keep checking it.
             if CERT_NAME_HEADER in http.headers:
-                session = session.with_validity_check(lambda: logins.is_forwarded_by_node(http))
-            database = UserDatabase(logins.database, session)
+                session = session.with_validity_check(lambda: authenticator.is_forwarded_by_node(http))
+            database = UserDatabase(authenticator.database, session)
         self._audit_record.database = database
         if not (database.session.is_root or database.sharding.has_store_accounts):
-            # This group no longer gets changes of the accounts, so the user may have been deleted.
+            # This group no longer receives account changes, so the user may have been deleted.
             database.sharding.require_member()
         return database
 
 
 def build_identity_headers(connection: HttpConnection, authorization: str | None) -> dict[str, str]:
-    """Return the headers that tell another group who sent a request, and with which credentials."""
+    """Return the headers that forward a client's address and credentials to another group."""
     headers = {FORWARDED_HEADER: connection.client}
     if authorization:
         headers[AUTHORIZATION_HEADER] = authorization
@@ -272,7 +286,7 @@ def build_identity_headers(connection: HttpConnection, authorization: str | None
 
 
 def _get_connection(http: web.BaseRequest) -> HttpConnection | None:
-    """Return the request's connection, or None if the client is gone."""
+    """Return the request's connection, or None if the client has disconnected."""
     return None if http.transport is None else cast(HttpConnection, http.transport.get_protocol())
 
 

@@ -1,11 +1,13 @@
-"""Limits the memory that clients can make a node use: bodies that are arriving, responses that they haven't
-read, and events for watches. Small requests and responses aren't counted, since their number is limited.
+"""The byte budget: a limit on the memory that clients can make a node use (``--max-buffer-bytes``).
 
-Large reads also reserve their memory (``memory_reservation.py``). Together they get three quarters of the budget,
-so their unread responses leave room for other requests.
+The budget covers incoming request bodies, unread responses and watch events. Small requests and responses
+aren't counted, because their number is limited.
 
-Streams of etcd's API may stay paused for any time. So the messages that they keep get a quarter of the
-budget, and so does the unread data of their connections (decision 71).
+Large reads also reserve memory in advance (``memory_reservation.py``). Reservations are limited to three
+quarters of the budget in total, so that unread responses to large reads leave capacity for other requests.
+
+Streams of etcd's API may stay paused indefinitely. Their buffered messages are therefore limited to a quarter
+of the budget, and so is the unread data on their connections (decision 71).
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from raftkv.state_machine.store.fair_share import FairShareQuota
 
 
 class ByteBudget:
-    """Limits the memory that the requests of one node take.
+    """Tracks and limits the memory used by one node's requests.
 
-    Requests in progress may exceed the budget. New requests are rejected then.
+    The limit is soft: requests in progress may exceed it, but new requests are then rejected.
     """
 
     __slots__ = (
@@ -40,20 +42,23 @@ class ByteBudget:
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
 
-        # This counts the bytes that each user's requests hold.
+        # Bytes held by each user's requests.
         self._shares = FairShareQuota()
         self.used_bytes = 0
 
-        # This is an attribute instead of a property, because every request reads it.
+        # An attribute rather than a property, for speed: every request reads it.
         self.is_exhausted = False
+        # Reservations for large reads. Requests forwarded by other groups have a separate pool, which
+        # prevents circular waits.
         self.client_pool = MemoryPool(limit_bytes // 2)
         self.group_pool = MemoryPool(limit_bytes // 4)
+        # The size of the messages buffered by paused etcd streams, and its limit.
         self.paused_bytes = 0
         self.max_paused_bytes = limit_bytes // 4
 
     @property
     def has_waiters(self) -> bool:
-        """Whether large reads wait for memory."""
+        """Whether any large read is waiting for memory."""
         return bool(self.client_pool.waiters or self.group_pool.waiters)
 
     def add_usage(self, change_bytes: int) -> None:
@@ -62,7 +67,10 @@ class ByteBudget:
         self.is_exhausted = self.used_bytes >= self._limit_bytes
 
     def charge_user(self, user: str, size_bytes: int) -> None:
-        """Count bytes of a request of ``user``, until ``release``. Raises ``Overloaded``, ``UserLimitExceeded``."""
+        """Charge ``size_bytes`` to the budget and to ``user``'s share, until ``release``.
+
+        Raises ``Overloaded`` if the budget is exhausted, and ``UserLimitExceeded`` if the user's share is.
+        """
         self.check_capacity()
         check_fair_share(self._shares, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)")
         self._shares.add(user, size_bytes)
@@ -72,11 +80,11 @@ class ByteBudget:
         self._shares.add(user, -size_bytes)
         self.add_usage(-size_bytes)
 
-    def is_exhausted_without(self, own_bytes: int) -> bool:
-        return self.used_bytes - own_bytes >= self._limit_bytes
+    def is_exhausted_without(self, excluded_bytes: int) -> bool:
+        return self.used_bytes - excluded_bytes >= self._limit_bytes
 
     def check_capacity(self) -> None:
-        """Raises ``Overloaded`` if the budget is used up."""
+        """Raise ``Overloaded`` if the budget is exhausted."""
         if self.is_exhausted:
             raise Overloaded(
                 f"requests and responses use {format_size(self.used_bytes)} of this node's memory, and the "
@@ -91,24 +99,25 @@ class _MemoryWaiter(Protocol):
 
 
 class MemoryPool:
-    """Memory that requests get in turn. A request that needs more than all of it runs alone."""
+    """Memory that requests reserve in FIFO order. A request larger than the whole pool runs alone."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.reserved_bytes = 0
+        # Each waiter's requested bytes, and the future that is resolved when they are granted.
         self.waiters: OrderedDict[_MemoryWaiter, tuple[int, asyncio.Future[None]]] = OrderedDict()
 
     def can_reserve(self, size_bytes: int) -> bool:
         return not self.reserved_bytes or self.reserved_bytes + size_bytes <= self.limit_bytes
 
     def wake_waiters(self) -> None:
-        """Give memory to the first requests that wait, as far as it lasts."""
+        """Grant reservations in FIFO order, stopping at the first waiter that doesn't fit."""
         while self.waiters:
-            waiter, (size_bytes, turn) = next(iter(self.waiters.items()))
+            waiter, (size_bytes, granted) = next(iter(self.waiters.items()))
             if not self.can_reserve(size_bytes):
                 return
             del self.waiters[waiter]
-            if not turn.done():
+            if not granted.done():
                 waiter.reserved_bytes = size_bytes
                 self.reserved_bytes += size_bytes
-                turn.set_result(None)
+                granted.set_result(None)

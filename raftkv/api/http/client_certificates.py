@@ -1,8 +1,8 @@
-"""``--client-cert-auth``: only clients with a certificate of the CA are served, and health probes.
+"""Helpers for ``--client-cert-auth``, which requires a CA-signed certificate except for health probes.
 
-TLS verifies each certificate that a client shows. It doesn't demand one, because the probes of Kubernetes and
-of load balancers have none. So each front end rejects the requests of a connection without one, before it
-looks at any other credentials.
+The TLS layer verifies any certificate that a client presents. It doesn't require one, because Kubernetes and
+load balancer probes have none. Instead, each front end rejects requests on a connection without a
+certificate, before checking any other credentials.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _HEALTH_PATH = re.compile(r"/health|/livez(/serializable_read)?|/readyz(/\w+)?")
 
 
 def has_certificate(transport: Any) -> bool:
-    """Whether the client has presented a certificate. ``transport`` is None if the client is gone."""
+    """Return whether the client presented a certificate. ``transport`` is None after a disconnect."""
     return transport is not None and bool(transport.get_extra_info("peercert"))
 
 

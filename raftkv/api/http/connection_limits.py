@@ -1,16 +1,14 @@
-"""Limits the connections of a node's clients.
+"""Limits on client connections: the connection count, idle eviction and slow readers.
 
-Rules:
-
-- If there are too many, the ones that were idle for longest are closed. If none is idle, new clients get 503
+- At the connection limit, the longest-idle connections are closed. If none is idle, new clients get a 503
   (``OverloadRejectionProtocol``).
-- A client that reads nothing of its response for too long is disconnected. If unread responses use up the
-  byte budget, or large reads wait for memory, this happens sooner, and to watching clients first: they can
-  resume.
-- etcd's clients may not resume. So a connection with their streams stays, as long as the unread data of all
-  such connections fits into its share of the byte budget. The ones with the least data come first.
-- Thousands of connections can end at once, as when a proxy restarts. Only a few are cleaned up in each pass
-  of the event loop, so that heartbeats go on.
+- A connection is *stalled* while its client reads none of a pending response, and is reset after a timeout.
+  The timeout is shorter if the byte budget is exhausted or large reads are waiting for memory. Watchers are
+  disconnected first, because they can resume.
+- etcd clients might not resume, so connections with etcd streams are exempt, as long as their total unread
+  data fits into their share of the byte budget. Connections with the least unread data are exempted first.
+- Thousands of connections can close simultaneously, for example when a proxy restarts. Only a few are cleaned
+  up in each event loop iteration, so that heartbeats aren't delayed.
 - Nothing here runs per request. All connections are checked once a second.
 """
 
@@ -37,39 +35,38 @@ logger = get_logger(__name__)
 
 _CHECK_INTERVAL_S = 1.0
 
-# A connection isn't closed to make room before it is idle for this long: its client may be about to send the
-# next request.
+# Minimum idle time before eviction, because the client may be about to send its next request.
 _MIN_IDLE_S = 0.5
 
-# A connection that has sent nothing gets less time: the first request follows the handshake at once, unless
-# the connection was leaked.
+# The same for a connection that has never sent anything. It is shorter because the first request follows the
+# handshake immediately, unless the client has leaked the connection.
 _MIN_SILENT_S = 0.02
 
-# When memory is short, a client that reads nothing is disconnected after this time.
+# The stall timeout under memory pressure.
 MIN_STALL_S = 2.0
 
-# With fewer unread bytes than this, a transport lets its writer continue.
+# The transport's low-water mark: writing resumes when fewer bytes are buffered.
 _LOW_WATER_BYTES = 16 << 10
 
 # Idle connections are closed in batches, because finding them takes longer than closing them.
 _CLOSE_BATCH_SIZE = 64
 
-# Each pass of the event loop cleans up this many ended connections. Each takes up to 0.2 ms.
+# Closed connections to clean up per event loop iteration. Each takes up to 0.2 ms.
 _CLEANUP_BATCH_SIZE = 32
 
-# A pass cleans up 1/128 of the waiting connections if that is more, so it keeps up at any rate.
+# A batch grows to 1/128 of the backlog if that is larger, so that cleanup keeps up with any disconnect rate.
 _CLEANUP_BACKLOG_DIVISOR = 128
 
-# At most this many clients are refused at a time, because they use reserved file descriptors.
+# Maximum connections held open for a 503 response, because they use reserved file descriptors.
 _MAX_REJECTED_CONNECTIONS = 32
 _REJECTION_LINGER_S = 2.0
 
-# With this value of SO_LINGER, the kernel discards unsent data, too.
+# The SO_LINGER value that makes the kernel discard unsent data on close.
 _LINGER_RESET = struct.pack("ii", 1, 0)
 
 
 class ClientConnection(Protocol):
-    """A client's connection over HTTP/1 or gRPC. ``connection.HttpConnection`` describes the methods."""
+    """A client connection over HTTP/1 or gRPC. See ``connection.HttpConnection`` for the methods."""
 
     has_sent_nothing: bool
     is_watcher: bool
@@ -78,7 +75,7 @@ class ClientConnection(Protocol):
 
     @property
     def may_pause(self) -> bool:
-        """Whether the connection has streams that must outlast a client that doesn't read."""
+        """Whether the connection has streams that must stay open even if the client stops reading."""
         ...
 
     @property
@@ -90,7 +87,7 @@ class ClientConnection(Protocol):
     def unused_since_s(self) -> float | None: ...
 
     def drain(self) -> None:
-        """Tell the connection that the node is stopping."""
+        """Notify the connection that the node is shutting down."""
         ...
 
     def close_if_idle(self) -> bool: ...
@@ -101,21 +98,23 @@ class ClientConnection(Protocol):
 
 
 class _WriteStall(NamedTuple):
+    """When a connection's stall started, and how many bytes were unread at the latest check."""
+
     since_s: float
     unread_bytes: int
 
 
 class ConnectionRegistry:
-    """The connections of a node's clients."""
+    """Tracks the client connections on one port, and enforces their limits."""
 
     def __init__(self, limits: ApiLimits, cluster_id: str) -> None:
-        # Every response has these headers.
+        # Headers included in every response.
         self.common_headers: Headers = {CLUSTER_HEADER: cluster_id, "Server": "raftkv"}
         self.keep_alive_s = limits.keep_alive_s
         self.accepts_websockets = limits.websocket
         self.budget = ByteBudget(limits.max_buffer_bytes)
 
-        # This counts the open connections above the limit. See ``OverloadRejectionProtocol``.
+        # The number of open connections above the limit. See ``OverloadRejectionProtocol``.
         self.rejected_connections = 0
         self._limits = limits
         self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
@@ -141,22 +140,22 @@ class ConnectionRegistry:
         self.set_unread_bytes(connection, 0)
 
     def schedule_cleanup(self, cleanup: Callable[[], None]) -> None:
-        """Call ``cleanup`` for a connection that has ended, after those that ended earlier."""
+        """Queue the cleanup of a closed connection. Cleanups run in batches, in FIFO order."""
         if not self._cleanups:
             asyncio.get_running_loop().call_soon(self._run_cleanup_batch)
         self._cleanups.append(cleanup)
 
     def _run_cleanup_batch(self) -> None:
         loop = asyncio.get_running_loop()
-        waiting = len(self._cleanups)
-        for _ in range(min(waiting, max(_CLEANUP_BATCH_SIZE, waiting // _CLEANUP_BACKLOG_DIVISOR))):
-            # Each cleanup is a callback of its own, so that an error in one doesn't stop the others.
+        backlog = len(self._cleanups)
+        for _ in range(min(backlog, max(_CLEANUP_BATCH_SIZE, backlog // _CLEANUP_BACKLOG_DIVISOR))):
+            # Each cleanup is a separate callback, so that an exception in one doesn't stop the others.
             loop.call_soon(self._cleanups.popleft())
         if self._cleanups:
             loop.call_soon(self._run_cleanup_batch)
 
     def encode_error_response(self, error: RaftkvError) -> bytes:
-        """Encode an error response for a request that aiohttp doesn't answer. Close the connection next."""
+        """Encode a raw HTTP error response, bypassing aiohttp. Close the connection after sending it."""
         response = error_response(error).to_aiohttp()
         assert isinstance(response.body, bytes)
         headers = {**response.headers, **self.common_headers, "Date": formatdate(usegmt=True)}
@@ -167,20 +166,20 @@ class ConnectionRegistry:
     # -- number of connections -----------------------------------------------------------------------------
 
     def try_ensure_capacity(self) -> bool:
-        """Whether one more client may connect, after closing idle connections if necessary."""
+        """Evict idle connections if necessary, and return whether another client may connect."""
         if len(self) >= self._limits.max_connections:
             self.evict_idle_connections()
         return len(self) < self._limits.max_connections
 
     def try_reregister(self, connection: ClientConnection, transport: Any) -> bool:
-        """Count a connection again that was about to be closed. Returns False if its place is taken."""
+        """Register a connection again after a possible eviction. Return False if no slot is free."""
         if connection not in self._transports and not self.try_ensure_capacity():
             return False
         self.register(connection, transport)
         return True
 
     def connection_limit_error(self) -> Overloaded:
-        """The error for a client above the limit."""
+        """Return the error for a client that exceeds the connection limit."""
         return Overloaded(
             f"this node has {len(self)} connections, and none is idle (--max-connections): try again in a "
             "moment, or ask another node",
@@ -188,16 +187,18 @@ class ConnectionRegistry:
         )
 
     def evict_idle_connections(self) -> None:
-        """Close the connections that were idle for longest."""
+        """Close a batch of the longest-idle connections."""
         now_s = asyncio.get_running_loop().time()
-        idle = [
-            (since_s, number, connection)
-            for number, connection in enumerate(self._transports)
-            if (since_s := connection.unused_since_s) is not None
-            and now_s - since_s >= (_MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S)
-        ]
-        longest = nsmallest(_CLOSE_BATCH_SIZE, idle)
-        closed = [connection for *_, connection in longest if connection.close_if_unused()]
+        idle = []
+        for tiebreaker, connection in enumerate(self._transports):
+            since_s = connection.unused_since_s
+            if since_s is None:
+                continue
+            min_idle_s = _MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S
+            if now_s - since_s >= min_idle_s:
+                idle.append((since_s, tiebreaker, connection))
+        longest_idle = nsmallest(_CLOSE_BATCH_SIZE, idle)
+        closed = [connection for *_, connection in longest_idle if connection.close_if_unused()]
         if closed:
             logger.info(
                 "Closed idle connections to accept new ones", closed=len(closed), connections=len(self)
@@ -213,44 +214,46 @@ class ConnectionRegistry:
         connection.unread_bytes = unread_bytes
 
     def record_read_progress(self, connection: ClientConnection) -> None:
-        """Record that the client has read a part of a response.
+        """Reset the stall timer, because the client has read part of a response.
 
-        The size alone can't show that, because the next part may leave just as many bytes unread.
+        The buffer size alone can't show progress, because the next write may leave just as many bytes unread.
         """
         self._stalls.pop(connection, None)
 
     def _check_for_stalls(self) -> None:
+        """Update each connection's unread bytes and stall time, and enforce the stall timeouts."""
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self._timer = loop.call_later(_CHECK_INTERVAL_S, self._check_for_stalls) if self._transports else None
         stalls: dict[ClientConnection, _WriteStall] = {}
         for connection, transport in self._transports.items():
-            left_bytes = transport.get_write_buffer_size() + connection.queued_bytes
-            if left_bytes:
-                before = self._stalls.get(connection)
-                is_stalled = before is not None and left_bytes >= before.unread_bytes
-                stalls[connection] = _WriteStall(
-                    before.since_s if before and is_stalled else now_s, left_bytes
-                )
-            if left_bytes or connection.unread_bytes:
-                self.set_unread_bytes(connection, 0 if connection.is_watcher else left_bytes)
+            unread_bytes = transport.get_write_buffer_size() + connection.queued_bytes
+            if unread_bytes:
+                previous = self._stalls.get(connection)
+                if previous is not None and unread_bytes >= previous.unread_bytes:
+                    since_s = previous.since_s
+                else:
+                    since_s = now_s
+                stalls[connection] = _WriteStall(since_s, unread_bytes)
+            if unread_bytes or connection.unread_bytes:
+                self.set_unread_bytes(connection, 0 if connection.is_watcher else unread_bytes)
         self._stalls = stalls
         self._disconnect_stalled(now_s)
 
     def _disconnect_stalled(self, now_s: float) -> None:
-        """Disconnect clients that read nothing for too long, watching ones first."""
+        """Reset the connections that have been stalled for too long, starting with watchers."""
         stalls = sorted(self._stalls.items(), key=lambda item: (not item[0].is_watcher, item[1].since_s))
         limits = self._limits
-        paused = self._select_exempt_connections()
+        exempt = self._select_exempt_connections()
         for connection, stall in stalls:
-            if connection in paused:
+            if connection in exempt:
                 continue
-            max_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
+            timeout_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
             if self.budget.is_exhausted or (
                 self.budget.has_waiters and stall.unread_bytes >= _LOW_WATER_BYTES
             ):
-                max_s = min(max_s, MIN_STALL_S)
-            if now_s - stall.since_s >= max_s:
+                timeout_s = min(timeout_s, MIN_STALL_S)
+            if now_s - stall.since_s >= timeout_s:
                 logger.info(
                     "Disconnected a client that didn't read its response",
                     unread_bytes=stall.unread_bytes,
@@ -261,31 +264,37 @@ class ConnectionRegistry:
 
     def _select_exempt_connections(self) -> set[ClientConnection]:
         """Return the stalled connections that may stay open indefinitely."""
-        sizes = {each: stall.unread_bytes for each, stall in self._stalls.items() if each.may_pause}
-        paused = set()
-        room_bytes = self.budget.max_paused_bytes
+        sizes = {
+            connection: stall.unread_bytes
+            for connection, stall in self._stalls.items()
+            if connection.may_pause
+        }
+        exempt = set()
+        available_bytes = self.budget.max_paused_bytes
         for connection in sorted(sizes, key=sizes.__getitem__):
-            room_bytes -= sizes[connection]
-            if room_bytes >= 0:
-                paused.add(connection)
-        return paused
+            available_bytes -= sizes[connection]
+            if available_bytes >= 0:
+                exempt.add(connection)
+        return exempt
 
 
 def reset_connection(transport: Any) -> None:
-    """Reset the connection, and discard unsent data, in the kernel too."""
-    own = transport.get_extra_info("socket")
-    if own is not None and own.family != socket.AF_UNIX:
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
+    """Reset the connection and discard unsent data, including the kernel's send buffer."""
+    sock = transport.get_extra_info("socket")
+    if sock is not None and sock.family != socket.AF_UNIX:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
     transport.abort()
 
 
 class OverloadRejectionProtocol(asyncio.Protocol):
-    """Answers the first request with 503, and continues to read for a moment. Otherwise the client would see
-    a reset instead of the response.
+    """The protocol for connections above the limit, which responds to the first request with a 503.
+
+    It keeps reading briefly afterwards, because otherwise the client would see a reset instead of the
+    response.
     """
 
-    def __init__(self, clients: ConnectionRegistry) -> None:
-        self._connections = clients
+    def __init__(self, connections: ConnectionRegistry) -> None:
+        self._connections = connections
         self._transport: Any = None
         self._timer: asyncio.TimerHandle | None = None
         self._has_responded = False

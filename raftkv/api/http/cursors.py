@@ -1,4 +1,4 @@
-"""Cursors: where the next page of a range begins."""
+"""Pagination cursors: opaque strings that mark where the next page of a key range starts."""
 
 from __future__ import annotations
 
@@ -13,49 +13,55 @@ from raftkv.errors import BadRequest
 
 
 class PageCursor(NamedTuple):
-    """Where a listing continues. All its pages are of one revision, or of the same ``points_in_time``."""
+    """The position at which a listing continues. All pages use the same revision or ``points_in_time``."""
 
-    # This is the next page's start, or its end in reverse order.
+    # The start key of the next page, or its end key if ``reverse`` is set.
     bound: bytes
     reverse: bool = False
 
-    # 0 means the current revision, which is used if the keys are in several groups.
+    # 0 means the current revision, which is used if the range spans several groups.
     revision: int = 0
 
-    # The moments are pinned, so that they mean the same on every page.
+    # Pinned, so that they refer to the same points in the history on every page.
     points_in_time: tuple[PointInTime, ...] = ()
 
-    # A rollback continues at this key to free space, before it returns to ``bound``.
+    # The key at which a rollback continues in order to free space, before it returns to ``bound``.
     lookahead_key: bytes | None = None
 
     def encode(self) -> str:
-        kind = b"R" if self.reverse else b"F"
-        data = kind + self.revision.to_bytes(8, "big") + self.bound
+        """Encode the cursor as ``POSITION[~LOOKAHEAD_KEY][.POINT_IN_TIME]...``.
+
+        The position consists of the direction (F or R), the 8-byte revision and the bound. The position and
+        the lookahead key are in URL-safe base64, without padding.
+        """
+        direction = b"R" if self.reverse else b"F"
+        data = direction + self.revision.to_bytes(8, "big") + self.bound
         position = b"~".join(
-            base64.urlsafe_b64encode(each) for each in (data, self.lookahead_key) if each is not None
+            base64.urlsafe_b64encode(part) for part in (data, self.lookahead_key) if part is not None
         )
         return ".".join(
-            [position.decode().replace("=", ""), *(each.encode() for each in self.points_in_time)]
+            [position.decode().replace("=", ""), *(point.encode() for point in self.points_in_time)]
         )
 
     @staticmethod
-    def parse(given: bytes, _: ApiLimits) -> PageCursor:
-        encoded, *named = given.split(b".")
+    def parse(raw_cursor: bytes, _: ApiLimits) -> PageCursor:
+        """Parse the output of ``encode``. Raises ``BadRequest`` if the cursor is invalid."""
+        position, *encoded_points = raw_cursor.split(b".")
         try:
-            data, *ahead = map(_decode_base64, encoded.split(b"~", 1))
-            moments = tuple(PointInTime.parse(decode_utf8(each)) for each in named)
+            data, *lookahead = map(_decode_base64, position.split(b"~", 1))
+            points = tuple(PointInTime.parse(decode_utf8(point)) for point in encoded_points)
         except (binascii.Error, ValueError, BadRequest):
             data = b""
-            ahead = []
-            moments = ()
+            lookahead = []
+            points = ()
         if data[:1] not in (b"F", b"R") or len(data) < 9:
             raise BadRequest("the cursor is invalid; start again without it")
-        return PageCursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"), moments, *ahead)
+        return PageCursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"), points, *lookahead)
 
     def clamp_to_range(self, start: bytes, end: bytes | None) -> bytes:
-        """Return where the next page starts.
+        """Return the next page's bound, clamped to the requested range.
 
-        The bound is clamped to the range, because a client may have made up the cursor or changed the range.
+        The bound can't be trusted, because a client may have forged the cursor or changed the range.
         """
         if self.reverse:
             return self.bound if end is None else min(end, self.bound)

@@ -1,6 +1,7 @@
-"""Events of streams. Each is encoded once for each format, however many clients receive it.
+"""Encoding and caching of the events in streaming responses, such as watches.
 
-Streams that send the same event share its bytes, down to the sockets.
+An event is encoded once per format, however many clients receive it. Streams that send the same event share
+the encoded bytes, all the way to their sockets.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ T = TypeVar("T")
 
 
 class StreamEvent:
-    """An event of a stream.
+    """An event in a streaming response, with its cached encodings.
 
     A client sends ``id`` to resume after the event. If ``id`` is None, the stream can't be resumed there.
     """
@@ -35,13 +36,15 @@ class StreamEvent:
         self.id = id
         self.data = data
 
-        # This counts the streams whose clients haven't read the event yet.
+        # The number of streams whose clients haven't read the event yet.
         self.pending_readers = 0
-        self._encoded_ndjson = self._encoded_sse = b""
+        self._encoded_ndjson = b""
+        self._encoded_sse = b""
 
     def encode(self, media_type: str) -> bytes:
-        """Return the event as a line of JSON (``NDJSON``), or a server-sent event (``SSE``):
-        https://html.spec.whatwg.org/multipage/server-sent-events.html
+        """Encode the event as a line of JSON (``NDJSON``), or as a server-sent event (``SSE``).
+
+        See https://html.spec.whatwg.org/multipage/server-sent-events.html
         """
         if media_type == NDJSON:
             if not self._encoded_ndjson:
@@ -49,16 +52,16 @@ class StreamEvent:
                 self._encoded_ndjson = msgspec.json.encode(head | to_jsonable(self.data)) + b"\n"
             return self._encoded_ndjson
         if not self._encoded_sse:
-            begin = f"event: {self.name}\n" if self.id is None else f"id: {self.id}\nevent: {self.name}\n"
+            prefix = f"event: {self.name}\n" if self.id is None else f"id: {self.id}\nevent: {self.name}\n"
             self._encoded_sse = b"%sdata: %s\n\n" % (
-                begin.encode(),
+                prefix.encode(),
                 msgspec.json.encode(to_jsonable(self.data)),
             )
         return self._encoded_sse
 
 
 class EventCache(Generic[T]):
-    """A cache of the latest events of one node."""
+    """A FIFO cache of a node's most recent events, bounded by count and total size."""
 
     def __init__(self) -> None:
         # Each event is stored with its size in bytes.
@@ -68,22 +71,24 @@ class EventCache(Generic[T]):
     def __contains__(self, key: Hashable) -> bool:
         return key in self._events
 
-    def get_or_create(self, key: Hashable, make: Callable[[], T], size: int | Callable[[T], int]) -> T:
-        """Return the cached event with this ``key``, or call ``make`` and cache the result.
+    def get_or_create(self, key: Hashable, create: Callable[[], T], size: int | Callable[[T], int]) -> T:
+        """Return the cached event for ``key``, or call ``create`` and cache the result.
 
         ``size`` is the event's approximate size in bytes, or a function that measures it.
         """
-        found = self._events.get(key)
-        if found is not None:
-            return found[0]
-        event = make()
+        cached = self._events.get(key)
+        if cached is not None:
+            return cached[0]
+        event = create()
         size_bytes = size if isinstance(size, int) else size(event)
         self._events[key] = event, size_bytes
         self._size_bytes += size_bytes
 
-        # The newest event stays, however large it is, because the other watches are about to need it.
+        # Never evict the newest event, however large it is, because other watches are about to need it.
         while len(self._events) > 1 and (
             len(self._events) > _MAX_CACHED_EVENTS or self._size_bytes > _MAX_CACHED_BYTES
         ):
-            self._size_bytes -= self._events.pop(next(iter(self._events)))[1]
+            oldest_key = next(iter(self._events))
+            _, evicted_bytes = self._events.pop(oldest_key)
+            self._size_bytes -= evicted_bytes
         return event

@@ -1,4 +1,7 @@
-"""The state of one HTTP request and its response, as both the REST API and etcd's JSON gateway need it."""
+"""``HttpExchange``: the state of one HTTP request and its response.
+
+Both the REST API and etcd's JSON gateway use it.
+"""
 
 from __future__ import annotations
 
@@ -25,84 +28,87 @@ from raftkv.base.packed_headers import (
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import RaftkvError
 
-# Parts of a stream are joined up to this size. Larger parts aren't copied.
+# Stream chunks up to this size are joined into one buffer. Larger chunks are written without copying.
 MAX_JOINED_BYTES = 16 << 10
 
 
 class HttpExchange:
-    """One request on a connection, from its headers until its response is sent."""
+    """One request on a connection, from the arrival of its headers until its response is sent."""
 
-    # A call on a WebSocket has arrived with its whole ``body``, and its response can't be a stream.
+    # A socket call is a request that is sent as a WebSocket message. It arrives with its complete ``body``,
+    # and its response can't be streamed.
     is_socket_call = False
     body: bytes | None = None
 
-    # ``error`` is set if the response reports an error.
+    # The error that the response reports, if any.
     error: RaftkvError | None = None
 
-    # The request waits by design, like a watch or a long poll, so it never counts as slow.
+    # Whether the request waits by design, like a watch or a long poll. If so, it is never recorded as slow.
     is_long_running = False
 
     def __init__(
         self, http: web.BaseRequest, connection: HttpConnection, budget: ByteBudget, record: AuditRecord
     ) -> None:
-        # ``http`` says who sends the request. The fields after it say what is requested.
+        # Use ``http`` to identify the client, and the fields below to read the request. For a socket call,
+        # ``http`` is the WebSocket handshake.
         self.http = http
         self.method: str = http.method
         self.headers: MultiMapping[str] = http.headers
         self.raw_path = record.path
         self.raw_query = http.rel_url.raw_query_string
 
-        # This path is percent-encoded, too. A named path is replaced with the one that it stands for.
+        # Like ``raw_path``, and also percent-encoded, but the dispatcher replaces a ``/v1/named/`` path with
+        # the equivalent regular path.
         self.path = record.path
         self.connection = connection
         self.memory = MemoryReservation(budget, is_forwarded=FORWARDED_HEADER in http.headers)
 
-        # The record is only written if there is an audit log.
+        # Written only if the audit log is enabled.
         self.audit_record = record
 
-        # These headers are added to the response, even to an error.
+        # Headers to add to the response, even to an error response.
         self.extra_headers: Headers = {}
 
-        # ``build_large_response`` keeps a large response and its body here until ``send_response``.
+        # A response from ``build_large_response`` and its body chunks, held until ``send_response``.
         self._large_response: tuple[web.StreamResponse, deque[bytes]] | None = None
 
     # -- the request ---------------------------------------------------------------------------------------
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether the client has left or the node is stopping, so that the request may no longer wait."""
+        """Whether the request must stop waiting, because the client has gone or the node is stopping."""
         return self.connection.is_abandoned
 
     @property
     def forwarded_for(self) -> str:
-        """The addresses for which proxies say that they send the request, separated by commas."""
+        """The comma-separated addresses in all ``X-Forwarded-For`` headers, unverified."""
         return ",".join(self.http.headers.getall("X-Forwarded-For", ()))
 
     def cancel_if_abandoned(self, task: asyncio.Task[Any]) -> None:
-        """Cancel ``task`` when the client leaves, or now if it has left."""
-        when_lost = self.connection.tasks_to_cancel
-        when_lost.add(task)
-        task.add_done_callback(when_lost.discard)
+        """Cancel ``task`` when the client disconnects, or immediately if the request is abandoned."""
+        tasks_to_cancel = self.connection.tasks_to_cancel
+        tasks_to_cancel.add(task)
+        task.add_done_callback(tasks_to_cancel.discard)
         if self.is_abandoned:
             task.cancel()
 
     def cancel_for_shutdown(self) -> None:
-        """Cancel the request, and answer it now: the node is stopping."""
+        """Cancel the request so that it gets an immediate response, because the node is stopping."""
         self.connection.cancel_for_shutdown()
 
     def send_100_continue(self) -> None:
-        """Tell a client that waits for permission to send its body. Raises ``ConnectionError``."""
+        """Send ``100 Continue`` if the client is waiting for it. Raises ``ConnectionError``."""
         http = self.http
         if http.headers.get("Expect", "").lower() == "100-continue" and http.version >= HttpVersion11:
             self.connection.require_open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     # -- the response --------------------------------------------------------------------------------------
 
-    def build_large_response(self, headers: Headers, pieces: list[bytes]) -> AnyResponse:
-        """Return a response whose body is too large to be joined at once. ``send_response`` writes the pieces."""
+    def build_large_response(self, headers: Headers, chunks: list[bytes]) -> AnyResponse:
+        """Return a response for a body that is too large to join. ``send_response`` writes the chunks."""
         response = web.StreamResponse(headers=headers)
-        response.content_length = sum(map(len, pieces))
-        self._large_response = response, deque(pieces)
+        response.content_length = sum(map(len, chunks))
+        self._large_response = response, deque(chunks)
         return response
 
     async def send_headers(self, response: web.StreamResponse) -> None:
@@ -115,11 +121,11 @@ class HttpExchange:
         http = self.http
         headers.extend(self.extra_headers)
 
-        # Without this header, a cache may serve a response again without asking, even a 404 (RFC 9111).
+        # Without this header, a cache may reuse a response, even a 404, without revalidating it (RFC 9111).
         headers.setdefault("Cache-Control", "no-cache")
 
-        # The headers of a 304 aren't packed into one header: a cache copies them to the response that it has
-        # stored, and also serves that response to clients that can't unpack them.
+        # Don't pack the headers of a 304 into ``Raftkv-Packed``. A cache would copy that header to its stored
+        # response, which it also serves to clients that can't unpack it.
         may_pack = PREFER_HEADER in http.headers and response.status != HTTPStatus.NOT_MODIFIED
         if may_pack and prefers_packed_headers(http.headers.getall(PREFER_HEADER)):
             if self.connection.accepts_websockets:
@@ -130,64 +136,66 @@ class HttpExchange:
         await response.prepare(http)
 
     async def send_response(self, response: web.StreamResponse) -> None:
-        """Send ``response``, or only its end if it has begun. Raises the same errors as ``send_headers``."""
-        large, self._large_response = self._large_response, None
+        """Send ``response``, or finish it if it has already started.
+
+        Raises the same errors as ``send_headers``.
+        """
+        large_response, self._large_response = self._large_response, None
         if self.memory.reserved_bytes:
             self.memory.resize_reservation(response.content_length or 0)
         if not response.prepared:
             await self.send_headers(response)
-        if large is not None and large[0] is response and self.http.method != "HEAD":
-            await self._write_large_body(*large)
+        if large_response is not None and large_response[0] is response and self.http.method != "HEAD":
+            await self._write_large_body(*large_response)
         await response.write_eof()
 
-    async def _write_large_body(self, response: web.StreamResponse, pieces: deque[bytes]) -> None:
-        """Write a large body. Pieces that wait count towards the byte budget, like any unread response."""
+    async def _write_large_body(self, response: web.StreamResponse, chunks: deque[bytes]) -> None:
+        """Write a large body. Unsent chunks count towards the byte budget, like any unread response."""
         connection = self.connection
-        pace = TimeSlicer()
+        slicer = TimeSlicer()
         connection.queued_bytes = response.content_length or 0
         try:
-            while pieces:
+            while chunks:
                 connection.update_unread_bytes()
-                await pace.maybe_yield()
-                connection.queued_bytes -= len(pieces[0])
-                await response.write(pieces.popleft())
+                await slicer.maybe_yield()
+                connection.queued_bytes -= len(chunks[0])
+                await response.write(chunks.popleft())
         finally:
-            pieces.clear()
+            chunks.clear()
             connection.queued_bytes = 0
             connection.update_unread_bytes()
 
     async def write_chunk(
         self,
         stream: web.StreamResponse,
-        pieces: list[bytes],
-        left_bytes: int = 0,
+        buffers: list[bytes],
+        remaining_bytes: int = 0,
         *,
         is_continuation: bool = False,
     ) -> None:
-        """Send ``pieces`` as one chunk of ``stream``, and return when the client has read nearly all of it.
+        """Send ``buffers`` as one HTTP chunk of ``stream``, and wait for the write buffer to drain.
 
-        ``left_bytes`` is the size of the rest of the chunk, which later calls send with ``has_begun``. Raises
-        ``ConnectionError``.
+        A chunk can span several calls: ``remaining_bytes`` is the size of the rest of the chunk, which later
+        calls send with ``is_continuation``. Raises ``ConnectionError``.
 
-        aiohttp would copy a chunk for each client. But thousands of them may share an event, and a revision
-        can have gigabytes. So a large chunk is written to the transport (decision 1).
+        Large chunks are written directly to the transport, because aiohttp would copy them for each client.
+        Thousands of clients may share an event, and one revision can be gigabytes in size (decision 1).
         """
-        size_bytes = sum(map(len, pieces))
-        if size_bytes <= MAX_JOINED_BYTES and not (left_bytes or is_continuation):
-            await stream.write(b"".join(pieces))
+        size_bytes = sum(map(len, buffers))
+        if size_bytes <= MAX_JOINED_BYTES and not (remaining_bytes or is_continuation):
+            await stream.write(b"".join(buffers))
         elif self.http.version >= HttpVersion11:
-            head = [] if is_continuation else [b"%x\r\n" % (size_bytes + left_bytes)]
-            self.connection.require_open_transport().writelines(
-                head + pieces + ([] if left_bytes else [b"\r\n"])
-            )
+            size_line = [] if is_continuation else [b"%x\r\n" % (size_bytes + remaining_bytes)]
+            terminator = [] if remaining_bytes else [b"\r\n"]
+            self.connection.require_open_transport().writelines(size_line + buffers + terminator)
         else:
-            # HTTP/1.0 has no chunks: the response ends with the connection.
-            self.connection.require_open_transport().writelines(pieces)
+            # HTTP/1.0 has no chunked encoding: the response ends when the connection closes.
+            self.connection.require_open_transport().writelines(buffers)
         await self.connection.wait_until_writable()
 
 
 def is_websocket_handshake(http: web.BaseRequest, socket: web.WebSocketResponse) -> bool:
-    """Whether a request is a valid handshake for ``socket``."""
-    # aiohttp only expects ASCII in the key.
+    """Return whether the request is a valid WebSocket handshake for ``socket``."""
+    # aiohttp assumes that the key is ASCII, so check that first.
     has_valid_key = http.headers.get("Sec-WebSocket-Key", "").isascii()
     return http.method == "GET" and not http.body_exists and has_valid_key and socket.can_prepare(http).ok

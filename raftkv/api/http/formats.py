@@ -1,4 +1,8 @@
-"""The formats of documents: JSON, and msgpack, which needs no base64 for bytes."""
+"""Serialization and content negotiation for request and response bodies, in JSON or msgpack.
+
+A *document* is a body, or an object within a body, represented as a msgspec ``Struct``. msgpack encodes bytes
+natively. In JSON, a bytes field ``NAME`` is sent either as text or as ``NAME_base64``.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from raftkv.errors import BadRequest, UnsupportedMediaType
 JSON = "application/json"
 MSGPACK = "application/msgpack"
 
-# A piece ends at this size or this number of parts. Either takes about a millisecond to encode.
+# A JSON chunk ends at this size or this number of fragments. Either takes about a millisecond to encode.
 _CHUNK_BYTES = 32 << 10
 _CHUNK_FRAGMENTS = 500
 _MAX_REASON_CHARS = 300
@@ -32,59 +36,66 @@ D = TypeVar("D", bound=Struct)
 
 @dataclass(frozen=True, slots=True)
 class ResponseFormat:
-    """The format of a response."""
+    """A serialization format for response bodies."""
 
     content_type: str
     dump: Callable[[Struct | list[Any]], bytes]
 
-    # This encodes like ``dump``, but in small pieces, for a large document.
+    # Like ``dump``, but returns the output in chunks. Used for large documents.
     dump_chunks: Callable[[Struct | list[Any]], Iterable[bytes]]
 
-    # This suffix follows the revision in an entity tag.
+    # Appended to the revision in the ETag.
     etag_suffix: str
 
 
 def to_jsonable(value: Any) -> Any:
-    """Prepare a document for JSON: each field of bytes becomes text, or ``name_base64``. Dicts are
-    skipped.
+    """Prepare a document for JSON encoding, by converting each bytes field to text or to ``NAME_base64``.
+
+    Lists and nested documents are converted recursively. Dicts are returned unchanged.
     """
     if type(value) is list:
-        return _decode_bytes_in_bulk(value) or [to_jsonable(each) for each in value]
+        return _decode_bytes_in_bulk(value) or [to_jsonable(element) for element in value]
     if not (names := _find_fields_to_convert(value.__class__)):
         return value
     fields = msgspec.structs.asdict(value)
     for name in names:
-        each = fields[name]
-        if type(each) is bytes:
-            if name in (found := encode_text_or_base64(name, each)):
-                fields[name] = found[name]
+        field_value = fields[name]
+        if type(field_value) is bytes:
+            encoded = encode_text_or_base64(name, field_value)
+            if name in encoded:
+                fields[name] = encoded[name]
             else:
-                fields = _replace_field(fields, name, found)
-        elif each is UNSET:
+                fields = _replace_field(fields, name, encoded)
+        elif field_value is UNSET:
             del fields[name]
-        elif type(each) not in _SCALAR_TYPES:
-            fields[name] = to_jsonable(each)
+        elif type(field_value) not in _SCALAR_TYPES:
+            fields[name] = to_jsonable(field_value)
     return fields
 
 
-def _replace_field(fields: dict[str, Any], name: str, others: dict[str, Any]) -> dict[str, Any]:
-    """Return ``fields`` with ``others`` in the place of the field ``name``."""
+def _replace_field(fields: dict[str, Any], name: str, replacements: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of ``fields`` with the field ``name`` replaced, preserving the field order."""
     pairs = list(fields.items())
-    at = list(fields).index(name)
-    return dict([*pairs[:at], *others.items(), *pairs[at + 1 :]])
+    index = list(fields).index(name)
+    return dict([*pairs[:index], *replacements.items(), *pairs[index + 1 :]])
 
 
 def _decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
-    """Return copies of ``documents`` with text instead of bytes.
+    """Return copies of ``documents`` with their bytes fields decoded to text.
 
-    The copies are made column by column, so that no Python code runs for each key of a page. Returns None
-    unless the documents are of one class, and all fields to convert are surely text.
+    This fast path converts column by column, so that no Python code runs per key of a page. It returns None
+    unless all documents have the same class, and all fields to convert are UTF-8 bytes that are short enough
+    to never need base64.
     """
-    kinds: set[Any] = set(map(type, documents))
-    if len(kinds) != 1 or not (names := _find_fields_to_convert(kind := kinds.pop())):
+    classes: set[Any] = set(map(type, documents))
+    if len(classes) != 1:
+        return None
+    cls = classes.pop()
+    names = _find_fields_to_convert(cls)
+    if not names:
         return None
     values = zip(*map(msgspec.structs.astuple, documents), strict=True)
-    columns = dict(zip(kind.__struct_fields__, values, strict=True))
+    columns = dict(zip(cls.__struct_fields__, values, strict=True))
     for name in names:
         if set(map(type, columns[name])) != {bytes} or max(map(len, columns[name])) > ALWAYS_TEXT_BYTES:
             return None
@@ -92,26 +103,26 @@ def _decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
             columns[name] = tuple(map(bytes.decode, columns[name]))
         except UnicodeDecodeError:
             return None
-    return list(map(kind, *columns.values()))
+    return list(map(cls, *columns.values()))
 
 
 @cache
-def _find_fields_to_convert(kind: Any) -> tuple[str, ...]:
-    """Return the fields that aren't always scalars, if ``kind`` is a document that may have bytes."""
-    if not (issubclass(kind, Struct) and _may_have_bytes(kind)):
+def _find_fields_to_convert(cls: Any) -> tuple[str, ...]:
+    """Return the fields of ``cls`` that may be non-scalar, if it is a struct that may contain bytes."""
+    if not (issubclass(cls, Struct) and _may_have_bytes(cls)):
         return ()
-    hints = get_type_hints(kind)
-    names = [each.name for each in msgspec.structs.fields(kind)]
+    hints = get_type_hints(cls)
+    names = [field.name for field in msgspec.structs.fields(cls)]
     return tuple(
         name for name in names if not _SCALAR_TYPES.issuperset(get_args(hints[name]) or [hints[name]])
     )
 
 
 @cache
-def _may_have_bytes(kind: Any) -> bool:
-    if isinstance(kind, type) and issubclass(kind, Struct):
-        return any(map(_may_have_bytes, get_type_hints(kind).values()))
-    return kind in (bytes, list, Any) or any(map(_may_have_bytes, get_args(kind)))
+def _may_have_bytes(hint: Any) -> bool:
+    if isinstance(hint, type) and issubclass(hint, Struct):
+        return any(map(_may_have_bytes, get_type_hints(hint).values()))
+    return hint in (bytes, list, Any) or any(map(_may_have_bytes, get_args(hint)))
 
 
 def _dump_json(document: Struct | list[Any]) -> bytes:
@@ -119,21 +130,22 @@ def _dump_json(document: Struct | list[Any]) -> bytes:
 
 
 def _dump_json_chunks(document: Struct | list[Any]) -> Iterator[bytes]:
-    """Encode a document in small pieces, because escaping a MiB of characters takes several milliseconds."""
-    piece = bytearray()
-    for count, part in enumerate(_iter_json_fragments(document), 1):
-        piece += part
-        if len(piece) >= _CHUNK_BYTES or not count % _CHUNK_FRAGMENTS:
-            yield bytes(piece)
-            piece.clear()
-    yield bytes(piece) + b"\n"
+    """Encode a document in small chunks, because escaping a MiB of text takes several milliseconds."""
+    chunk = bytearray()
+    for count, fragment in enumerate(_iter_json_fragments(document), 1):
+        chunk += fragment
+        if len(chunk) >= _CHUNK_BYTES or not count % _CHUNK_FRAGMENTS:
+            yield bytes(chunk)
+            chunk.clear()
+    yield bytes(chunk) + b"\n"
 
 
 def _iter_json_fragments(value: Any) -> Iterator[bytes]:
+    """Yield the JSON encoding of ``value`` in fragments, splitting up lists, structs and long strings."""
     if type(value) is list and value:
-        for at, each in enumerate(value):
-            yield b"," if at else b"["
-            yield from _iter_json_fragments(each)
+        for index, element in enumerate(value):
+            yield b"," if index else b"["
+            yield from _iter_json_fragments(element)
         yield b"]"
     elif type(value) is str and len(value) > _CHUNK_BYTES:
         yield b'"'
@@ -141,20 +153,20 @@ def _iter_json_fragments(value: Any) -> Iterator[bytes]:
             yield msgspec.json.encode(value[start : start + _CHUNK_BYTES])[1:-1]
         yield b'"'
     elif isinstance(value, Struct) and any(map(_is_splittable, msgspec.structs.astuple(value))):
-        for at, (name, each) in enumerate(_iter_json_fields(value)):
-            yield b'%b"%b":' % (b"," if at else b"{", name.encode())
-            yield from _iter_json_fragments(each)
+        for index, (name, field_value) in enumerate(_iter_json_fields(value)):
+            yield b'%b"%b":' % (b"," if index else b"{", name.encode())
+            yield from _iter_json_fragments(field_value)
         yield b"}"
     else:
         yield msgspec.json.encode(to_jsonable(value))
 
 
 def _iter_json_fields(document: Struct) -> Iterator[tuple[str, Any]]:
-    for name, each in msgspec.structs.asdict(document).items():
-        if type(each) is bytes:
-            yield from encode_text_or_base64(name, each).items()
-        elif each is not UNSET:
-            yield name, each
+    for name, value in msgspec.structs.asdict(document).items():
+        if type(value) is bytes:
+            yield from encode_text_or_base64(name, value).items()
+        elif value is not UNSET:
+            yield name, value
 
 
 def _is_splittable(value: Any) -> bool:
@@ -162,7 +174,7 @@ def _is_splittable(value: Any) -> bool:
 
 
 def _dump_msgpack_chunks(document: Struct | list[Any]) -> list[bytes]:
-    # One piece is enough, because encoding msgpack only copies bytes.
+    # One chunk is enough, because msgpack copies bytes without escaping them.
     return [msgspec.msgpack.encode(document)]
 
 
@@ -171,49 +183,47 @@ MSGPACK_FORMAT = ResponseFormat(MSGPACK, msgspec.msgpack.encode, _dump_msgpack_c
 
 
 def negotiate_format(headers: MultiMapping[str]) -> ResponseFormat:
-    """Return the format that the client accepts. The default is the format of the request's body."""
+    """Choose the response format from the Accept header, defaulting to the format of the request body."""
     offers = (MSGPACK, JSON) if get_media_type(headers) == MSGPACK else (JSON, MSGPACK)
-    return (
-        MSGPACK_FORMAT if negotiate_media_type(offers, get_accept_header(headers)) == MSGPACK else JSON_FORMAT
-    )
+    media_type = negotiate_media_type(offers, get_accept_header(headers))
+    return MSGPACK_FORMAT if media_type == MSGPACK else JSON_FORMAT
 
 
 def get_media_type(headers: MultiMapping[str]) -> str:
-    """The media type of a request's body, without parameters; "" if there is none."""
+    """Return the media type of the request body without its parameters, or "" if there is none."""
     return headers.get("Content-Type", "").partition(";")[0].strip().lower()
 
 
 def check_body_media_type(headers: MultiMapping[str]) -> None:
-    """Raise ``UnsupportedMediaType`` if a web page sends a document that is neither JSON nor msgpack.
+    """Raise ``UnsupportedMediaType`` if a browser sends a body that isn't declared as JSON or msgpack.
 
-    Browsers ask the node for permission before they send these types for a foreign page. They send forms and
-    plain text without asking.
+    Browsers send a CORS preflight before a cross-origin request with these media types, but send forms and
+    plain text without one.
     """
-    sent = get_media_type(headers)
-    if sent not in (JSON, MSGPACK) and is_browser_request(headers):
+    media_type = get_media_type(headers)
+    if media_type not in (JSON, MSGPACK) and is_browser_request(headers):
         raise UnsupportedMediaType(
             f"Content-Type must be {JSON} or {MSGPACK} in a request with a browser's headers (Origin, "
-            f"Sec-Fetch-*); it is {sent[:100] or 'missing'}"
+            f"Sec-Fetch-*); it is {media_type[:100] or 'missing'}"
         )
 
 
-def parse_document(headers: MultiMapping[str], body: bytes, kind: type[D]) -> D:
-    """Parse a request's body. Raises ``BadRequest``, which names the invalid field."""
+def parse_document(headers: MultiMapping[str], body: bytes, cls: type[D]) -> D:
+    """Parse a request body as ``cls``. Raises ``BadRequest``, which names the invalid field."""
     is_msgpack = get_media_type(headers) == MSGPACK
     try:
-        return msgspec.msgpack.decode(body, type=kind) if is_msgpack else msgspec.json.decode(body, type=kind)
+        return msgspec.msgpack.decode(body, type=cls) if is_msgpack else msgspec.json.decode(body, type=cls)
     except msgspec.ValidationError as error:
         reason = str(error)[:_MAX_REASON_CHARS]
-        if length := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):
-            bound = "at least" if length[1] == ">" else "at most"
-            raise BadRequest(
-                f"{length[3]} must have {bound} {format_count(int(length[2]), 'item')}"
-            ) from None
+        if match := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):
+            bound = "at least" if match[1] == ">" else "at most"
+            raise BadRequest(f"{match[3]} must have {bound} {format_count(int(match[2]), 'item')}") from None
 
-        # The reason ends with a path like `$.ops[3].put`. If it doesn't, the hint is for the whole body.
+        # Follow the path at the end of the message, such as `$.ops[3].put`, to list the fields of the invalid
+        # nested object. Without a path, list the top-level fields.
         for name in re.findall(r"\.(\w+)", reason.partition(" - at `$")[2]):
-            kind = _find_nested_struct_type(kind, name) or kind
-        raise BadRequest(f"the body is invalid: {reason}. {describe_fields(kind)}") from None
+            cls = _find_nested_struct_type(cls, name) or cls
+        raise BadRequest(f"the body is invalid: {reason}. {describe_fields(cls)}") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         reason = str(error)[:_MAX_REASON_CHARS]
     except RecursionError:
@@ -221,17 +231,17 @@ def parse_document(headers: MultiMapping[str], body: bytes, kind: type[D]) -> D:
     raise BadRequest(f"the body isn't {'msgpack' if is_msgpack else 'JSON'}: {reason}")
 
 
-def _find_nested_struct_type(kind: type[Struct], name: str) -> Any:
-    """The class of the documents in a field; None if it has none."""
-    types = [each.type for each in msgspec.structs.fields(kind) if each.encode_name == name]
+def _find_nested_struct_type(cls: type[Struct], name: str) -> Any:
+    """Return the first struct class in the type annotation of the field ``name``, or None."""
+    types = [field.type for field in msgspec.structs.fields(cls) if field.encode_name == name]
     while types and not (isinstance(types[0], type) and issubclass(types[0], Struct)):
         types[:1] = get_args(types[0])
     return types[0] if types else None
 
 
-def describe_fields(kind: type[Struct]) -> str:
-    """The fields of a document, for an error message."""
-    fields = msgspec.structs.fields(kind)
-    required = ", ".join(each.encode_name for each in fields if each.required)
-    optional = ", ".join(each.encode_name for each in fields if not each.required)
+def describe_fields(cls: type[Struct]) -> str:
+    """Format the required and optional fields of ``cls`` for an error message."""
+    fields = msgspec.structs.fields(cls)
+    required = ", ".join(field.encode_name for field in fields if field.required)
+    optional = ", ".join(field.encode_name for field in fields if not field.required)
     return f"Required fields: {required or 'none'}; optional: {optional or 'none'}"

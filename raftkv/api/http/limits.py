@@ -1,4 +1,4 @@
-"""Limits of requests, connections and streams."""
+"""Size, time and concurrency limits for requests, connections and streams."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ApiLimits:
-    """The limits of a node's APIs.
+    """The limits that a node's APIs enforce.
 
-    The fields without a default come from ``config.Config``, which describes them (see ``build_api_limits``).
+    ``build_api_limits`` fills the fields without a default from ``config.Config``, where they are documented.
     """
 
     max_key_bytes: int
@@ -28,28 +28,29 @@ class ApiLimits:
     client_cert_auth: bool
     websocket: bool
 
-    # A client may read nothing of its response for this long.
+    # How long a client may go without reading any of its response.
     max_stall_ms: float = 30_000.0
 
-    # This many backups are sent at a time. It must be less than the number of snapshots that the state
-    # machine can keep.
+    # Maximum number of concurrent backup downloads. Must be less than the number of snapshots that the state
+    # machine can hold at a time.
     max_backups: int = 2
 
-    # The client of a backup may read nothing for this long.
+    # How long the client of a backup download may go without reading.
     max_backup_stall_ms: float = 30_000.0
 
-    # Each backup may keep this much of the old rows that were changed while it is sent.
+    # Maximum size of the old rows that one backup retains because they changed during the download.
     max_backup_kept_bytes: int = 256 << 20
 
-    # This limits the compares and operations of all branches, because they are parsed without a pause.
+    # Maximum number of comparisons and operations across all branches of a transaction, which is parsed
+    # without yielding to the event loop.
     max_txn_operations: int = 500
 
-    # All ranges that a transaction or batch reads may together have at most this many items.
+    # Maximum total number of items across all range reads of a transaction or batch.
     max_read_items: int = 2_000
     max_batch_operations: int = 10_000
 
-    # A watching client may read nothing for this long.
+    # How long a watch client may go without reading.
     max_watch_stall_ms: float = 10_000.0
 
-    # A node ends its watches when it has had no leader for this long.
+    # A node closes its watches after it has had no leader for this long.
     max_watch_staleness_ms: float = 10_000.0

@@ -1,17 +1,21 @@
-"""The memory of one request, whichever API it belongs to. ``budget.py`` has that of the whole node.
+"""Per-request memory accounting for all APIs. The node-wide byte budget is in ``budget.py``.
 
-Memory that is already in use is counted. ``MemoryReservation.charge_bytes`` may reject it, and the ``count_`` methods never
-do. Large reads reserve their memory before they use it, and wait for it in turn (decision 72).
+Memory that is already in use is only counted: ``charge_bytes`` may reject it, while ``add_received_bytes``
+and ``add_response_bytes`` never do. Large reads *reserve* memory before they use it, and wait for it in FIFO
+order (decision 72).
 
-A handler calls ``MemoryReservation.reserve`` as soon as it knows that it needs much memory, and before it has
-changed anything. If there is none, ``MemoryUnavailable`` unwinds the handler, which frees what it has read. The server
-then waits for the memory, and calls the handler again. Streams wait between their events instead.
+A handler calls ``MemoryReservation.reserve`` as soon as it knows that it needs a lot of memory, and before it
+has changed anything. If too little is available, ``MemoryUnavailable`` unwinds the handler, which frees the
+data that it has read. The server then waits for the memory and calls the handler again. Streams instead wait
+between events.
 
-Rules:
+Invariants:
 
 - Up to ``SMALL_BYTES`` need no reservation, so small requests never wait.
-- A request that has memory never waits for more: its reservation grows, and later requests wait longer.
-- Requests of other groups have their own pool, and never ask a further group. So no wait is circular.
+- A request that holds a reservation never waits for more. Its reservation grows immediately, and later
+  requests wait longer.
+- Requests forwarded by other groups use a separate pool and never call a further group, so waits can't form a
+  cycle.
 """
 
 from __future__ import annotations
@@ -25,19 +29,19 @@ from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import NO_USER
 
 SMALL_BYTES = 128 << 10
-# A call on a WebSocket reserves a larger answer than this, because one socket has many calls.
+# The lower reservation threshold for responses over a WebSocket, because one socket carries many calls.
 TINY_BYTES = 4 << 10
-# A page of a list has this much of keys and values.
+# The total size of the keys and values in one page of a listing.
 PAGE_BYTES = 4 << 20
-# A key in a response takes this much memory, besides its own bytes.
+# The memory overhead per key in a response.
 ITEM_BYTES = 400
 
-# A request that has waited keeps this share of its time for its work.
+# The fraction of its remaining time that a request saves for execution when it waits for memory.
 _WORK_TIME_SHARE = 0.25
 
 
 class MemoryUnavailable(Exception):
-    """Raised if a handler lacks ``size_bytes`` of memory.
+    """Raised when a handler can't reserve ``size_bytes`` of memory without waiting.
 
     The handler has changed nothing, and must be called again once the memory is reserved.
     """
@@ -48,24 +52,24 @@ class MemoryUnavailable(Exception):
 
 
 class MemoryReservation:
-    """The memory of one request or stream. Its owner must ``release`` it."""
+    """Tracks the memory that one request or stream uses and reserves. The owner must call ``release``."""
 
-    # The amounts have defaults in the class, because most requests never change them.
+    # Class-level defaults, because most requests never change these counters.
     reserved_bytes = 0
     received_bytes = 0
     response_bytes = 0
     _charged_bytes = 0
 
-    # The held bytes count towards this user's share.
+    # The user whose share of the budget ``_charged_bytes`` counts towards.
     _charged_user = NO_USER
 
     def __init__(self, budget: ByteBudget, *, is_forwarded: bool = False) -> None:
-        """``is_forwarded`` says that the request comes from another group."""
+        """Select the pool to reserve from. ``is_forwarded`` marks a request from another group."""
         self.budget = budget
         self._pool = budget.group_pool if is_forwarded else budget.client_pool
 
     def release(self) -> None:
-        """Return all memory. Call this when the response was sent, or never will be."""
+        """Release all memory. Call this once the response has been sent or abandoned."""
         if self.reserved_bytes:
             self.resize_reservation(0)
         if self._charged_bytes:
@@ -78,43 +82,44 @@ class MemoryReservation:
     # -- memory that is in use -----------------------------------------------------------------------------
 
     def charge_bytes(self, size_bytes: int, user: str = NO_USER) -> None:
-        """Count ``size_bytes`` more towards the byte budget and ``user``'s share of it, if both have room.
+        """Charge ``size_bytes`` to the byte budget and to ``user``'s share of it.
 
-        Raises ``Overloaded`` if the budget is used up, and ``UserLimitExceeded`` if the user's share is.
+        Raises ``Overloaded`` if the budget is exhausted, and ``UserLimitExceeded`` if the user's share is.
         """
         self.budget.charge_user(user, size_bytes)
         self._charged_user = user
         self._charged_bytes += size_bytes
 
     def release_charged_bytes(self) -> None:
-        """Return the bytes that ``charge_bytes`` has counted."""
+        """Release all bytes charged by ``charge_bytes``."""
         if self._charged_bytes:
             self.budget.release(self._charged_user, self._charged_bytes)
             self._charged_bytes = 0
 
-    def add_received_bytes(self, change_bytes: int) -> None:
-        """Add ``change_bytes``, which may be negative, to the messages that the client has sent."""
-        self.received_bytes += change_bytes
-        self.budget.add_usage(change_bytes)
+    def add_received_bytes(self, delta_bytes: int) -> None:
+        """Adjust the memory counted for messages from the client. ``delta_bytes`` may be negative."""
+        self.received_bytes += delta_bytes
+        self.budget.add_usage(delta_bytes)
 
-    def add_response_bytes(self, change_bytes: int) -> None:
-        """Add ``change_bytes``, which may be negative, to the response that is being built or sent."""
-        self.response_bytes += change_bytes
-        self.budget.add_usage(change_bytes)
+    def add_response_bytes(self, delta_bytes: int) -> None:
+        """Adjust the memory counted for the response in progress. ``delta_bytes`` may be negative."""
+        self.response_bytes += delta_bytes
+        self.budget.add_usage(delta_bytes)
 
     # -- memory that will be used --------------------------------------------------------------------------
 
     def reserve(self, size_bytes: int) -> None:
         """Reserve at least ``size_bytes`` in total.
 
-        Raises ``MemoryUnavailable`` if that isn't possible now, after which the handler is called again. So the first
-        reservation must come before the handler changes anything. A stream uses ``wait_and_reserve`` instead.
+        Raises ``MemoryUnavailable`` if the request would have to wait. Because the handler is then called
+        again, it must make its first reservation before it changes anything. Streams use ``wait_and_reserve``
+        instead.
         """
         if size_bytes > SMALL_BYTES and not self.try_reserve(size_bytes):
             raise MemoryUnavailable(size_bytes)
 
     def try_reserve(self, size_bytes: int) -> bool:
-        """Like ``reserve``, but returns whether the memory is reserved, instead of raising."""
+        """Reserve memory like ``reserve``, but return False instead of raising."""
         if size_bytes <= max(SMALL_BYTES, self.reserved_bytes):
             return True
         if not self.reserved_bytes and (self._pool.waiters or not self._pool.can_reserve(size_bytes)):
@@ -131,12 +136,12 @@ class MemoryReservation:
             return
         pool = self._pool
         loop = asyncio.get_running_loop()
-        pool.waiters[self] = size_bytes, (turn := loop.create_future())
+        granted = loop.create_future()
+        pool.waiters[self] = size_bytes, granted
         try:
-            async with asyncio.timeout(
-                None if deadline == inf else (deadline - loop.time()) * (1 - _WORK_TIME_SHARE)
-            ):
-                await turn
+            timeout_s = None if deadline == inf else (deadline - loop.time()) * (1 - _WORK_TIME_SHARE)
+            async with asyncio.timeout(timeout_s):
+                await granted
         except TimeoutError:
             raise Overloaded(
                 f"other large reads use the {format_size(pool.limit_bytes)} that this node has for them "

@@ -1,22 +1,21 @@
-"""Rejects requests for other clusters, and requests of web pages that aren't allowed.
+"""Cluster id, Host and Origin checks for incoming requests, and CORS support.
 
-**Clusters.** Each response has its cluster's id in ``Raftkv-Cluster``, and clients send it with their next
-requests. So no client mixes two clusters, even if its endpoints belong to another one now: a new cluster, or
-a restored copy. Requests between the groups of a store name their sender and their receiver (decision 48).
+**Cluster id.** Every response carries the cluster's id in ``Raftkv-Cluster``, and clients send it back in
+later requests. This stops a client from mixing two clusters if its endpoints are taken over by a new cluster
+or a restored copy. Requests between the groups of a sharded store identify both their sender and their
+receiver (decision 48).
 
-**Web pages.** Browsers may only send requests for the members' own pages, and for sites that are allowed.
+**Browsers.** A web page can send requests to any address that the browser's machine can reach, including
+private networks. Two checks restrict access to the members' own pages and explicitly allowed sites:
 
-A page can send requests to every address that the browser's machine can reach, also in a private network. Two
-checks prevent that foreign sites use a cluster:
+- **Host.** A site can resolve its own name to the node's address (DNS rebinding), which gives its pages the
+  same origin as the node. ``Host`` must therefore be a name that belongs to this cluster, or that no
+  third-party site can have.
+- **Origin.** Browsers report a request's origin in ``Sec-Fetch-Site`` and ``Origin``. Other clients send
+  neither header, and aren't restricted.
 
-- **Host.** A site can point its own name to the node's address (DNS rebinding). Then its pages have the
-  node's origin. So ``Host`` must be a name that no foreign site can have, or one that belongs to this
-  cluster.
-- **Origin.** Browsers send the origin of a request in ``Sec-Fetch-Site`` and ``Origin``. Programs send
-  neither, and aren't restricted.
-
-Over plain HTTP to another machine, browsers send no such header with a GET for an image, a script or a link.
-Pages can't read these responses: see ``response.build_content_headers``.
+Over plain HTTP to another machine, browsers omit both headers from a GET for an image, a script or a link.
+``response.build_content_headers`` prevents pages from reading those responses.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 WILDCARD = "*"
 
-# Pages may read these headers, in addition to a few standard ones.
+# The response headers that cross-origin pages may read, besides the CORS-safelisted ones.
 EXPOSED_HEADERS = (
     "ETag, Location, Retry-After, Raftkv-Cluster, Raftkv-Consistency, Raftkv-Create-Revision, Raftkv-Keys, "
     "Raftkv-Leader, Raftkv-Lease, Raftkv-Mod-Revision, Raftkv-Node, Raftkv-Revision, Raftkv-Staleness-Ms, "
@@ -46,18 +45,20 @@ EXPOSED_HEADERS = (
 )
 _ALLOWED_METHODS = "GET, HEAD, PUT, POST, DELETE"
 
-# A browser may remember what a preflight allowed for this long, which is Chrome's maximum.
+# How long a browser may cache a preflight response. This is Chrome's maximum.
 _PREFLIGHT_MAX_AGE_S = 7200
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[\]]*)(?::[0-9]*)?")
-# Names that public DNS doesn't have: RFC 6761 and 6762, ICANN's private-use domain, Kubernetes' services.
+# Suffixes that don't exist in public DNS: RFC 6761 and 6762, ICANN's private-use domain, and Kubernetes
+# services.
 _PRIVATE_SUFFIXES = (".localhost", ".local", ".internal", ".svc")
 
 
 class OriginCheck:
-    """Checks the host, the origin and the cluster that a request names.
+    """Validates the host, origin and cluster id of requests.
 
-    ``hosts`` are accepted in addition to the cluster's own names; ``*.example.com`` means all names below
-    that domain. Pages of ``origins`` may use this node. In both, ``*`` means all.
+    ``hosts`` are accepted in addition to the cluster's own host names; ``*.example.com`` matches all
+    subdomains. ``origins`` are allowed to make cross-origin requests. In both lists, ``*`` matches
+    everything.
     """
 
     def __init__(
@@ -71,14 +72,18 @@ class OriginCheck:
         self._origins = frozenset(origins)
 
     def check(self, http: web.BaseRequest) -> None:
-        """Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``."""
+        """Reject a request with a disallowed host or origin, or one that is meant for another cluster.
+
+        Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``.
+        """
         headers = http.headers
         hosts = headers.getall("Host", ())
         if len(hosts) > 1 or (not hosts and http.version == HttpVersion11):
             raise BadRequest("a request must have one Host header")
-        # In an absolute target, the host counts, whatever the header says (RFC 9112 section 3.2.2).
+        # The host in an absolute request target overrides the Host header (RFC 9112 section 3.2.2).
         is_absolute = not http.raw_path.startswith(("/", "*"))
-        host = http.url.raw_authority if is_absolute else hosts[0] if hosts else ""
+        header_host = hosts[0] if hosts else ""
+        host = http.url.raw_authority if is_absolute else header_host
         self._check_host(host)
         if is_cross_site(headers, host) and not (
             self._is_origin_allowed(headers.get("Origin")) or _is_dashboard_navigation(http)
@@ -87,20 +92,21 @@ class OriginCheck:
         if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
             self._check_group_headers(headers, http.path)
         service = self._service
-        known = headers.get(CLUSTER_HEADER, service.cluster_id)
-        if known != service.cluster_id and not self._sharding.has_group(known):
-            previous = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
-            if known not in previous:
+        requested_id = headers.get(CLUSTER_HEADER, service.cluster_id)
+        if requested_id != service.cluster_id and not self._sharding.has_group(requested_id):
+            previous_ids = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
+            if requested_id not in previous_ids:
                 self._require_shard_table()
             raise WrongCluster(
                 f"this node belongs to cluster {service.cluster_id}, not to {headers[CLUSTER_HEADER][:64]!r}",
-                extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous},
+                extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous_ids},
             )
 
     def _check_group_headers(self, headers: MultiMapping[str], path: str) -> None:
         """Check the sender and the receiver of a request from another group.
 
-        The sender is only checked for forwarded requests: the calls that move shards name their own authors.
+        The sender is checked only for forwarded requests, because the calls that move shards identify their
+        authors themselves.
         """
         try:
             sender, receiver = (
@@ -110,11 +116,12 @@ class OriginCheck:
             raise BadRequest(
                 f"a request between groups names them in {SENDER_HEADER} and {RECEIVER_HEADER}"
             ) from None
-        if not receiver.matches(own := self._sharding.identity):
-            raise WrongCluster(f"this node belongs to {own}, not to {str(receiver)[:200]}")
+        local_group = self._sharding.identity
+        if not receiver.matches(local_group):
+            raise WrongCluster(f"this node belongs to {local_group}, not to {str(receiver)[:200]}")
 
-        # Even in a store that isn't sharded, the members ask each other for their activity.
-        if FORWARDED_HEADER in headers and not (path == "/v1/activity" and sender.matches(own)):
+        # Members query each other's activity even in an unsharded store, so that request is exempt.
+        if FORWARDED_HEADER in headers and not (path == "/v1/activity" and sender.matches(local_group)):
             try:
                 self._sharding.check_sender(sender)
             except GroupNotInStore:
@@ -122,9 +129,10 @@ class OriginCheck:
                 raise
 
     def _require_shard_table(self) -> None:
-        """Raise ``NoQuorum`` if this node has just started. Call this before rejecting another cluster.
+        """Raise ``NoQuorum`` if this node has just started. Call this before rejecting an unknown cluster.
 
-        After a start, the table of groups may still be in the part of the log that isn't applied yet.
+        At startup, the shard table, which lists the groups, may still be in log entries that aren't applied
+        yet.
         """
         if self._service.staleness_ms() is None:
             detail = "this node has just started, and doesn't know yet which groups its store has"
@@ -145,7 +153,10 @@ class OriginCheck:
         addresses = [service.client_url(service.node_id)]
         for peer in service.peers():
             addresses += [peer.client_url, peer.address]
-        if name not in {_parse_hostname(each.rpartition("://")[2].rstrip("/")) for each in addresses if each}:
+        member_hosts = {
+            _parse_hostname(address.rpartition("://")[2].rstrip("/")) for address in addresses if address
+        }
+        if name not in member_hosts:
             raise UnknownHost(
                 f"the host name {name[:100]!r} isn't allowed. To let clients use it, start the node with "
                 f"--allow-host {name[:100]}"
@@ -160,63 +171,66 @@ class OriginCheck:
         )
 
     def build_cors_headers(self, headers: MultiMapping[str]) -> Headers:
-        """The headers that let an allowed page read the response; {} for others."""
+        """Return the CORS response headers if the request's origin is allowed, otherwise {}."""
         origin = headers.get("Origin")
         if origin is None or not self._is_origin_allowed(origin):
             return {}
-        # NB: never Access-Control-Allow-Credentials: pages must not use a proxy's credentials.
-        allowed = WILDCARD if WILDCARD in self._origins else origin
+        # Never send Access-Control-Allow-Credentials, because pages must not use a proxy's credentials.
+        allowed_origin = WILDCARD if WILDCARD in self._origins else origin
         return {
-            "Access-Control-Allow-Origin": allowed,
+            "Access-Control-Allow-Origin": allowed_origin,
             "Access-Control-Expose-Headers": EXPOSED_HEADERS,
             "Vary": "Origin",
         }
 
     def handle_preflight(self, headers: MultiMapping[str]) -> Response:
-        """The response to a browser that checks if it may send a page's request (Fetch section 3.2.2)."""
-        allowed = {
+        """Return the response to a CORS preflight request (Fetch standard, section 3.2.2)."""
+        cors_headers = {
             "Access-Control-Allow-Methods": _ALLOWED_METHODS,
             "Access-Control-Max-Age": str(_PREFLIGHT_MAX_AGE_S),
         }
         if names := headers.get("Access-Control-Request-Headers"):
-            allowed["Access-Control-Allow-Headers"] = names
+            cors_headers["Access-Control-Allow-Headers"] = names
         if "Access-Control-Request-Private-Network" in headers:
-            allowed["Access-Control-Allow-Private-Network"] = "true"
-        return Response(headers=allowed if self._is_origin_allowed(headers.get("Origin")) else {})
+            cors_headers["Access-Control-Allow-Private-Network"] = "true"
+        return Response(headers=cors_headers if self._is_origin_allowed(headers.get("Origin")) else {})
 
 
 def get_member_origins(database: Database) -> set[str]:
     """Return the origins of the members' dashboards."""
-    own_url = database.service.client_url(database.service.node_id)
-    return _extract_origins_cached((own_url, *(peer.client_url for peer in database.node.peers())))
+    local_url = database.service.client_url(database.service.node_id)
+    return _extract_origins_cached((local_url, *(peer.client_url for peer in database.node.peers())))
 
 
 _extract_origins_cached = lru_cache(maxsize=8)(extract_origins)
 
 
 def _is_dashboard_navigation(http: web.BaseRequest) -> bool:
-    """Whether a person opens the dashboard, which changes nothing until they tell it to."""
-    is_window = http.headers.get("Sec-Fetch-Dest", "document") == "document"
-    is_opened = http.method == "GET" and http.headers.get("Sec-Fetch-Mode") == "navigate"
-    return is_window and is_opened and http.rel_url.raw_path in ("/ui", "/ui/")
+    """Return whether this is a top-level navigation to the dashboard.
+
+    Other sites may link to the dashboard, because it changes nothing without user action.
+    """
+    is_top_level = http.headers.get("Sec-Fetch-Dest", "document") == "document"
+    is_navigation = http.method == "GET" and http.headers.get("Sec-Fetch-Mode") == "navigate"
+    return is_top_level and is_navigation and http.rel_url.raw_path in ("/ui", "/ui/")
 
 
 def is_browser_request(headers: MultiMapping[str]) -> bool:
-    """Whether a browser sent the request for a page, of any site."""
+    """Return whether a browser sent the request on behalf of a page, from any origin."""
     return "Origin" in headers or any(name.lower().startswith("sec-fetch-") for name in headers)
 
 
 def is_cross_site(headers: MultiMapping[str], host: str) -> bool:
-    """Whether a page of another origin sent the request.
+    """Return whether a page from another origin sent the request.
 
-    NB: ``same-site`` counts as cross-site. It means another port or subdomain, and thus another program.
+    ``same-site`` counts as cross-site, because another port or subdomain is another application.
     """
     site = headers.get("Sec-Fetch-Site")
     if site is not None:
-        # "none" means that a person entered the address.
+        # "none" means that the user entered the address.
         return site not in ("same-origin", "none")
     origin = headers.get("Origin")
-    # The scheme doesn't count: a proxy may have taken TLS off.
+    # Ignore the scheme, because a proxy may have terminated TLS.
     return origin is not None and not origin.lower().endswith(f"://{host.lower()}")
 
 
@@ -234,14 +248,17 @@ def _cross_site_error(origin: str | None) -> CrossSite:
 
 @lru_cache(maxsize=256)
 def _parse_hostname(host: str) -> str | None:
-    """The name or address in ``HOST:PORT``, in lower case; None if it is invalid."""
+    """Return the lowercase host name or IP address in ``HOST[:PORT]``, or None if it is invalid."""
     match = _HOST.fullmatch(host)
     return None if match is None else match[1].lower().removesuffix(".")
 
 
 @lru_cache(maxsize=256)
 def _is_private_host(name: str) -> bool:
-    """Whether no foreign site can have ``name``. HTTP/1.0 health checks send an empty one."""
+    """Return whether ``name`` is an IP address or a name that no public site can have.
+
+    This includes the empty name, which HTTP/1.0 health checks send.
+    """
     if "." not in name or name.startswith("[") or name.endswith(_PRIVATE_SUFFIXES):
         return True
     try:

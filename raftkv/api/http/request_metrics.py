@@ -1,4 +1,4 @@
-"""Counts and times the requests of a node."""
+"""Request counters, latency metrics and error logging."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ _standard_logger = logging.getLogger(__name__)
 
 
 class RequestMetrics:
-    """The requests of REST and of etcd's API together."""
+    """Records the metrics of a node's requests. Shared by the REST API and etcd's API."""
 
-    def __init__(self, histograms: NodeMetrics, activity: RequestStats) -> None:
-        self.node_metrics = histograms
-        self.stats = activity
+    def __init__(self, node_metrics: NodeMetrics, stats: RequestStats) -> None:
+        self.node_metrics = node_metrics
+        self.stats = stats
 
-        # While the node is draining, each response is the last on its connection.
+        # True during graceful shutdown, when each connection is closed after its response.
         self.is_draining = False
-        self.started_count = 0  # requests
+        self.started_count = 0
         self.finished_count = 0
 
-    def record_duration(self, method: str, route: str, began_s: float) -> None:
-        """Record the duration of an answered request.
+    def record_duration(self, method: str, route: str, started_s: float) -> None:
+        """Record the duration of a completed request.
 
-        ``route`` is its label in the metrics. ``began_s`` is when it arrived, by ``perf_counter``.
+        ``route`` is the metrics label. ``started_s`` is the ``perf_counter`` time at which the request
+        arrived.
         """
-        self.node_metrics.requests[method, route].observe(perf_counter() - began_s)
+        self.node_metrics.requests[method, route].observe(perf_counter() - started_s)
 
     def log_request(self, method: str, path: str, status: int) -> None:
         # This check is cheaper than calling the logger for each request.
@@ -43,7 +44,7 @@ class RequestMetrics:
         if isinstance(error, RaftkvError):
             self.node_metrics.errors[error.code] += 1
 
-            # The frames of the traceback may hold large results.
+            # Drop the traceback, because its frames may keep large results alive.
             error.__traceback__ = None
             return error
         self.record_internal_error("Request failed", method=method, path=path)

@@ -1,4 +1,4 @@
-"""Responses: common headers, values and problem documents."""
+"""The ``Response`` type, and builders for common headers and error responses (RFC 9457 problem details)."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ AUTH_CHALLENGE = 'Bearer realm="raftkv", Basic realm="raftkv", charset="UTF-8"'
 
 
 class Response(Struct, kw_only=True):
-    """A complete response as plain data, which HTTP or a WebSocket can carry.
+    """A complete response as plain data, which can be sent over HTTP or a WebSocket.
 
-    Its other members are those that it shares with aiohttp's streams.
+    ``prepared``, ``content_length`` and ``force_close`` mirror aiohttp's ``StreamResponse``, so that callers
+    can handle both types alike.
     """
 
     status: int = 200
@@ -39,7 +40,7 @@ class Response(Struct, kw_only=True):
     # Whether the connection is closed after this response.
     closes_connection: bool = False
 
-    # Nothing of it has been sent.
+    # In aiohttp, whether the headers have been sent.
     prepared: ClassVar[bool] = False
 
     @property
@@ -62,10 +63,10 @@ AnyResponse = Response | web.StreamResponse
 def build_store_headers(
     service: UnprivilegedNode, revision: int, content_type: str | None, freshness: ReadFreshness | None = None
 ) -> Headers:
-    """Return the headers of all responses about the store.
+    """Return the headers common to all responses about the store.
 
-    ``revision`` is the store's revision. A ``content_type`` of None is left out. Only reads have a
-    ``freshness``.
+    ``revision`` is the store's revision. Content-Type is omitted if ``content_type`` is None. Only reads have
+    a ``freshness``.
     """
     headers = {"Raftkv-Revision": str(revision), "Raftkv-Node": service.node_id}
     if content_type is not None:
@@ -84,23 +85,22 @@ def build_store_headers(
 
 
 def key_not_found_error(service: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
-    """Return the error for a missing key. It has the headers of a read, because it may be stale, too."""
+    """Return the error for a missing key. It carries a read's headers, because a miss can be stale too."""
     headers = build_store_headers(service, revision, "application/json", freshness)
     return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)
 
 
-def build_item_headers(item: Item, variant: str = "") -> Headers:
-    """The headers that describe an item, without its content type.
+def build_item_headers(item: Item, etag_suffix: str = "") -> Headers:
+    """Return the ETag and metadata headers of an item, without its content type.
 
-    ``variant`` is a part of the entity tag, which distinguishes the formats of a response. Otherwise a
-    browser's cache would mistake one for another.
+    ``etag_suffix`` gives each response format its own ETag, so that a browser cache can't confuse them.
     """
-    _, created, modified, version, _, lease = item
+    _, create_revision, mod_revision, version, _, lease = item
     headers = {
-        "ETag": f'"{modified}{variant}"',
+        "ETag": f'"{mod_revision}{etag_suffix}"',
         "Vary": "Accept, Origin",
-        "Raftkv-Create-Revision": str(created),
-        "Raftkv-Mod-Revision": str(modified),
+        "Raftkv-Create-Revision": str(create_revision),
+        "Raftkv-Mod-Revision": str(mod_revision),
         "Raftkv-Version": str(version),
     }
     if lease:
@@ -109,11 +109,11 @@ def build_item_headers(item: Item, variant: str = "") -> Headers:
 
 
 def build_content_headers(content_type: str | None) -> Headers:
-    """The headers for a value's content type.
+    """Return the Content-Type and security headers for serving a raw value.
 
-    A value may be a page, script or image from any client. Displayed as a page, it must not have the rights
-    of the node's origin (``sandbox``). And pages of other sites must not load it: browsers don't always say
-    that a request comes from one (see ``origin_check.py``).
+    Any client can store a page, script or image as a value. ``sandbox`` stops such a page from running with
+    the privileges of the node's origin. The resource policy stops other sites from loading the value, which
+    is needed because browsers don't always identify cross-site requests (see ``origin_check.py``).
     """
     if not content_type:
         return {"Content-Type": "application/octet-stream", "X-Content-Type-Options": "nosniff"}
@@ -126,7 +126,7 @@ def build_content_headers(content_type: str | None) -> Headers:
 
 
 def json_response(body: ApiDocument | Mapping[str, Any], status: int = 200) -> Response:
-    """Return a response with JSON that is indented for people to read."""
+    """Return a response with pretty-printed JSON."""
     headers = {"Content-Type": "application/json"}
     return Response(
         headers=headers, body=msgspec.json.format(msgspec.json.encode(body)) + b"\n", status=status
@@ -168,12 +168,12 @@ class ProblemDetails(Struct):
 
 
 def _build_problem_details(error: RaftkvError) -> dict[str, object]:
-    """The ``ProblemDetails`` for ``error``, with the error's ``extra`` fields."""
+    """Return the ``ProblemDetails`` fields for ``error``, including its ``extra`` fields."""
     body: dict[str, object] = {
         "type": f"urn:raftkv:error:{error.code}",
         "title": error.title,
         "status": error.status,
-        # The detail may quote what a client sent, which may not be valid text.
+        # The detail may quote client input, which may not be valid Unicode.
         "detail": error.detail.encode("utf-8", "backslashreplace").decode(),
         "code": error.code,
         "outcome": error.outcome.value,
@@ -186,9 +186,10 @@ def _build_problem_details(error: RaftkvError) -> dict[str, object]:
 
 
 def error_response(error: RaftkvError) -> Response:
-    """The response for ``error``. It is complete, so that it can also be sent without an ``HttpExchange``."""
+    """Return a self-contained response for ``error``, which can be sent even without an ``HttpExchange``."""
     headers = {**error.headers, "Content-Type": PROBLEM_JSON, "Cache-Control": "no-cache"}
     if error.retry_after_ms is not None:
+        # Round up to whole seconds.
         headers["Retry-After"] = str(-(-error.retry_after_ms // 1000))
     if error.status == HTTPStatus.UNAUTHORIZED:
         headers.setdefault("WWW-Authenticate", AUTH_CHALLENGE)

@@ -1,1 +1,1 @@
-"""The routes that applications use: keys, transactions, watches, leases, locks and services."""
+"""REST handlers for applications: keys, transactions, watches, leases, locks and services."""

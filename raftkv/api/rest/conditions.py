@@ -1,7 +1,7 @@
-"""Conditional requests (RFC 9110 section 13): a key's entity tag is its ``mod_revision`` in quotes.
+"""Parsing of conditional requests (RFC 9110 section 13). A key's ETag is its ``mod_revision`` in quotes.
 
-A proxy that compresses a response makes its tag weak (``W/"42"``), or adds the coding (``"42-gzip"``). Such a
-tag still names the revision, so it matches, even in ``If-RouteMatch`` (decision 1).
+A proxy that compresses a response may weaken the ETag (``W/"42"``) or append the content coding
+(``"42-gzip"``). Such an ETag still identifies the revision, so it matches even in ``If-Match`` (decision 1).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raftkv.api.http.request import Request
 from raftkv.errors import BadRequest, ConditionFailed
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
 
-# An entity tag and what separates it from the next one (section 5.6.1: elements of a list may be empty).
+# One ETag and the separators around it. Lists may have empty elements (RFC 9110 section 5.6.1).
 _ETAG = re.compile(r'[ \t,]*(?:W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')
 _ETAG_REVISION = re.compile(r"([1-9][0-9]{0,17})(-[-a-z]+)?")
 _CODINGS = frozenset({"br", "deflate", "gzip", "zstd"})
@@ -38,23 +38,23 @@ READ_CONDITIONS = (IF_MATCH, IF_NONE_MATCH)
 WRITE_CONDITIONS = (*READ_CONDITIONS, IF_REVISION, IF_ABSENT)
 
 
-def parse_read_condition(request: Request, variant: str) -> Condition | None:
+def parse_read_condition(request: Request, etag_suffix: str) -> Condition | None:
     """Return the condition of a read, or None if it has none.
 
-    ``variant`` follows the revision in the response's entity tag. ``If-None-RouteMatch`` only matches tags of this
-    variant, because a cache with another variant doesn't have this response.
+    ``etag_suffix`` identifies the response's format in its ETag. ``If-None-Match`` matches only ETags with
+    this suffix, because a cache that holds another format doesn't have this response.
     """
-    return _require_at_most_one(_parse_conditional_headers(request, variant))
+    return _require_at_most_one(_parse_conditional_headers(request, etag_suffix))
 
 
 def parse_write_condition(request: Request) -> Condition | None:
-    """Return the condition of a write, or None. The entity tags of all variants of the key match."""
-    found = _parse_conditional_headers(request, None)
+    """Return the condition of a write, or None. ETags match regardless of their format suffix."""
+    conditions = _parse_conditional_headers(request, None)
     if (revision := request[IF_REVISION]) is not None:
-        found.append(Condition(ConditionKind.REVISION_IN, (revision,)))
+        conditions.append(Condition(ConditionKind.REVISION_IN, (revision,)))
     if request[IF_ABSENT]:
-        found.append(Condition(ConditionKind.ABSENT))
-    return _require_at_most_one(found)
+        conditions.append(Condition(ConditionKind.ABSENT))
+    return _require_at_most_one(conditions)
 
 
 def _require_at_most_one(conditions: list[Condition]) -> Condition | None:
@@ -63,39 +63,44 @@ def _require_at_most_one(conditions: list[Condition]) -> Condition | None:
     return conditions[0] if conditions else None
 
 
-def _parse_conditional_headers(request: Request, variant: str | None) -> list[Condition]:
-    found = []
+def _parse_conditional_headers(request: Request, etag_suffix: str | None) -> list[Condition]:
+    conditions = []
     if (tags := request[IF_MATCH]) is not None:
         if tags.strip() == "*":
-            found.append(Condition(ConditionKind.EXISTS))
+            conditions.append(Condition(ConditionKind.EXISTS))
         else:
-            found.append(Condition(ConditionKind.REVISION_IN, _parse_etag_revisions(tags, "If-Match")))
+            conditions.append(Condition(ConditionKind.REVISION_IN, _parse_etag_revisions(tags, "If-Match")))
     if (tags := request[IF_NONE_MATCH]) is not None:
         if tags.strip() == "*":
-            found.append(Condition(ConditionKind.ABSENT))
+            conditions.append(Condition(ConditionKind.ABSENT))
         else:
-            revisions = _parse_etag_revisions(tags, "If-None-Match", variant)
-            found.append(Condition(ConditionKind.REVISION_NOT_IN, revisions))
-    return found
+            revisions = _parse_etag_revisions(tags, "If-None-Match", etag_suffix)
+            conditions.append(Condition(ConditionKind.REVISION_NOT_IN, revisions))
+    return conditions
 
 
-def _parse_etag_revisions(tags: str, name: str, variant: str | None = None) -> tuple[int, ...]:
-    """Return the revisions in a list of entity tags. Tags that name no revision are ignored."""
+def _parse_etag_revisions(tags: str, header_name: str, etag_suffix: str | None = None) -> tuple[int, ...]:
+    """Return the revisions in a list of ETags, ignoring ETags that contain no revision.
+
+    Unless ``etag_suffix`` is None, ETags with a different suffix are ignored too.
+    """
     revisions = []
     position = 0
+    # Run at least once, so that an empty header is rejected.
     while position < len(tags) or not position:
         match = _ETAG.match(tags, position)
         if match is None:
-            raise BadRequest(f'{name} must be * or a list of quoted revisions like "42", got {tags!r}')
+            raise BadRequest(f'{header_name} must be * or a list of quoted revisions like "42", got {tags!r}')
 
-        # NB: the pattern rejects 0, which means "absent" in a condition. No entity tag may mean that.
+        # The pattern excludes revision 0, because it means "absent" in a condition, which no ETag may
+        # express.
         tag = _ETAG_REVISION.fullmatch(match[1])
-        if tag and variant in (None, _strip_content_codings(tag[2] or "")):
+        if tag and etag_suffix in (None, _strip_content_codings(tag[2] or "")):
             revisions.append(int(tag[1]))
         position = match.end()
     return tuple(revisions)
 
 
 def _strip_content_codings(suffix: str) -> str:
-    """Return the suffix of an entity tag as the node has sent it: ``-json`` for ``-json-gzip``."""
+    """Remove the content codings that proxies add to an ETag suffix: ``-json-gzip`` becomes ``-json``."""
     return "".join(f"-{word}" for word in suffix.split("-") if word and word not in _CODINGS)

@@ -1,4 +1,4 @@
-"""Reads a page of keys, and reserves the memory for it."""
+"""Paginated key reads with memory reservation."""
 
 from __future__ import annotations
 
@@ -14,14 +14,18 @@ _SMALL_PAGE_ITEMS = 1_000
 async def read_page(
     request: Request, view: RangeView, limit: int | None, *, max_bytes: int | None = None, **options: Any
 ) -> ListingPage:
-    """Read a page with ``view.page``. May raise ``MemoryUnavailable``, unless the page is small and in memory."""
+    """Read a page with ``view.read_page``, and reserve memory for it.
+
+    A small page that is already in memory needs no reservation, so that case is tried first. Any other page
+    may raise ``MemoryUnavailable``.
+    """
     if view.is_in_memory and not request.exchange.memory.reserved_bytes:
-        few = min(limit or _SMALL_PAGE_ITEMS, _SMALL_PAGE_ITEMS)
-        found = await view.read_page(few, max_bytes=SMALL_BYTES, **options)
-        is_complete = found.next_bound is None or len(found.items) + len(found.folders) == limit
-        if is_complete and found.size_bytes <= SMALL_BYTES:
-            return found
+        small_limit = min(limit or _SMALL_PAGE_ITEMS, _SMALL_PAGE_ITEMS)
+        page = await view.read_page(small_limit, max_bytes=SMALL_BYTES, **options)
+        is_complete = page.next_bound is None or len(page.items) + len(page.folders) == limit
+        if is_complete and page.size_bytes <= SMALL_BYTES:
+            return page
     request.reserve_memory_per_group(PAGE_BYTES)
-    found = await view.read_page(limit, max_bytes=max_bytes, **options)
-    request.reserve_memory(found.size_bytes + ITEM_BYTES * (len(found.items) + len(found.folders)))
-    return found
+    page = await view.read_page(limit, max_bytes=max_bytes, **options)
+    request.reserve_memory(page.size_bytes + ITEM_BYTES * (len(page.items) + len(page.folders)))
+    return page

@@ -1,9 +1,8 @@
-"""``/v1/prometheus/services``: the instances of services, in the format of Prometheus' HTTP discovery.
+"""REST handlers for ``/v1/prometheus/services``: Prometheus HTTP service discovery.
 
-Rules:
-
-- Prometheus rejects a whole list if one label in it is invalid. So every instance must give valid labels.
-- All labels begin with ``__meta_raftkv_``, so that an instance's metadata can't change how it is scraped.
+- Every service instance must produce valid labels, because Prometheus rejects the whole list if one label is
+  invalid.
+- All labels start with ``__meta_raftkv_``, so that an instance's metadata can't change how it is scraped.
 """
 
 from __future__ import annotations
@@ -34,12 +33,13 @@ _LABEL_PREFIX = "__meta_raftkv_"
 _INVALID_LABEL_CHARS = re.compile(r"[^A-Za-z0-9_]")
 _URL = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]+)")
 
-# As labels, metadata with short names and values takes about this many times as much memory.
+# The approximate factor by which metadata with short names and values grows in memory when converted to
+# labels.
 _LABEL_GROWTH = 10
 
 
 class TargetGroup(ApiDocument):
-    """An instance of a service, as Prometheus reads it."""
+    """A service instance, as a Prometheus target group."""
 
     targets: list[str]
     labels: dict[str, str]
@@ -54,20 +54,21 @@ _RETURNS_TARGETS = response_spec(
 async def list_all_targets(request: Request) -> AnyResponse:
     """List the instances of all services for Prometheus' `http_sd_configs`."""
 
-    async def read() -> tuple[list[TargetGroup], int]:
+    async def read_local_targets() -> tuple[list[TargetGroup], int]:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
         page = await read_page(request, view, None)
         rows = [(key, item.value) for key, item in page.items]
         return await _build_target_groups(request, rows, page.size_bytes), view.revision
 
-    def decode(part: Any) -> tuple[list[TargetGroup], int]:
-        return msgspec.convert(part, list[TargetGroup]), 0
+    def parse_remote_targets(response: Any) -> tuple[list[TargetGroup], int]:
+        return msgspec.convert(response, list[TargetGroup]), 0
 
-    parts = await gather_from_groups(request, read, decode)
+    parts = await gather_from_groups(request, read_local_targets, parse_remote_targets)
     merged = merge(
         *(groups for groups, _ in parts), key=lambda group: group.labels[f"{_LABEL_PREFIX}service"]
     )
-    return await _respond_with_targets(request, await TimeSlicer().collect(merged), parts[0][1])
+    _, revision = parts[0]
+    return await _respond_with_targets(request, await TimeSlicer().collect(merged), revision)
 
 
 @routes.add("GET /v1/prometheus/services/{name}", SERVICE_NAME, *READ_PARAMS, returns=_RETURNS_TARGETS)
@@ -85,7 +86,10 @@ async def list_targets(request: Request) -> AnyResponse:
 async def _build_target_groups(
     request: Request, rows: list[tuple[bytes, bytes]], size_bytes: int
 ) -> list[TargetGroup]:
-    """Convert the keys and values of instances, which total ``size_bytes``. Raises ``MemoryUnavailable``."""
+    """Convert stored service instances to target groups. Raises ``MemoryUnavailable``.
+
+    ``rows`` are (key, value) pairs with a total size of ``size_bytes``.
+    """
     request.reserve_memory(_LABEL_GROWTH * size_bytes + ITEM_BYTES * len(rows))
     return await TimeSlicer().collect(_build_target_group(key, value) for key, value in rows)
 
@@ -103,8 +107,10 @@ def _build_target_group(key: bytes, value: bytes) -> TargetGroup:
 
 
 def _iter_meta_labels(meta: object) -> Iterable[tuple[str, str]]:
-    """A label for each field of an object, except for nulls. Values that aren't text are given in JSON."""
-    for name, value in meta.items() if isinstance(meta, dict) else ():
+    """Yield a label for each non-null field of a metadata object. Non-string values are JSON-encoded."""
+    if not isinstance(meta, dict):
+        return
+    for name, value in meta.items():
         if value is not None:
             text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
             yield f"meta_{_INVALID_LABEL_CHARS.sub('_', name)}", text

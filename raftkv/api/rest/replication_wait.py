@@ -1,7 +1,7 @@
-"""``?replicated=all``: after a write, wait until every member has applied it (decision 107).
+"""Support for ``?replicated=all``: waiting until every member has applied a write (decision 107).
 
-The write is applied before this module is called. So every error is ``NotReplicated``, with the outcome
-``applied``.
+These functions run after the write has been applied, so they report every failure as ``NotReplicated`` with
+the outcome ``applied``.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ REPLICATED = replace(
     errors=(NotReplicated,),
 )
 
-# An empty batch from another group only asks for the confirmation of all earlier writes.
+# To have another group confirm all of its earlier writes, a node sends an empty batch to this route.
 _CONFIRMATION_ROUTE = "POST /v1/batch?replicated=all"
 _APPLIED_PREFIX = "the write was applied, but "
 
 
 async def wait_for_replication(request: Request, revision: int) -> None:
-    """Wait until this group's members have applied the write, if the request asks for that.
+    """Wait until this group's members have applied the write, if the request has ``replicated=all``.
 
-    This node has already applied it, at ``revision``. Raises ``NotReplicated``.
+    This node has already applied the write, at ``revision``. Raises ``NotReplicated``.
     """
     if request[REPLICATED] != "all":
         return
@@ -42,42 +42,43 @@ async def wait_for_replication(request: Request, revision: int) -> None:
     shards = request.database.sharding.shards
     if missing := await service.wait_for_members_to_apply(request.deadline):
         names = f"member{'s' if len(missing) > 1 else ''} {', '.join(missing)}"
-        group = "" if shards is None else f" of group {shards.group}"
+        group_suffix = "" if shards is None else f" of group {shards.group}"
         when = "before this node stopped" if service.stopping else "in time"
-        reason = f"{names}{group} did not confirm it {when}"
+        reason = f"{names}{group_suffix} did not confirm it {when}"
         raise _not_replicated_error([reason], missing, [] if shards is None else [shards.group], revision)
 
 
 async def wait_for_replication_in_groups(request: Request, groups: Collection[str], revision: int) -> None:
-    """Like ``wait_for_replication``, for a batch that ``groups`` of a sharded store have applied. Asks them in
-    parallel.
+    """Wait until the members of ``groups`` have applied a batch, if the request has ``replicated=all``.
+
+    This is ``wait_for_replication`` for a sharded store. The groups are queried concurrently.
     """
     shards = request.database.sharding.shards
     if request[REPLICATED] != "all" or shards is None:
         return
     names = sorted(groups)
-    asked = (
+    confirmations = (
         wait_for_replication(request, revision)
         if name == shards.group
         else request.context.forwarder.call_group(request, name, {"ops": []}, route=_CONFIRMATION_ROUTE)
         for name in names
     )
     reasons = list[str]()
-    members = list[str]()
-    failed = list[str]()
-    for name, found in zip(names, await asyncio.gather(*asked, return_exceptions=True), strict=True):
-        if isinstance(found, NotReplicated):
-            reasons.append(found.detail.removeprefix(_APPLIED_PREFIX))
-            members += cast(list[str], found.extra["members"])
-        elif isinstance(found, RaftkvError):
-            reasons.append(f"group {name} could not confirm it ({found.title.lower()})")
-        elif isinstance(found, BaseException):
-            raise found
+    unconfirmed_members = list[str]()
+    failed_groups = list[str]()
+    for name, result in zip(names, await asyncio.gather(*confirmations, return_exceptions=True), strict=True):
+        if isinstance(result, NotReplicated):
+            reasons.append(result.detail.removeprefix(_APPLIED_PREFIX))
+            unconfirmed_members += cast(list[str], result.extra["members"])
+        elif isinstance(result, RaftkvError):
+            reasons.append(f"group {name} could not confirm it ({result.title.lower()})")
+        elif isinstance(result, BaseException):
+            raise result
         else:
             continue
-        failed.append(name)
-    if failed:
-        raise _not_replicated_error(reasons, members, failed, revision)
+        failed_groups.append(name)
+    if failed_groups:
+        raise _not_replicated_error(reasons, unconfirmed_members, failed_groups, revision)
 
 
 def _not_replicated_error(

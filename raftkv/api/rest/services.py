@@ -1,4 +1,8 @@
-"""``/v1/services/{name}``: instances that are listed as long as their lease exists."""
+"""REST handlers for service discovery (``/v1/services``).
+
+A registered instance is listed for as long as its lease exists. Instances are stored like the entries of a
+lock, which is why this module uses ``LockId`` and ``LockEntry``.
+"""
 
 from __future__ import annotations
 
@@ -124,19 +128,21 @@ _EVENT_SCHEMAS = state_stream_schemas("instances", InstancesEvent)
 async def list_services(request: Request) -> Response:
     """List services that have instances."""
 
-    async def read() -> tuple[list[bytes], int]:
+    async def read_local_names() -> tuple[list[bytes], int]:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
-        # Instances are keys below their service's name, which ends with a NUL byte (``state_machine/store/locks.py``).
-        folders = (await read_page(request, view, None, prefix=SERVICE, delimiter=b"\0")).folders
-        return [each[len(SERVICE) : -1] for each in folders], view.revision
+        # An instance's key starts with ``SERVICE``, the service name and a NUL byte (see
+        # ``state_machine/store/locks.py``), so grouping by NUL yields one prefix per service.
+        prefixes = (await read_page(request, view, None, prefix=SERVICE, delimiter=b"\0")).folders
+        return [prefix[len(SERVICE) : -1] for prefix in prefixes], view.revision
 
+    # Each part is (service names, revision). Only the revision of the first part, the local one, is used.
     parts = await gather_from_groups(
-        request, read, lambda part: ([each["name"] for each in part["services"]], 0)
+        request, read_local_names, lambda document: ([service["name"] for service in document["services"]], 0)
     )
-    found = merge(*(names for names, _ in parts))
+    sorted_names = merge(*(names for names, _ in parts))
     revision = parts[0][1]
-    names = await TimeSlicer().collect(map(Service, found))
-    return request.respond(ListServicesResponse(names, revision), revision)
+    services = await TimeSlicer().collect(map(Service, sorted_names))
+    return request.respond(ListServicesResponse(services, revision), revision)
 
 
 @routes.add(
@@ -151,22 +157,23 @@ async def list_instances(request: Request) -> AnyResponse:
     await request.ensure_fresh()
     service = LockId(SERVICE, request[SERVICE_NAME])
 
-    def instances() -> InstancesEvent:
+    def build_event() -> InstancesEvent:
         entries = request.database.locks.get_entries(service)
         return InstancesEvent(
             service.name, [_decode_instance(service, entry, JSON_FORMAT) for entry in entries]
         )
 
     if not request[_WATCH]:
-        known = request.database.locks.get_entries(service)
-        request.reserve_memory(known.size_bytes + ITEM_BYTES * len(known))
-        entries, revision = list(known), request.database.revision
-        found = await TimeSlicer().collect(
+        live_entries = request.database.locks.get_entries(service)
+        request.reserve_memory(live_entries.size_bytes + ITEM_BYTES * len(live_entries))
+        entries = list(live_entries)
+        revision = request.database.revision
+        instances = await TimeSlicer().collect(
             _decode_instance(service, entry, request.response_format) for entry in entries
         )
-        return request.respond(ListInstancesResponse(service.name, found, revision), revision)
+        return request.respond(ListInstancesResponse(service.name, instances, revision), revision)
     with open_watch(request, service.prefix, service.range_end) as watch:
-        return await stream_events(request, StateStreamSource(request, watch, "instances", instances))
+        return await stream_events(request, StateStreamSource(request, watch, "instances", build_event))
 
 
 @routes.add(
@@ -210,30 +217,32 @@ async def register_instance(request: Request) -> Response:
 async def deregister_instance(request: Request) -> Response:
     """Remove an instance.
 
-    If a Python client or `raftkv service register` still keeps the instance registered, it comes back.
+    If a Python client or `raftkv service register` still maintains the instance, it is registered again.
     """
     command = Delete(LockId(SERVICE, request[SERVICE_NAME]).entry_key(request[INSTANCE_ID]))
     result: DeleteResult = await request.database.execute(command, **request.write_options)
     return request.respond(DeleteResponse(result.deleted, result.revision), result.revision)
 
 
-def _decode_instance(service: LockId, entry: LockEntry, form: ResponseFormat) -> ServiceInstance:
+def _decode_instance(service: LockId, entry: LockEntry, response_format: ResponseFormat) -> ServiceInstance:
     stored = msgspec.json.decode(entry.value, type=StoredInstance)
-    meta = stored.meta if form is JSON_FORMAT else msgspec.json.decode(stored.meta)
+    meta = stored.meta if response_format is JSON_FORMAT else msgspec.json.decode(stored.meta)
     return ServiceInstance(
         entry.key[len(service.prefix) :].decode(), stored.address, meta, entry.lease, entry.token
     )
 
 
 def _is_json_compatible(value: object, depth: int = 0) -> bool:
-    """Whether both JSON and msgpack can return ``value`` as it is. Each has values that the other lacks."""
+    """Return whether both JSON and msgpack can represent ``value``. Neither is a subset of the other."""
     match value:
         case dict():
             return all(type(name) is str for name in value) and _is_json_compatible(
                 list(value.values()), depth
             )
         case list():
-            return depth < _MAX_META_DEPTH and all(_is_json_compatible(each, depth + 1) for each in value)
+            return depth < _MAX_META_DEPTH and all(
+                _is_json_compatible(element, depth + 1) for element in value
+            )
         case int():
             return -(2**63) <= value < 2**64
         case float():

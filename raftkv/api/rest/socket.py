@@ -1,4 +1,7 @@
-"""``GET /v1/socket``: opens a WebSocket that carries calls (``http/call_socket.py``)."""
+"""REST handler for the WebSocket handshake (``GET /v1/socket``).
+
+The API calls that a client then sends over the socket are handled by ``api/http/call_socket.py``.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,10 @@ from raftkv.errors import BadRequest, CrossSite
 
 routes = RouteTable("nodes", served_by="own_cluster")
 
-# The node waits this long for a client to confirm that a socket is closed.
+# How long to wait for the client to acknowledge that the socket is closed.
 _CLOSE_TIMEOUT_S = 1.0
 
-# Sending never waits: the byte budget counts what the client hasn't read.
+# Disables aiohttp's write backpressure. Data that the client hasn't read counts against the byte budget.
 _NO_LIMIT = 1 << 62
 
 
@@ -43,7 +46,7 @@ async def open_socket(request: Request) -> AnyResponse:
         writer_limit=_NO_LIMIT,
     )
 
-    # aiohttp would log an unknown subprotocol, in which some clients send their token.
+    # Reject subprotocols here, because aiohttp logs unknown ones, and some clients put their token in them.
     has_subprotocol = "Sec-WebSocket-Protocol" in request.headers
     if has_subprotocol or request.is_forwarded or not is_websocket_handshake(request.http, socket):
         raise BadRequest(

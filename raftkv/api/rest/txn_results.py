@@ -1,4 +1,4 @@
-"""The results of the operations of a transaction or batch, as documents."""
+"""Conversion of transaction and batch results into REST response documents."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ class OperationError(ApiDocument):
 
 
 class OperationResponse(ApiDocument):
-    """The result of an operation, in the field that is named like the operation.
+    """The result of an operation, in the field named after the operation.
 
     If the operation wasn't applied, the reason is in `error`.
     """
@@ -112,13 +112,17 @@ class OperationResponse(ApiDocument):
 
 
 def serialize_txn_result(
-    requested: TxnRequest, result: TxnResult, revision: int | None = None
+    txn_request: TxnRequest, result: TxnResult, revision: int | None = None
 ) -> TxnOpResult:
-    """Return the document for the branch that ran. ``revision`` is that of the enclosing transaction."""
+    """Serialize the results of the branch that ran.
+
+    For a nested transaction, ``revision`` is the revision of the enclosing transaction.
+    """
     if result.results is None:
         return TxnOpResult(result.succeeded, None)
-    operations = requested.then if result.succeeded else requested.otherwise
-    # NB: if nothing was changed in the end, a put's own revision will belong to another request.
+    operations = txn_request.then if result.succeeded else txn_request.otherwise
+    # Report the transaction's revision for every put. If the transaction ends up changing nothing, the
+    # revision in a put's own result will be assigned to another request.
     applied_at = result.revision if revision is None else revision
     return TxnOpResult(result.succeeded, serialize_results(operations, result.results, applied_at))
 
@@ -126,9 +130,13 @@ def serialize_txn_result(
 def serialize_results(
     operations: Sequence[OperationRequest], results: Sequence[Any], revision: int | None = None
 ) -> list[OperationResponse]:
-    """Return the outcome of each operation. ``revision`` is their common one, or None if each has its own."""
+    """Serialize the result of each operation.
+
+    ``revision`` is the revision that all operations share, or None if each has its own, as in a batch.
+    """
     return [
-        _serialize_result(each, result, revision) for each, result in zip(operations, results, strict=True)
+        _serialize_result(operation, result, revision)
+        for operation, result in zip(operations, results, strict=True)
     ]
 
 
@@ -139,10 +147,12 @@ def _serialize_result(
 ) -> OperationResponse:
     match result:
         case PutResult(applied_at, version, lease):
-            at = applied_at if revision is None else revision
-            return OperationResponse(put=PutOpResult(at, version, version == 1, lease or UNSET))
+            reported_revision = applied_at if revision is None else revision
+            return OperationResponse(
+                put=PutOpResult(reported_revision, version, version == 1, lease or UNSET)
+            )
 
-        # Another group has already built this outcome.
+        # Another group has already serialized this result.
         case OperationResponse():
             return result
         case GetResult(item=item):
@@ -153,8 +163,8 @@ def _serialize_result(
             )
         case RangeResult(items=items, more=more):
             assert isinstance(operation.get, GetOperation)
-            found = serialize_items(items, keys_only=operation.get.keys_only is True)
-            return OperationResponse(get=RangeOpResult(found, more))
+            listed_items = serialize_items(items, keys_only=operation.get.keys_only is True)
+            return OperationResponse(get=RangeOpResult(listed_items, more))
         case DeleteResult(deleted=deleted):
             return OperationResponse(delete=DeleteOpResult(deleted))
         case IncrementResult(value=value, version=version):
@@ -174,22 +184,24 @@ def _serialize_result(
             assert_never(result)
 
 
-def add_keys_to_error(error: RaftkvError, requested: AnyOperation) -> None:
-    """Add the key to the error of an increment, or the candidates if the operation increments several.
+def add_keys_to_error(error: RaftkvError, operation: AnyOperation) -> None:
+    """Append the key to an increment's error message, or the candidate keys if several are incremented.
 
-    NB: the state machine knows the key, but can't add it. The error's text is stored for retries and counts
-    toward their limit, so it must be the same in all releases.
+    The state machine knows the exact key, but must not add it: the message is stored for idempotent retries
+    and counts toward their storage limit, so it must be identical in all releases.
     """
     if isinstance(error, NotANumber | NumberTooLarge):
-        keys = list(dict.fromkeys(_iter_incremented_keys(requested)))
-        shown = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_MAX_KEYS_IN_ERROR]]
-        more = ", ..." if len(keys) > _MAX_KEYS_IN_ERROR else ""
-        error.detail += f" ({'key' if len(keys) == 1 else 'one of the keys'} {', '.join(shown)}{more})"
+        keys = list(dict.fromkeys(_iter_incremented_keys(operation)))
+        quoted_keys = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_MAX_KEYS_IN_ERROR]]
+        ellipsis = ", ..." if len(keys) > _MAX_KEYS_IN_ERROR else ""
+        error.detail += (
+            f" ({'key' if len(keys) == 1 else 'one of the keys'} {', '.join(quoted_keys)}{ellipsis})"
+        )
 
 
-def _iter_incremented_keys(requested: AnyOperation) -> Iterator[bytes]:
-    if isinstance(requested, IncrementOperation):
-        yield requested.decoded_key or b""
-    elif isinstance(requested, TxnRequest):
-        for each in (*requested.then, *requested.otherwise):
-            yield from _iter_incremented_keys(each.payload)
+def _iter_incremented_keys(operation: AnyOperation) -> Iterator[bytes]:
+    if isinstance(operation, IncrementOperation):
+        yield operation.decoded_key or b""
+    elif isinstance(operation, TxnRequest):
+        for nested in (*operation.then, *operation.otherwise):
+            yield from _iter_incremented_keys(nested.payload)

@@ -1,1 +1,1 @@
-"""The REST API's part of sharding: forwards requests to other groups, and combines their answers."""
+"""Sharding support for the REST API: forwarding requests to other groups, and merging their responses."""

@@ -1,7 +1,8 @@
-"""Lists that span several groups. Each group gets the user's request, and answers for its own shards.
+"""Scatter-gather for listings that span several groups.
 
-Each part is from one revision of its group; the whole isn't from one moment. The parts are read again unless
-every shard is in exactly one of them, since a shard may move meanwhile.
+The user's request is sent to each group, which responds with the *part* of the listing that is in its own
+shards. Each part reflects one revision of its group, but the combined result is not a consistent snapshot.
+Because a shard may move during the read, the read is retried until every shard is in exactly one part.
 """
 
 from __future__ import annotations
@@ -21,52 +22,60 @@ T = TypeVar("T")
 
 
 async def gather_from_groups(
-    request: Request, read: Callable[[], Awaitable[T]], decode: Callable[[dict[str, Any]], T]
+    request: Request, read_local: Callable[[], Awaitable[T]], parse_remote: Callable[[dict[str, Any]], T]
 ) -> list[T]:
-    """Return each group's part, as fresh as ``request`` requires. A forwarded request gets only this group's.
+    """Return every group's part, starting with the local group's, as fresh as ``request`` requires.
 
-    ``read`` returns this group's part, and is called after ``Request.ensure_fresh``. ``decode`` returns the part
-    in another group's response. Raises their errors, the errors that groups answer with, and ``NoQuorum``.
+    For a forwarded request, only the local part is returned.
+
+    ``read_local`` reads the local part, and is called after ``Request.ensure_fresh``. ``parse_remote``
+    extracts the part from another group's response. Raises the errors of both callbacks, the errors that
+    other groups respond with, and ``NoQuorum``.
     """
     sharding = request.database.sharding
     if sharding.shards is None:
         await request.ensure_fresh()
-        own = await read()
+        local_part = await read_local()
 
         # A lagging node may have learned about the shards during either call.
         if request.database.sharding.shards is None:
-            return [own]
+            return [local_part]
 
-    # Each group has its own revisions, so ``min_revision`` is replaced by a read of the current state, which
-    # includes all of them.
+    # Each group numbers its revisions independently, so replace ``min_revision`` with a read of the current
+    # state, which includes that revision whichever group it came from.
     if request[MIN_REVISION]:
         request.override_param(MIN_REVISION, None)
         if request[CONSISTENCY] == "stale":
             request.override_param(CONSISTENCY, None)
             request.override_param(MAX_STALENESS, None)
-    attempts = RetryBackoff(request.deadline)
+    backoff = RetryBackoff(request.deadline)
     while True:
         freshness = await request.ensure_fresh()
         layout = sharding.layout
-        own = await read()
+        local_part = await read_local()
         if layout == sharding.layout:
             if request.is_forwarded:
                 request.exchange.extra_headers[SERVED_SHARDS_HEADER] = layout.serving.hex()
-                return [own]
-            answers, failure = await _query_other_groups(
-                request, include_empty_groups=attempts.failed_attempts > 0
+                return [local_part]
+            responses, failure = await _query_other_groups(
+                request, include_empty_groups=backoff.failed_attempts > 0
             )
-            served = [bytes.fromhex(headers[SERVED_SHARDS_HEADER.lower()]) for _, headers in answers]
-            if list(map(sum, zip(layout.serving, *served, strict=True))) == [1] * SHARDS:
+
+            # Each group reports one byte per shard, which is 1 if the group serves that shard.
+            remote_serving = [
+                bytes.fromhex(headers[SERVED_SHARDS_HEADER.lower()]) for _, headers in responses
+            ]
+            serving_counts = list(map(sum, zip(layout.serving, *remote_serving, strict=True)))
+            if serving_counts == [1] * SHARDS:
                 if freshness.staleness_ms is not None:
-                    others_ms = [float(headers["raftkv-staleness-ms"]) for _, headers in answers]
+                    remote_staleness_ms = [float(headers["raftkv-staleness-ms"]) for _, headers in responses]
                     request.freshness = freshness._replace(
-                        staleness_ms=max([freshness.staleness_ms, *others_ms])
+                        staleness_ms=max([freshness.staleness_ms, *remote_staleness_ms])
                     )
-                return [own, *(decode(document) for document, _ in answers)]
+                return [local_part, *(parse_remote(document) for document, _ in responses)]
             if failure is not None:
                 raise failure
-        if not await attempts.wait_before_retry():
+        if not await backoff.wait_before_retry():
             raise NoQuorum(
                 "some keys are served by no group at the moment: shards are moving", retry_after_ms=100
             )
@@ -75,28 +84,29 @@ async def gather_from_groups(
 async def _query_other_groups(
     request: Request, *, include_empty_groups: bool
 ) -> tuple[list[Any], RaftkvError | None]:
-    """Return the answers of the other groups that own shards, and the error of an owner that has failed.
+    """Send the request concurrently to the other groups that own shards.
 
-    With ``everyone``, groups without shards are asked, too, because the table may be out of date.
+    Returns the responses as (document, headers) pairs, and the error of a failed shard owner, if any. With
+    ``include_empty_groups``, groups without shards are queried too, in case the shard table is out of date.
     """
     table = request.database.sharding.table
     shards = request.database.sharding.shards
 
-    # The table is missing if this group has joined a moment ago.
+    # The shard table is missing if this group has only just joined.
     if table is None or shards is None:
         return [], None
     owners = {owner.group for owner in table.owners}
     names = [
         name for name in table.groups if name != shards.group and (include_empty_groups or name in owners)
     ]
-    asked = (request.context.forwarder.call_group(request, name) for name in names)
-    answers: list[Any] = []
+    calls = (request.context.forwarder.call_group(request, name) for name in names)
+    responses: list[Any] = []
     failure = None
-    for name, found in zip(names, await asyncio.gather(*asked, return_exceptions=True), strict=True):
-        if not isinstance(found, BaseException):
-            answers.append(found)
-        elif not isinstance(found, RaftkvError):
-            raise found
-        elif name in owners and not isinstance(found, ShardMoved):
-            failure = found
-    return answers, failure
+    for name, result in zip(names, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+        if not isinstance(result, BaseException):
+            responses.append(result)
+        elif not isinstance(result, RaftkvError):
+            raise result
+        elif name in owners and not isinstance(result, ShardMoved):
+            failure = result
+    return responses, failure
