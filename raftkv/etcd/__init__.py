@@ -1,4 +1,4 @@
-"""Compatibility with etcd: its v3 API, its formats, and imports of its data."""
+"""etcd compatibility: the v3 API, etcd's wire and file formats, and importing data from etcd."""
 
 from importlib.util import find_spec
 

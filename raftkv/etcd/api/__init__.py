@@ -1,5 +1,5 @@
-"""etcd's v3 API, as JSON (``gateway``) and as gRPC (``grpc``). See docs/guide/etcd.md.
+"""The front end for etcd's v3 API, over JSON (``gateway``) and gRPC (``grpc``). See docs/guide/etcd.md.
 
-Both turn a request into a ``calls.EtcdCall``. ``server.EtcdServer`` checks it, and runs the handler of its
-method. A node imports this package when the first such request arrives.
+Both transports convert a request into a ``calls.EtcdCall``. ``server.EtcdServer`` checks the call and
+dispatches it to the method's handler. A node imports this package lazily, on the first etcd request.
 """

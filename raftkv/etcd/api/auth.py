@@ -1,6 +1,6 @@
-"""Implements etcd's gRPC service ``Auth`` with raftkv's own users and roles.
+"""Handlers for etcd's ``Auth`` service, backed by raftkv's own users and roles.
 
-etcd's permission READ means ``read`` and ``watch``, and its role root means ``admin``.
+etcd's READ permission maps to the actions ``read`` and ``watch``, and its root role maps to ``admin``.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from raftkv.state_machine.store.row import to_client_key
 _AUTH_SERVICE = "etcdserverpb.Auth"
 _READ = frozenset({Action.READ, Action.WATCH})
 _WRITE = frozenset({Action.WRITE})
+# Keyed by etcd's ``permType``: 0 is READ, 1 is WRITE and 2 is READWRITE.
 _ACTIONS_BY_PERM_TYPE = dict(enumerate([_READ, _WRITE, _READ | _WRITE]))
 _ADMIN_PERMISSION = Permission(frozenset({Action.ADMIN}))
 
@@ -83,12 +84,13 @@ async def _get_fresh_accounts(call: EtcdCall) -> AccountStore:
 
 
 def _get_calling_user(call: EtcdCall) -> User | None:
-    """Returns the calling user, if any. Users may see their own roles."""
+    """Return the calling user, if any, without a permission check, because users may see their own roles."""
     session = call.database.session
     return None if session is None else call.context.database.accounts.get_user(session.user)
 
 
 def _reject_root_removal(call: EtcdCall, *names: str) -> None:
+    """Reject a removal if authentication is enabled and all the user and role ``names`` are root."""
     if call.database.accounts.auth_required and set(names) == {ROOT}:
         raise invalid_argument_error("invalid auth management")
 
@@ -101,28 +103,32 @@ async def add_user(call: EtcdCall, request: Message) -> Fields:
     accounts = call.database.accounts
     if not request.name:
         raise invalid_argument_error("user name is empty")
-    password = "" if request.options.no_password else await _get_password_hash(request)
+    password_hash = "" if request.options.no_password else await _get_password_hash(request)
 
-    def added(before: User | None) -> User:
-        if before is not None:
+    def create_user(existing: User | None) -> User:
+        if existing is not None:
             raise failed_precondition_error("user name already exists")
-        return User(request.name, password_hash=password)
+        return User(request.name, password_hash=password_hash)
 
-    await accounts.update_user(request.name, added, deadline=call.deadline)
+    await accounts.update_user(request.name, create_user, deadline=call.deadline)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserGet", "auth/user/get", is_read=True)
 async def get_user(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.read_barrier(call.deadline)
-    own = _get_calling_user(call)
-    user = own if own and own.name == request.name else call.database.accounts.get_user(request.name)
+    calling_user = _get_calling_user(call)
+    user: User | None
+    if calling_user and calling_user.name == request.name:
+        user = calling_user
+    else:
+        user = call.database.accounts.get_user(request.name)
     return {"header": call.make_header(), "roles": list(_require_user(user).roles)}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserList", "auth/user/list", is_read=True)
 async def list_users(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(each.name for each in (await _get_fresh_accounts(call)).iter_users())
+    names = await TimeSlicer().collect(user.name for user in (await _get_fresh_accounts(call)).iter_users())
     return {"header": call.make_header(), "users": names}
 
 
@@ -137,53 +143,54 @@ async def delete_user(call: EtcdCall, request: Message) -> Fields:
 @rpc_method(f"{_AUTH_SERVICE}.UserChangePassword", "auth/user/changepw")
 async def change_password(call: EtcdCall, request: Message) -> Fields:
     call.database.etcd.require_admin()
-    password = await _get_password_hash(request)
-    return await _change_user(call, request.name, lambda user: user._replace(password_hash=password))
+    password_hash = await _get_password_hash(request)
+    return await _change_user(call, request.name, lambda user: user._replace(password_hash=password_hash))
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserGrantRole", "auth/user/grant")
 async def grant_role(call: EtcdCall, request: Message) -> Fields:
-    def granted(user: User) -> User:
+    def with_role(user: User) -> User:
         if request.role != ROOT:
             _require_role(call.database.accounts.get_role(request.role))
         return user._replace(roles=(*user.roles, request.role))
 
-    return await _change_user(call, request.user, granted)
+    return await _change_user(call, request.user, with_role)
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserRevokeRole", "auth/user/revoke")
 async def revoke_role(call: EtcdCall, request: Message) -> Fields:
-    def revoked(user: User) -> User:
+    def without_role(user: User) -> User:
         if request.role not in user.roles:
             raise failed_precondition_error("role is not granted to the user")
-        return user._replace(roles=tuple(each for each in user.roles if each != request.role))
+        return user._replace(roles=tuple(role for role in user.roles if role != request.role))
 
     _reject_root_removal(call, request.name, request.role)
-    return await _change_user(call, request.name, revoked)
+    return await _change_user(call, request.name, without_role)
 
 
-async def _change_user(call: EtcdCall, name: str, changed: Callable[[User], User]) -> Fields:
+async def _change_user(call: EtcdCall, name: str, update: Callable[[User], User]) -> Fields:
     accounts = call.database.accounts
     if not is_valid_name(name):
         raise failed_precondition_error("user name not found")
-    await accounts.update_user(name, lambda user: changed(_require_user(user)), deadline=call.deadline)
+    await accounts.update_user(name, lambda user: update(_require_user(user)), deadline=call.deadline)
     return {"header": call.make_header()}
 
 
-def _require_user(found: User | None) -> User:
-    if found is None:
+def _require_user(user: User | None) -> User:
+    if user is None:
         raise failed_precondition_error("user name not found")
-    return found
+    return user
 
 
 async def _get_password_hash(request: Message) -> str:
+    """Hash the request's plaintext password, or else validate and return its ``hashedPassword``."""
     if request.password or not request.hashedPassword:
         if len(request.password) > MAX_PASSWORD_CHARS:
             raise BadRequest(f"a password has at most {MAX_PASSWORD_CHARS} characters")
         return await asyncio.to_thread(hash_password, request.password)
     with suppress(ValueError):
-        if is_bcrypt(stored := b64decode(request.hashedPassword).decode()):
-            return stored
+        if is_bcrypt(password_hash := b64decode(request.hashedPassword).decode()):
+            return password_hash
     raise BadRequest("hashedPassword must be a bcrypt hash with a cost of at most 15, in base64")
 
 
@@ -192,31 +199,38 @@ async def _get_password_hash(request: Message) -> str:
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleAdd", "auth/role/add")
 async def add_role(call: EtcdCall, request: Message) -> Fields:
-    def added(before: Role | None) -> list[Permission]:
-        if before is not None:
+    def initial_permissions(existing: Role | None) -> list[Permission]:
+        if existing is not None:
             raise failed_precondition_error("role name already exists")
         return [_ADMIN_PERMISSION] if request.name == ROOT else []
 
     accounts = call.database.accounts
     if not request.name:
         raise invalid_argument_error("role name is empty")
-    await accounts.update_role(request.name, added, deadline=call.deadline)
+    await accounts.update_role(request.name, initial_permissions, deadline=call.deadline)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleGet", "auth/role/get", is_read=True)
 async def get_role(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.read_barrier(call.deadline)
-    own = _get_calling_user(call)
-    database = call.context.database if own and request.role in own.roles else call.database
+    calling_user = _get_calling_user(call)
+
+    # Users may read their own roles, so use the database without permission checks in that case.
+    database = call.context.database if calling_user and request.role in calling_user.roles else call.database
     role = _require_role(database.accounts.get_role(request.role))
-    shown = [each for each in role.permissions if role.name != ROOT or each != _ADMIN_PERMISSION]
-    return {"header": call.make_header(), "perm": [_permission_to_fields(each) for each in shown]}
+    visible = [
+        permission for permission in role.permissions if role.name != ROOT or permission != _ADMIN_PERMISSION
+    ]
+    return {
+        "header": call.make_header(),
+        "perm": [_permission_to_fields(permission) for permission in visible],
+    }
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleList", "auth/role/list", is_read=True)
 async def list_roles(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(each.name for each in (await _get_fresh_accounts(call)).iter_roles())
+    names = await TimeSlicer().collect(role.name for role in (await _get_fresh_accounts(call)).iter_roles())
     return {"header": call.make_header(), "roles": names}
 
 
@@ -231,59 +245,76 @@ async def delete_role(call: EtcdCall, request: Message) -> Fields:
 @rpc_method(f"{_AUTH_SERVICE}.RoleGrantPermission", "auth/role/grant")
 async def grant_permission(call: EtcdCall, request: Message) -> Fields:
     call.database.etcd.require_admin()
-    given = request.perm
-    if not request.HasField("perm") or given.permType not in _ACTIONS_BY_PERM_TYPE:
+    requested = request.perm
+    if not request.HasField("perm") or requested.permType not in _ACTIONS_BY_PERM_TYPE:
         raise invalid_argument_error("permission not given")
-    if not (given.key or given.range_end):
+    if not (requested.key or requested.range_end):
         raise invalid_argument_error("invalid auth management")
-    new = Permission(
-        _ACTIONS_BY_PERM_TYPE[given.permType], *parse_key_range(given.key or b"\0", given.range_end)
+    new_permission = Permission(
+        _ACTIONS_BY_PERM_TYPE[requested.permType],
+        *parse_key_range(requested.key or b"\0", requested.range_end),
     )
 
-    def granted(role: Role | None) -> list[Permission]:
-        return sorted([*_permissions_except_range(role, given), new], key=lambda each: each.start)
+    def with_permission(role: Role | None) -> list[Permission]:
+        return sorted(
+            [*_permissions_except_range(role, requested), new_permission],
+            key=lambda permission: permission.start,
+        )
 
-    return await _change_role(call, request.name, granted)
+    return await _change_role(call, request.name, with_permission)
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleRevokePermission", "auth/role/revoke")
 async def revoke_permission(call: EtcdCall, request: Message) -> Fields:
-    def revoked(role: Role | None) -> list[Permission]:
-        if len(left := _permissions_except_range(role, request)) == len(_require_role(role).permissions):
+    def without_permission(role: Role | None) -> list[Permission]:
+        remaining = _permissions_except_range(role, request)
+        if len(remaining) == len(_require_role(role).permissions):
             raise failed_precondition_error("permission is not granted to the role")
-        return left
+        return remaining
 
-    return await _change_role(call, request.role, revoked)
+    return await _change_role(call, request.role, without_permission)
 
 
 async def _change_role(
-    call: EtcdCall, name: str, changed: Callable[[Role | None], list[Permission]]
+    call: EtcdCall, name: str, update: Callable[[Role | None], list[Permission]]
 ) -> Fields:
     accounts = call.database.accounts
     if not is_valid_name(name):
         raise failed_precondition_error("role name not found")
-    await accounts.update_role(name, changed, deadline=call.deadline)
+    await accounts.update_role(name, update, deadline=call.deadline)
     return {"header": call.make_header()}
 
 
-def _require_role(found: Role | None) -> Role:
-    if found is None:
+def _require_role(role: Role | None) -> Role:
+    if role is None:
         raise failed_precondition_error("role name not found")
-    return found
+    return role
 
 
-def _permissions_except_range(role: Role | None, keys: Message) -> list[Permission]:
-    """Returns the role's permissions, except those for exactly these keys."""
-    span = parse_key_range(keys.key or b"\0", keys.range_end)
+def _permissions_except_range(role: Role | None, message: Message) -> list[Permission]:
+    """Return the role's permissions, except non-admin permissions for exactly the range in ``message``."""
+    key_range = parse_key_range(message.key or b"\0", message.range_end)
     return [
-        each for each in _require_role(role).permissions if each[1:] != span or Action.ADMIN in each.actions
+        permission
+        for permission in _require_role(role).permissions
+        if (permission.start, permission.end) != key_range or Action.ADMIN in permission.actions
     ]
 
 
 def _permission_to_fields(permission: Permission) -> Fields:
     actions, start, end = permission
-    return {
-        "permType": 0 if actions <= _READ else 1 if actions == _WRITE else 2,
-        "key": to_client_key(start),
-        "range_end": b"" if end == start + b"\0" else to_client_key(end) if end else b"\0",
-    }
+    if actions <= _READ:
+        perm_type = 0  # READ
+    elif actions == _WRITE:
+        perm_type = 1  # WRITE
+    else:
+        perm_type = 2  # READWRITE
+
+    key = to_client_key(start)
+    if end == start + b"\0":
+        range_end = b""  # A single key.
+    elif end:
+        range_end = to_client_key(end)
+    else:
+        range_end = b"\0"  # No upper bound.
+    return {"permType": perm_type, "key": key, "range_end": range_end}

@@ -1,10 +1,18 @@
-"""A call as its handler sees it, over JSON or gRPC, and how handlers declare their methods::
+"""``EtcdCall``, the transport-independent state of an etcd API call, and the registry of RPC methods.
 
-    @method("etcdserverpb.KV.Put", "kv/put")
+The same handler serves both JSON and gRPC. It is registered with a decorator::
+
+    @rpc_method("etcdserverpb.KV.Put", "kv/put")
     async def put(call: EtcdCall, request: Message) -> Fields: ...
 
-A handler whose method takes a stream gets no request: it calls ``receive``. A handler that returns a stream
-calls ``send``, and returns None.
+A client-streaming handler gets no ``request`` argument, and calls ``receive`` instead. A server-streaming
+handler calls ``send``, and returns None.
+
+Terms:
+
+- The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``).
+- A large response message is encoded in *chunks*, and written in *parts* of one or more chunks.
+- A stream is *paused* while it may wait indefinitely for a client that isn't reading. See ``EtcdCall.pause``.
 """
 
 from __future__ import annotations
@@ -40,39 +48,40 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 # As in etcd, a request that exceeds the limit by less than this gets a clearer error.
 _OVERHEAD_BYTES = 512 << 10
 
-# A request in a stream may have this many bytes besides its two keys.
+# Maximum size of a streamed request, excluding its two keys.
 _FIELDS_BYTES = 4 << 10
-# A request that waits takes this much memory, besides its own bytes.
+# Memory overhead of a queued request, in addition to its own bytes.
 _MESSAGE_OVERHEAD_BYTES = 64
-# This limit replaces ``SMALL_BYTES`` if the client hasn't read earlier responses.
+# The threshold for a large response, instead of ``SMALL_BYTES``, if the client has unread responses.
 _TINY_BYTES = 4 << 10
 
-# A large message is sent in parts of this size, with a wait for the client after each.
+# A large message is sent in parts of about this size, waiting for the client to read each part.
 PART_BYTES = 512 << 10
 
-# A message keeps its encoded pieces up to an eighth of the byte budget.
+# A message may keep encoded chunks in memory up to an eighth of the byte budget.
 _CHUNK_BUDGET_DIVISOR = 8
 
-# The waiting requests of one stream may take at most this many bytes.
+# Maximum total size of one stream's queued requests.
 _MAX_WAITING_BYTES = 8 << 20
-# A transport accepts this much of a stream before its handler waits.
+# How much of a stream's output a transport buffers before the handler has to wait.
 QUEUED_BYTES = 64 << 10
-# As in etcd, a node has lost its leader after this time.
+# As in etcd, a node counts as leaderless after this long without a leader.
 _NO_LEADER_MS = 3_000
-# As in etcd, a call waits for the request timeout, and this much longer for an election: 7 s by default.
+# As in etcd, a call's timeout is the request timeout plus this grace period for an election: 7 s by default.
 _ELECTION_GRACE_S = 2.0
 
 
 @dataclass(slots=True)
 class RpcMethod:
-    """A method of etcd's API, and how the server treats it.
+    """A method of etcd's API, with the flags that control how the server runs it.
 
     - ``is_read``: the method changes nothing.
     - ``allows_anonymous``: it needs no credentials.
-    - ``reports_status``: it shows the state of the node or its cluster, even without a quorum.
-    - ``is_long_running``: it may take any time. Its handler must not raise ``MemoryUnavailable``.
+    - ``reports_status``: it reports the state of the node or its cluster, even without a quorum.
+    - ``is_long_running``: it may run indefinitely. Its handler must not raise ``MemoryUnavailable``.
     - ``is_probe``: it doesn't use the store, and isn't audited.
-    - ``has_large_request``: it waits, but its request may be large, so its handler calls ``release_request_memory`` first.
+    - ``has_large_request``: it is long-running, but its request may be large, so the handler calls
+      ``release_request_memory`` before it starts to wait.
     """
 
     grpc_path: str
@@ -89,40 +98,51 @@ class RpcMethod:
     has_large_request: bool = False
     # Small requests don't count towards the byte budget.
     has_small_requests: bool = field(init=False)
-    # The type is named as in the metrics of Go's gRPC.
+    # The call type, named as in Go's gRPC metrics.
     grpc_type: str = field(init=False)
 
     def __post_init__(self) -> None:
         self.has_small_requests = self.is_long_running and not self.has_large_request
-        one_way = "server_stream" if self.server_streaming else "unary"
-        self.grpc_type = "bidi_stream" if self.client_streaming else one_way
+        if self.client_streaming:
+            self.grpc_type = "bidi_stream"
+        elif self.server_streaming:
+            self.grpc_type = "server_stream"
+        else:
+            self.grpc_type = "unary"
 
 
+# The registered methods, keyed by request path.
 GRPC_METHODS: dict[bytes, RpcMethod] = {}
 JSON_METHODS: dict[str, RpcMethod] = {}
-"""Both tables are keyed by path."""
 
 
 def rpc_method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handler]:
-    """Returns a decorator that declares a method's handler.
+    """Return a decorator that registers a function as the handler of an RPC method.
 
-    ``name`` is the method's name in ``etcd/formats/proto``. ``paths`` are its paths in the gateway, after
-    ``/v3/``. For ``options``, see ``RpcMethod``.
+    ``name`` is the method's full name in ``etcd/formats/proto``. ``paths`` are its paths in the JSON gateway,
+    relative to ``/v3/``. ``options`` are the flags of ``RpcMethod``.
     """
-    found = POOL.FindMethodByName(name)
-    kinds = found.input_type, found.output_type, found.client_streaming, found.server_streaming
+    descriptor = POOL.FindMethodByName(name)
+    signature = (
+        descriptor.input_type,
+        descriptor.output_type,
+        descriptor.client_streaming,
+        descriptor.server_streaming,
+    )
 
-    def declare(handler: Handler) -> Handler:
-        made = RpcMethod(f"/{found.containing_service.full_name}/{found.name}", handler, *kinds, **options)
-        GRPC_METHODS[made.grpc_path.encode()] = made
-        JSON_METHODS.update({f"/{version}/{path}": made for version in ("v3", "v3beta") for path in paths})
+    def register(handler: Handler) -> Handler:
+        method = RpcMethod(
+            f"/{descriptor.containing_service.full_name}/{descriptor.name}", handler, *signature, **options
+        )
+        GRPC_METHODS[method.grpc_path.encode()] = method
+        JSON_METHODS.update({f"/{version}/{path}": method for version in ("v3", "v3beta") for path in paths})
         return handler
 
-    return declare
+    return register
 
 
 class ServerContext:
-    """What the calls of one node share. Its ``database`` checks no user's permissions."""
+    """State shared by all etcd calls on a node. Its ``database`` performs no permission checks."""
 
     def __init__(self, port: ClientPortContext) -> None:
         self.database = port.database
@@ -135,10 +155,10 @@ class ServerContext:
         self.cluster_id = derive_etcd_id(self.service.cluster_id)
         self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
         self.max_message_bytes = self.limits.max_request_bytes + _OVERHEAD_BYTES
-        # This limit keeps an incomplete message small, however long its stream stays open.
+        # A lower limit for streams, because an incomplete message stays in memory while its stream is open.
         self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _FIELDS_BYTES
         self.event_cache = EventCache[bytes]()
-        # ``full_scan_semaphore`` limits how many calls read the whole store at the same time.
+        # Limits the number of concurrent calls that read the whole store.
         self.full_scan_semaphore = asyncio.Semaphore(self.limits.max_backups)
         self.health_watch_count = 0
         self.draining = asyncio.Event()
@@ -148,21 +168,25 @@ class ServerContext:
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether this node has had no leader for longer than an election takes, or none since its start."""
+        """Whether this node has had no leader for longer than an election takes.
+
+        If it has never had a leader, the time is measured from the creation of this context.
+        """
         if (staleness_ms := self.service.staleness_ms()) is None:
             staleness_ms = (self.time() - self._started_s) * 1000
         return staleness_ms > _NO_LEADER_MS
 
 
 class EtcdCall:
-    """One call of etcd's API, over JSON or gRPC.
+    """Base class for one call of etcd's API, with a subclass for each transport.
 
-    A transport passes on requests with ``feed_request`` and ``feed_eof``, and implements ``write_part`` and ``finish``.
+    A transport delivers requests with ``feed_request`` and ``feed_eof``, and implements ``write_part`` and
+    ``finish``.
     """
 
     codec: MessageCodec
     token = ""
-    # This is the header ``X-Forwarded-For``.
+    # The ``X-Forwarded-For`` header.
     forwarded_for = b""
     # Whether the client wants an error as soon as there is no leader.
     needs_leader = False
@@ -170,60 +194,62 @@ class EtcdCall:
     is_compressed = False
     # Whether the client has sent its last request.
     is_half_closed = False
-    # This is the size of the last request.
+    # The size of the most recently popped request.
     request_bytes = 0
-    # The audit log shows the operation.
+    # The parsed operation, for the audit log.
     operation: EtcdOperation | None = None
-    # The audit log also shows what else the request names, such as a user or a lease.
+    # Other request fields for the audit log, such as a user or a lease, as a query string.
     audit_query = ""
-    # This is the usage of the call's user, if that user has limits.
+    # The usage limiter of the call's user; None if that user has no limits.
     usage: UsageLimiter | None = None
-    # Whether requests wait because of the user's rate limit: see ``admit_requests``.
+    # Whether the user's rate limit is delaying requests. See ``admit_requests``.
     is_throttled = False
     max_waiting_bytes = _MAX_WAITING_BYTES
-    # This is why the call was aborted.
+    # The error with which the call was aborted.
     failure: RaftkvError | None = None
-    # ``task`` is the task of the call's handler, while that handler runs.
+    # The task that runs the handler; None before it starts and after it finishes.
     task: asyncio.Task[Any] | None = None
-    # This is when the call arrived, by ``perf_counter``, once the server has counted it.
+    # Arrival time (``perf_counter``); 0 until the server has counted the call.
     started_s = 0.0
-    # This is when its credentials were checked, if it needs any.
+    # When the credentials were checked; 0 if the call needs none.
     admitted_s = 0.0
-    # This barrier was requested after the call had arrived, and has ended: see ``read_batcher``.
+    # A completed read barrier that was requested after the call arrived. See ``read_batcher``.
     barrier: asyncio.Future[None] | None = None
-    # This is the database as the call's user may use it. It is set once the user is known.
+    # The database with the permissions of the call's user. Unset until the user is known.
     database: Database
-    # Whether a part of a response was sent, so that nothing but its rest may follow.
+    # Whether a response message is partly sent. If so, only the rest of that message may follow.
     is_mid_message = False
-    # This is when the write began that is in progress, by the event loop's clock.
+    # When the write in progress started, by the event loop's clock; ``inf`` if there is none.
     writing_since_s = inf
-    # The handler keeps changes or values of this size until they are sent.
+    # The size of the changes or values that the handler holds until they are sent.
     unsent_bytes = 0
-    # The stream takes this much of the memory for paused streams. It is 0 unless the stream is paused.
+    # This stream's share of the memory for paused streams; 0 unless the stream is paused.
     paused_bytes = 0
     was_paused = False
-    # The stream had a reservation of this size before it was paused.
+    # The size of the reservation that ``pause`` released, to be reacquired when the stream resumes.
     _suspended_reservation_bytes = 0
     _peeked_request: Message | None = None
     _row_tracker: RowMemoryTracker | None = None
     _waiter: asyncio.Future[None] | None = None
 
-    def __init__(self, context: ServerContext, called: RpcMethod, connection: Any) -> None:
+    def __init__(self, context: ServerContext, method: RpcMethod, connection: Any) -> None:
         self.context = context
-        self.method = called
+        self.method = method
         self.connection = connection
         self.reservation = MemoryReservation(context.budget)
-        is_long = called.has_small_requests or called.server_streaming
-        self.max_message_bytes = context.max_stream_message_bytes if is_long else context.max_message_bytes
+        uses_stream_limit = method.has_small_requests or method.server_streaming
+        self.max_message_bytes = (
+            context.max_stream_message_bytes if uses_stream_limit else context.max_message_bytes
+        )
         self.requests: deque[bytes] = deque()
 
     @property
     def deadline(self) -> float:
-        """The deadline of a step that begins now."""
+        """The deadline for an operation that starts now. It is recomputed on every access."""
         return self.context.time() + self.context.timeout_s
 
     def make_header(self, revision: int = 0) -> Fields:
-        """Returns a response's header, with the ``revision`` of a write or read, or else the current one."""
+        """Build a response header. ``revision`` defaults to the store's current revision."""
         context = self.context
         return {
             "cluster_id": context.cluster_id,
@@ -234,33 +260,33 @@ class EtcdCall:
 
     @property
     def has_stale_admission(self) -> bool:
-        """Whether the cluster has begun to require credentials, or to shard its keys, during the call."""
+        """Whether the cluster has started to require credentials, or become sharded, during the call."""
         database = self.context.database
         is_anonymous = self.database.session is None
         return (is_anonymous and database.accounts.auth_required) or database.sharding.shards is not None
 
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
-        """Write the call, with its ``operation``, to the audit log if there is one, and tell ``RequestStats``."""
+        """Record the call and its ``operation`` in the audit log, if enabled, and in ``RequestStats``."""
         audit = self.context.audit
-        activity = self.context.traffic.stats
-        called = self.method
-        weight = activity.sample_request(self.started_s)
-        if (audit is not None or weight is not None) and not called.is_probe:
+        stats = self.context.traffic.stats
+        method = self.method
+        weight = stats.sample_request(self.started_s)
+        if (audit is not None or weight is not None) and not method.is_probe:
             record = self._make_audit_record(error)
             status = 200 if error is None else error.status
             if audit is not None:
                 audit.write(record, status, error)
             if weight is not None:
-                activity.record_request(
+                stats.record_request(
                     record,
                     weight,
                     address=self.connection.client,
                     forwarded_for=self.forwarded_for.decode("latin-1"),
-                    request=called.grpc_path,
+                    request=method.grpc_path,
                     key=None,
                     status=status,
-                    is_read=called.is_read,
-                    is_long_running=called.is_long_running or called.server_streaming,
+                    is_read=method.is_read,
+                    is_long_running=method.is_long_running or method.server_streaming,
                 )
         self.operation = None
         self.audit_query = ""
@@ -272,7 +298,7 @@ class EtcdCall:
             self.connection.client, "POST", self.method.grpc_path, self.audit_query, database, commands
         )
 
-        # The age of a stream says nothing about one of its messages.
+        # A stream's start time is left out, because it says nothing about the duration of one message.
         if not self.method.client_streaming:
             record.started_s = self.started_s
         if self.admitted_s:
@@ -282,7 +308,8 @@ class EtcdCall:
     # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
 
     def needs_account_lookup(self) -> bool:
-        # A call for data waits whatever its token is, so that it never reads a log that is partly applied.
+        # A call that accesses data always waits for up-to-date accounts, regardless of its token, so that it
+        # never reads from a partly applied log.
         if not self.method.reports_status:
             return True
         return self.context.logins.etcd_needs_account_lookup(self.token, self.connection.transport)
@@ -293,7 +320,7 @@ class EtcdCall:
         return self.context.logins.etcd_needs_account_lookup(self.token, self.connection.transport)
 
     async def authenticate(self, deadline: float) -> UserDatabase:
-        """Returns the database of the user that the token names, or else the client's certificate."""
+        """Authenticate by token, or else by client certificate. Set and return the user's ``database``."""
         if self.token:
             database = await self.context.logins.authenticate_etcd_token(self.token, deadline)
         else:
@@ -307,7 +334,7 @@ class EtcdCall:
         try:
             database = self.context.logins.authenticate_certificate(self.connection.transport)
         except Unauthenticated as error:
-            # For etcd, such a certificate names a user without permissions.
+            # etcd treats such a certificate as a user without permissions.
             raise PermissionDenied(error.detail) from None
         if database is None:
             raise invalid_argument_error("user name is empty")
@@ -316,13 +343,14 @@ class EtcdCall:
     # -- requests ------------------------------------------------------------------------------------------
 
     def feed_request(self, request: bytes) -> None:
+        """Queue an encoded request for the handler. Abort the stream if its queue grows too large."""
         if self.failure is not None:
             return
         self.requests.append(request)
         if self.method.client_streaming:
             self.reservation.add_received_bytes(len(request) + _MESSAGE_OVERHEAD_BYTES)
-            most_bytes = SMALL_BYTES if self.context.budget.is_exhausted else _MAX_WAITING_BYTES
-            if self.reservation.received_bytes > min(most_bytes, self.max_waiting_bytes):
+            max_bytes = SMALL_BYTES if self.context.budget.is_exhausted else _MAX_WAITING_BYTES
+            if self.reservation.received_bytes > min(max_bytes, self.max_waiting_bytes):
                 self.abort(
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
                 )
@@ -339,34 +367,35 @@ class EtcdCall:
             self._waiter.set_result(None)
 
     def wait(self) -> Awaitable[None]:
-        """Waits until the next ``feed_request``, ``feed_eof`` or ``wake``."""
+        """Wait until the next ``feed_request``, ``feed_eof`` or ``wake``."""
         self._waiter = asyncio.get_running_loop().create_future()
         return self._waiter
 
-    async def receive_batch(self, most: int) -> list[Message]:
-        """Returns the next requests of a stream, as far as ``admit_requests`` allows, or [] at the stream's end."""
-        while not (admitted := self.admit_requests(min(most, len(self.requests)))):
+    async def receive_batch(self, max_count: int) -> list[Message]:
+        """Wait for requests, and return as many as ``admit_requests`` allows, or [] at the end of stream."""
+        while not (admitted := self.admit_requests(min(max_count, len(self.requests)))):
             if self.is_half_closed and not self.requests:
                 return []
             await self.wait()
         return [self.pop_request() for _ in range(admitted)]
 
     async def receive(self) -> Message | None:
-        """Returns the next request, or None if there are no more."""
+        """Wait for the next request and return it, or None if there are no more."""
         while not (self.requests or self.is_half_closed):
             await self.wait()
         if self.is_compressed:
-            # Decompressing a few bytes can take milliseconds, and thousands of calls can arrive at once.
+            # Decompressing even a few bytes can take milliseconds, and thousands of calls can arrive
+            # together.
             await wait_for_time_slice()
         return self.pop_request() if self.requests else None
 
     def peek_request(self) -> Message:
-        """Decodes the first request without removing it. It must not be compressed. Raises ValueError."""
+        """Decode the first request, which must be uncompressed, without removing it. Raises ValueError."""
         self._peeked_request = self.codec.decode(self.method.request_type, self.requests[0])
         return self._peeked_request
 
     def pop_request(self) -> Message:
-        """Removes the first of the ``requests``, and returns it decoded."""
+        """Remove the first queued request, and return it decoded."""
         data = self.requests.popleft()
         is_stream = self.method.client_streaming
         if is_stream:
@@ -385,46 +414,46 @@ class EtcdCall:
             ) from None
 
     def decompress(self, request: bytes) -> bytes:
-        """Returns a request decompressed, to at most ``max_message_bytes``.
+        """Decompress a request. The result may be at most ``max_message_bytes`` long.
 
         A transport that sets ``is_compressed`` must implement this.
         """
         raise NotImplementedError
 
     def check_write_size(self) -> None:
-        """Raises an error if the request exceeds ``--max-request-bytes``. As in etcd, only writes are
-        checked.
-        """
+        """Reject a request that exceeds ``--max-request-bytes``. As in etcd, only writes are checked."""
         if self.request_bytes > self.context.limits.max_request_bytes:
             raise invalid_argument_error("request is too large")
 
     def release_request_memory(self) -> None:
-        """Stops counting the request towards the byte budget. Call it when nothing refers to the request."""
+        """Stop counting the request against the byte budget. Call this once nothing refers to it."""
         raise NotImplementedError
 
-    def admit_requests(self, most: int) -> int:
-        """Returns how many of a stream's next requests may be taken now, up to ``most``.
+    def admit_requests(self, max_count: int) -> int:
+        """Charge up to ``max_count`` requests to the user's rate limit, and return how many may run now.
 
-        Requests beyond the user's rate wait while the call ``is_throttled``, because an error would end the
-        stream's other watches, too.
+        Requests over the limit are delayed (``is_throttled``) instead of rejected, because an error would
+        also terminate the stream's other watches.
         """
         if self.usage is None or not self.usage.limits.requests_per_s or self.connection.transport is None:
-            return most
-        for admitted in range(0 if self.is_throttled else most):
+            return max_count
+        if self.is_throttled:
+            return 0
+        for admitted in range(max_count):
             try:
                 count_request(self.usage, self.connection)
             except UserLimitExceeded as error:
                 self.is_throttled = True
                 asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._unthrottle)
                 return admitted
-        return 0 if self.is_throttled else most
+        return max_count
 
     def _unthrottle(self) -> None:
         self.is_throttled = False
         self.wake()
 
     def abort(self, failure: RaftkvError) -> None:
-        """Ends the call with this error."""
+        """Cancel the handler, and fail the call with ``failure``. Only the first abort has an effect."""
         if self.failure is None:
             self.failure = failure
             if self.task is not None:
@@ -432,13 +461,13 @@ class EtcdCall:
 
     # -- responses -----------------------------------------------------------------------------------------
 
-    def count_response_memory(self, items: int, size_bytes: int) -> None:
-        """Counts more keys and bytes of the next response towards the byte budget."""
-        self.reservation.add_response_bytes(size_bytes + items * ITEM_BYTES)
+    def count_response_memory(self, item_count: int, size_bytes: int) -> None:
+        """Count additional keys and bytes of the next response against the byte budget."""
+        self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
 
-    def charge_response_memory(self, items: int, size_bytes: int) -> None:
-        """Counts keys and bytes like ``count_response_memory``, and raises an error if there is no memory for them."""
-        self.reservation.add_response_bytes(size_bytes + items * ITEM_BYTES)
+    def charge_response_memory(self, item_count: int, size_bytes: int) -> None:
+        """Count memory like ``count_response_memory``, but fail a large response if the budget runs out."""
+        self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
         if self.context.budget.is_exhausted and self._is_response_large:
             if self.reservation.response_bytes > self.context.limits.max_buffer_bytes // 2:
                 text = (
@@ -449,14 +478,15 @@ class EtcdCall:
             self.context.budget.check_capacity()
 
     def get_row_tracker(self) -> RowMemoryTracker:
-        """Returns the counter for the memory of the ranges that the call reads."""
-        self._row_tracker = self._row_tracker or RowMemoryTracker(
-            self.reservation.reserve, self.charge_response_memory, self.abort
-        )
+        """Return the memory tracker for the ranges that this call reads, creating it on first use."""
+        if self._row_tracker is None:
+            self._row_tracker = RowMemoryTracker(
+                self.reservation.reserve, self.charge_response_memory, self.abort
+            )
         return self._row_tracker
 
     def check_write_response_fits(self) -> None:
-        """Raises an error if other requests have left no memory for the response to an applied write."""
+        """Raise an error if other requests have left no memory for the response to an applied write."""
         budget = self.context.budget
         if (
             budget.is_exhausted
@@ -473,87 +503,93 @@ class EtcdCall:
         )
 
     def release_memory(self) -> None:
-        """Releases the call's memory, when the call has ended."""
+        """Release all of the call's memory. Call this when the call has finished."""
         if self._row_tracker is not None:
             self._row_tracker.close()
             self._row_tracker = None
         self.reservation.release()
 
     def release_response_memory(self) -> None:
-        """Releases all memory except that of the request, before the handler is called again."""
+        """Release all memory except the request's, before the handler is retried."""
         received_bytes = self.reservation.received_bytes
         self.release_memory()
         self.reservation.add_received_bytes(received_bytes)
 
     @property
     def is_chunked(self) -> bool:
-        """Whether the next response is encoded in pieces, so that its fields may be ``LazyRepeatedField``."""
+        """Whether the next response is encoded in chunks, so that it may contain a ``LazyRepeatedField``."""
         return self.reservation.response_bytes > SMALL_BYTES
 
     async def encode_response(self, response: Fields) -> list[Chunk]:
         if self.reservation.response_bytes <= SMALL_BYTES:
             return [self.codec.encode(self.method.response_type, response)]
-        pieces = self.codec.encode_chunks(self.method.response_type, response, self.make_chunk)
-        return list(filter(None, await TimeSlicer().collect(pieces)))
+        chunks = self.codec.encode_chunks(self.method.response_type, response, self.make_chunk)
+        return list(filter(None, await TimeSlicer().collect(chunks)))
 
     def make_chunk(self, encode: Callable[[], bytes]) -> Chunk:
-        """Encodes a piece of a message, and keeps its bytes only while there is plenty of memory.
+        """Encode one chunk of a message, and keep the bytes only if memory is plentiful.
 
-        A message begins with its length, so all pieces are encoded before the first is sent.
+        A message starts with its length, so all chunks must be encoded before the first is sent. If memory is
+        scarce, only the chunk's size is kept, and the chunk is encoded again when it is sent.
         """
         data = encode()
-        most_bytes = self.context.limits.max_buffer_bytes
-        kept_bytes = self.reservation.response_bytes
-        has_room = self.context.budget.used_bytes < most_bytes // 2
-        if kept_bytes <= SMALL_BYTES or (has_room and kept_bytes < most_bytes // _CHUNK_BUDGET_DIVISOR):
+        budget_bytes = self.context.limits.max_buffer_bytes
+        response_bytes = self.reservation.response_bytes
+        has_capacity = self.context.budget.used_bytes < budget_bytes // 2
+        if response_bytes <= SMALL_BYTES or (
+            has_capacity and response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
+        ):
             self.count_response_memory(0, len(data))
             return data
         self.count_response_memory(1, 0)
         return DeferredChunk(len(data), encode)
 
     async def send(self, response: Fields) -> None:
-        """Sends one message of a stream. Returns when the client has read nearly all of it."""
+        """Send one message of a stream, and wait until the client has read nearly all of it."""
         await self.send_encoded(await self.encode_response(response))
 
-    async def send_encoded(self, pieces: Sequence[Chunk]) -> None:
-        await self.write(pieces)
+    async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
+        await self.write(chunks)
         self.reservation.add_response_bytes(-self.reservation.response_bytes)
 
     async def write(self, pieces: Sequence[Chunk]) -> None:
-        """Writes one encoded message, as fast as the client reads. Raises ConnectionError if it is gone."""
-        left_bytes = sum(map(len, pieces))
-        pace = TimeSlicer()
+        """Write one encoded message, with backpressure. Raises ConnectionError if the client is gone."""
+        remaining_bytes = sum(map(len, pieces))
+        slicer = TimeSlicer()
         part: list[bytes] = []
-        size_bytes = 0
-        for piece in pieces:
-            if size_bytes >= PART_BYTES and piece:
-                left_bytes -= size_bytes
-                await self._write_pausable_part(part, left_bytes)
+        part_bytes = 0
+        for chunk in pieces:
+            if part_bytes >= PART_BYTES and chunk:
+                remaining_bytes -= part_bytes
+                await self._write_pausable_part(part, remaining_bytes)
                 part = []
-                size_bytes = 0
-            if pace.should_yield:
-                await pace.maybe_yield()
-            part.append(bytes(piece))
-            size_bytes += len(piece)
+                part_bytes = 0
+            if slicer.should_yield:
+                await slicer.maybe_yield()
+            part.append(bytes(chunk))
+            part_bytes += len(chunk)
         await self._write_pausable_part(part, 0)
 
-    async def _write_pausable_part(self, pieces: list[bytes], left_bytes: int) -> None:
-        """Calls ``write_part``, during which the server may call ``pause``."""
+    async def _write_pausable_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+        """Call ``write_part``, and undo any ``pause`` that the server applied while the write was blocked."""
         self.writing_since_s = self.context.time()
         try:
-            await self.write_part(pieces, left_bytes)
+            await self.write_part(chunks, remaining_bytes)
             if self._suspended_reservation_bytes:
                 await self.reservation.wait_and_reserve(self._suspended_reservation_bytes)
         finally:
             self.writing_since_s = inf
             self.context.budget.paused_bytes -= self.paused_bytes
-            self.paused_bytes = self._suspended_reservation_bytes = 0
+            self.paused_bytes = 0
+            self._suspended_reservation_bytes = 0
 
     def pause(self) -> None:
-        """Let the current write wait for its client without a time limit, if the memory for paused streams
-        has room. The stream gives up its reservation meanwhile, so that it delays no large reads.
+        """Let the blocked write wait indefinitely, if the stream fits in the memory for paused streams.
 
-        The stream's waiting requests count, too. So call this again after each request: it may end the pause.
+        A paused stream releases its reservation, so that it doesn't delay large reads.
+
+        Queued requests count toward the stream's size, so call this again after each new request. The pause
+        ends if the stream no longer fits.
         """
         budget = self.context.budget
         sending_bytes = max(self.unsent_bytes, self.reservation.response_bytes)
@@ -569,18 +605,21 @@ class EtcdCall:
             self.reservation.release_reservation()
 
     async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
-        """Writes the next pieces of a message, after which ``left_bytes`` follow.
+        """Write the next part of a message, after which ``left_bytes`` of the message remain.
 
-        Sets ``is_mid_message``, and returns when the client has read nearly all.
+        An implementation sets ``is_mid_message``, and returns when the client has read nearly everything.
         """
         raise NotImplementedError
 
     def finish(self, response: list[bytes], error: GrpcError | None) -> None:
-        """Ends the call. ``response`` is encoded. It is [] after an ``error``, and after ``write``."""
+        """Complete the call with an encoded ``response`` or an ``error``.
+
+        ``response`` is empty if there is an error, or if the response was already sent with ``write``.
+        """
         raise NotImplementedError
 
 
 @lru_cache(maxsize=256)
 def derive_etcd_id(*names: str) -> int:
-    """Returns the id that etcd's clients see for a cluster or a member. It has 16 hex digits."""
+    """Derive the cluster or member id that etcd's clients see. It always has 16 hex digits."""
     return int.from_bytes(sha256("/".join(names).encode()).digest()[:8]) >> 2 | 1 << 62

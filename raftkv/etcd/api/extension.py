@@ -1,4 +1,7 @@
-"""etcd's API on the client port. It is imported when it is first used, and costs no memory until then."""
+"""The extension that serves etcd's API on the client port.
+
+The implementation is imported on first use, so it costs no memory on a node without etcd clients.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +29,10 @@ _PATH_RE = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 
 
 class EtcdApi:
-    """An ``api.extension.ApiExtension``: the JSON gateway, and gRPC."""
+    """The ``api.extension.ApiExtension`` for etcd's JSON gateway and gRPC."""
 
     def __init__(self, port: ClientPortContext) -> None:
-        # This is None until the first request.
+        # None until the first request.
         self.gateway: JsonGateway | None = None
         self._port = port
         self._import_future: asyncio.Future[None] | None = None
@@ -53,13 +56,14 @@ class EtcdApi:
             self.gateway.server.drain()
 
     async def _load_gateway(self) -> JsonGateway:
-        """Loads the gateway. Its imports take a tenth of a second, so they run in a thread."""
+        """Import and create the gateway. The imports take about 100 ms, so they run in a thread."""
         if self._import_future is None:
             self._import_future = asyncio.get_running_loop().run_in_executor(None, _import_api_modules)
         await asyncio.shield(self._import_future)
         from raftkv.etcd.api.gateway import JsonGateway  # noqa: PLC0415
 
-        self.gateway = self.gateway or JsonGateway(self._port)
+        if self.gateway is None:
+            self.gateway = JsonGateway(self._port)
         return self.gateway
 
 
@@ -73,6 +77,7 @@ def _import_api_modules() -> None:
 
 @cache
 def _has_grpc() -> bool:
+    """Return whether gRPC support is installed. The result is cached, so the warning is logged only once."""
     if find_spec("ngh2") is None:
         logger.warning("Rejected a gRPC client. " + format_install_hint("etcd") + ", and restart the node")
         return False

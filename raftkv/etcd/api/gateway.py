@@ -1,7 +1,7 @@
 """etcd's JSON gateway: ``POST /v3/...``, ``/version`` and ``/health``.
 
-In a stream, each message is one line and exactly one HTTP chunk, or one WebSocket message. Clients rely
-on that.
+Each message of a stream is sent as one line in exactly one HTTP chunk, or as one WebSocket message. Clients
+rely on this framing.
 """
 
 from __future__ import annotations
@@ -35,11 +35,13 @@ _JSON_HEADERS = {"Content-Type": "application/json"}
 _TEXT_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 _HEALTH_TIMEOUT_S = 1.0
 
-# This much of a stream's requests is read in one pass of the event loop.
+# Maximum number of bytes to read from a request stream per event loop iteration.
 _READ_BYTES = 8 << 10
 
 
 class JsonGateway:
+    """Translates HTTP and WebSocket requests into calls to the ``EtcdServer``."""
+
     def __init__(self, port: ClientPortContext) -> None:
         self.server = EtcdServer(port)
         self._origin_check = port.origin_check
@@ -52,33 +54,32 @@ class JsonGateway:
             if http.method == "POST":
                 check_body_media_type(http.headers)
         except RaftkvError as error:
-            exchange.error = status = to_grpc_error(error)
-            return _make_error_response(status)
+            grpc_error = to_grpc_error(error)
+            exchange.error = grpc_error
+            return _make_error_response(grpc_error)
         if http.method == "OPTIONS":
             return self._origin_check.handle_preflight(http.headers).to_aiohttp()
         if path in ("/version", "/health"):
             exchange.audit_record.is_written = True
-            return (
-                await self._handle_probe(http)
-                if http.method in ("GET", "HEAD")
-                else _make_text_response(405, Allow="GET")
-            )
+            if http.method not in ("GET", "HEAD"):
+                return _make_text_response(405, Allow="GET")
+            return await self._handle_probe(http)
         if "//" in path or path.count("/") == 1:
-            return web.Response(
-                headers={"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301
-            )
+            canonical_path = re.sub("/+", "/", path) if "//" in path else f"{path}/"
+            return web.Response(headers={"Location": canonical_path}, status=301)
         if (method := JSON_METHODS.get(path)) is None:
             return _make_text_response(404)
-        is_socket = method.server_streaming and http.headers.get("Upgrade", "").lower() == "websocket"
-        if http.method != ("GET" if is_socket else "POST"):
+        is_websocket = method.server_streaming and http.headers.get("Upgrade", "").lower() == "websocket"
+        if http.method != ("GET" if is_websocket else "POST"):
             return _make_text_response(405, Allow="POST")
 
-        # The call writes an audit record of its own.
+        # Suppress the HTTP audit record, because the call writes its own.
         exchange.audit_record.is_written = True
-        kind = _WebSocketCall if is_socket else _HttpCall
-        return await kind(self.server, method, exchange).serve()
+        call_class = _WebSocketCall if is_websocket else _HttpCall
+        return await call_class(self.server, method, exchange).serve()
 
     async def _handle_probe(self, http: web.BaseRequest) -> web.Response:
+        """Respond to ``/version`` or ``/health``."""
         if http.path == "/version":
             versions = {
                 "etcdserver": ETCD_VERSION,
@@ -96,20 +97,20 @@ class JsonGateway:
             reason = "RAFT MEMBER BEHIND"
         except RaftkvError:
             reason = "RAFT NO LEADER"
-        for _, kind in context.database.etcd.alarms:
-            if ALARM_NAMES[kind] not in http.query.getall("exclude", ()):
-                reason = f"ALARM {ALARM_NAMES[kind]}"
+        for _, alarm_type in context.database.etcd.alarms:
+            if ALARM_NAMES[alarm_type] not in http.query.getall("exclude", ()):
+                reason = f"ALARM {ALARM_NAMES[alarm_type]}"
         body = msgspec.json.encode({"health": "false" if reason else "true", "reason": reason})
-        return (
-            web.Response(headers=_JSON_HEADERS, body=body + b"\n", status=503)
-            if reason
-            else web.Response(headers=_JSON_HEADERS, body=body)
-        )
+        if reason:
+            return web.Response(headers=_JSON_HEADERS, body=body + b"\n", status=503)
+        return web.Response(headers=_JSON_HEADERS, body=body)
 
 
 class _HttpCall(EtcdCall):
+    """An etcd call whose messages are JSON documents in the body of an HTTP request and its response."""
+
     codec = JsonCodec()
-    # This ends each message in a stream.
+    # Closes the ``{"result":`` wrapper around each message of a stream.
     _message_suffix = b"}\n"
 
     def __init__(self, server: EtcdServer, method: RpcMethod, exchange: HttpExchange) -> None:
@@ -141,7 +142,7 @@ class _HttpCall(EtcdCall):
         return self._stream
 
     def _abort_connection(self) -> None:
-        """Aborts the connection: the only way to tell the client that the rest of a message won't come."""
+        """Abort the connection, which is the only way to tell the client that a message is truncated."""
         if self.connection.transport is not None:
             self.connection.transport.abort()
 
@@ -151,7 +152,8 @@ class _HttpCall(EtcdCall):
         return web.Response(headers=_JSON_HEADERS, body=b"".join(self._response))
 
     async def _run_call(self) -> None:
-        reading = asyncio.create_task(self._read_requests_or_abort())
+        """Run the call, while a background task reads its requests."""
+        reader_task = asyncio.create_task(self._read_requests_or_abort())
         connection = self.connection
         task = asyncio.current_task()
         connection.may_pause = self.method.is_long_running
@@ -163,9 +165,10 @@ class _HttpCall(EtcdCall):
             await self._server.run_call(self)
         finally:
             connection.tasks_to_cancel.discard(task)
-            connection.is_watcher = connection.may_pause = False
-            reading.cancel()
-            await asyncio.wait([reading])
+            connection.is_watcher = False
+            connection.may_pause = False
+            reader_task.cancel()
+            await asyncio.wait([reader_task])
 
     async def _read_requests_or_abort(self) -> None:
         try:
@@ -174,41 +177,42 @@ class _HttpCall(EtcdCall):
         except RaftkvError as error:
             self.abort(error)
         except (ConnectionError, web.RequestPayloadError) as error:
-            # NB: aiohttp keeps the error, so its traceback would keep the body in a reference cycle.
+            # aiohttp holds on to the error, so its traceback would keep the body alive in a reference cycle.
             error.__traceback__ = None
             if self.connection.transport is not None:
                 self.abort(BadRequest("the body can't be read"))
             self.feed_eof()
         except Exception:
-            # The call counts this error when it ends.
+            # Only log here. The error is counted in the metrics when the call finishes.
             logger.exception("Request failed", method=self.method.grpc_path)
             self.abort(RaftkvError("internal error; the node's log has the details", outcome=Outcome.UNKNOWN))
 
     async def _read_requests(self) -> None:
         http = self._http_request
-        body = JsonStreamSplitter()
+        splitter = JsonStreamSplitter()
         is_stream = self.method.client_streaming
         self._exchange.send_100_continue()
-        most_bytes = _READ_BYTES
-        while piece := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
+        # Only buffer growth beyond this size is charged to the byte budget.
+        high_water_bytes = _READ_BYTES
+        while chunk := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
             if http.content.is_eof():
                 self.connection.keep_reading_paused()
             if is_stream:
-                for request in body.feed(piece):
+                for request in splitter.feed(chunk):
                     self.feed_request(request)
                 await asyncio.sleep(0)
             else:
-                body.buffer += piece
+                splitter.buffer += chunk
             # The body may be twice as large as a message, because base64 enlarges its keys and values.
-            if len(body.buffer) > 2 * self.max_message_bytes:
+            if len(splitter.buffer) > 2 * self.max_message_bytes:
                 raise message_too_large_error(
-                    (http.content_length or len(body.buffer)) * 3 // 4, self.max_message_bytes
+                    (http.content_length or len(splitter.buffer)) * 3 // 4, self.max_message_bytes
                 )
-            if len(body.buffer) > most_bytes and not self.method.has_small_requests:
-                self._exchange.memory.charge_bytes(len(body.buffer) - most_bytes)
-                most_bytes = len(body.buffer)
-        if body.buffer.strip() or not is_stream:
-            self.feed_request(bytes(body.buffer))
+            if len(splitter.buffer) > high_water_bytes and not self.method.has_small_requests:
+                self._exchange.memory.charge_bytes(len(splitter.buffer) - high_water_bytes)
+                high_water_bytes = len(splitter.buffer)
+        if splitter.buffer.strip() or not is_stream:
+            self.feed_request(bytes(splitter.buffer))
 
     def release_request_memory(self) -> None:
         self._exchange.memory.release_charged_bytes()
@@ -224,7 +228,8 @@ class _HttpCall(EtcdCall):
         self.connection.may_pause = self.paused_bytes > 0
 
     async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
-        has_begun, self.is_mid_message = self.is_mid_message, left_bytes > 0
+        is_continuation = self.is_mid_message
+        self.is_mid_message = left_bytes > 0
         if self._stream is None:
             self.connection.is_watcher = self.method.is_long_running
             self._stream = web.StreamResponse(headers=_JSON_HEADERS | {"X-Accel-Buffering": "no"})
@@ -232,7 +237,9 @@ class _HttpCall(EtcdCall):
                 self._stream.content_length = sum(map(len, pieces)) + left_bytes
             await self._exchange.send_headers(self._stream)
         if self.method.server_streaming:
-            await self._exchange.write_chunk(self._stream, pieces, left_bytes, is_continuation=has_begun)
+            await self._exchange.write_chunk(
+                self._stream, pieces, left_bytes, is_continuation=is_continuation
+            )
         else:
             await self._stream.write(b"".join(pieces))
 
@@ -242,16 +249,19 @@ class _HttpCall(EtcdCall):
 
 
 class _WebSocketCall(_HttpCall):
+    """A streaming etcd call over a WebSocket, with one JSON document per WebSocket message."""
+
     _message_suffix = b"}"
 
     async def serve(self) -> web.StreamResponse:
         # The body may be twice as large as a message, because base64 enlarges its keys and values.
-        most_bytes = 2 * self.max_message_bytes
-        self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
+        max_bytes = 2 * self.max_message_bytes
+        self._socket = web.WebSocketResponse(max_msg_size=max_bytes, compress=False, timeout=1.0)
         if not is_websocket_handshake(self._http_request, self._socket):
             return _make_text_response(400)
         await self._exchange.send_headers(self._socket)
-        self.connection.is_watcher = self.connection.is_websocket = True
+        self.connection.is_watcher = True
+        self.connection.is_websocket = True
         await self._run_call()
         with suppress(ConnectionError):
             if self.is_mid_message:
@@ -268,21 +278,24 @@ class _WebSocketCall(_HttpCall):
         raise GrpcError(StatusCode.CANCELED, "context canceled")
 
     async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
-        has_begun, self.is_mid_message = self.is_mid_message, left_bytes > 0
+        is_continuation = self.is_mid_message
+        self.is_mid_message = left_bytes > 0
         size_bytes = sum(map(len, pieces))
-        if (size_bytes <= LARGE_BYTES and not (has_begun or left_bytes)) or self._socket.closed:
+        if (size_bytes <= LARGE_BYTES and not (is_continuation or left_bytes)) or self._socket.closed:
             await self._socket.send_frame(b"".join(pieces), WSMsgType.TEXT)
         else:
-            # aiohttp only sends whole messages, so the frames are written here. Each part is a frame of its
-            # own, because aiohttp may send a pong at any time.
-            head = _make_frame_header(size_bytes, is_first=not has_begun, is_last=not left_bytes)
-            self.connection.require_open_transport().writelines([head, *pieces])
+            # aiohttp can only send whole messages, so write the fragments directly. Each part must be a
+            # complete frame, because aiohttp may send a pong between any two parts.
+            header = _make_frame_header(size_bytes, is_first=not is_continuation, is_last=not left_bytes)
+            self.connection.require_open_transport().writelines([header, *pieces])
             await self.connection.wait_until_writable()
 
 
 def _make_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> bytes:
-    """Returns the header for a fragment of a WebSocket's text message (RFC 6455 section 5.2)."""
-    flags = is_last << 7 | (WSMsgType.TEXT if is_first else WSMsgType.CONTINUATION)
+    """Build the frame header for one fragment of a WebSocket text message (RFC 6455 section 5.2)."""
+    fin_bit = 0x80 if is_last else 0
+    opcode = WSMsgType.TEXT if is_first else WSMsgType.CONTINUATION
+    flags = fin_bit | opcode
     if size_bytes < 126:
         return bytes([flags, size_bytes])
     marker, width = (126, 2) if size_bytes < 1 << 16 else (127, 8)
@@ -290,9 +303,9 @@ def _make_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> byt
 
 
 def _make_error_response(error: GrpcError) -> web.Response:
-    # NB: after UNAVAILABLE, clients repeat a write on another node.
-    number = StatusCode.UNKNOWN if error.outcome is Outcome.UNKNOWN else error.grpc_code
-    body = msgspec.json.encode({"error": error.detail, "code": number, "message": error.detail})
+    # Never report UNAVAILABLE for a write that may have been applied: clients would retry it on another node.
+    code = StatusCode.UNKNOWN if error.outcome is Outcome.UNKNOWN else error.grpc_code
+    body = msgspec.json.encode({"error": error.detail, "code": code, "message": error.detail})
     response = web.Response(headers=_JSON_HEADERS, body=body, status=error.status)
     if error.grpc_code == StatusCode.UNAVAILABLE:
         response.force_close()
@@ -300,7 +313,7 @@ def _make_error_response(error: GrpcError) -> web.Response:
 
 
 def _encode_stream_error(error: GrpcError) -> bytes:
-    """Returns the error message that ends a stream. It has the fields of etcd 3.5, and ``code`` as in 3.6."""
+    """Encode the error message that ends a stream, with the fields of etcd 3.5 and the ``code`` of 3.6."""
     fields = {"grpc_code": error.grpc_code, "http_code": error.status, "message": error.detail}
     return msgspec.json.encode(
         {"error": fields | {"http_status": HTTPStatus(error.status).phrase, "code": error.grpc_code}}

@@ -1,8 +1,10 @@
-"""gRPC on the client port: a connection that begins like HTTP/2 is passed on to ``GrpcConnection``.
+"""The gRPC transport for etcd's API.
 
-nghttp2 does all of HTTP/2, and answers pings however often they come. gRPC adds five bytes before each
-message, and a status after the last: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. See
-docs/decisions.
+A connection to the client port is handed over to ``GrpcConnection`` if it starts with the HTTP/2 preface.
+nghttp2 implements all of HTTP/2, and replies to pings however frequent they are. This module adds the gRPC
+framing: a five-byte prefix before each message, and a status after the last message.
+
+See https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md and docs/decisions.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from raftkv.etcd.api.status import (
 )
 from raftkv.etcd.formats.messages import ProtobufCodec
 
-# The prefix of a message says whether it is compressed, and its size.
+# The message prefix: a compression flag and the message size.
 _MESSAGE_PREFIX = Struct(">?I")
 _MAX_RESPONSE_BYTES = (1 << 32) - 1
 _RESPONSE_HEADERS = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -41,50 +43,54 @@ _PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
 _WINDOW_BYTES = 4 << 20
 
-# This much is read between two checks of the clock.
+# Bytes of input to process between two checks of the time slice.
 _READ_BYTES = 4 << 10
 
-# At most this much is written in one pass of the event loop.
+# Maximum number of bytes to write per event loop iteration.
 _WRITE_BYTES = 1 << 20
 
-# A call counts as this much memory.
+# The memory that a call is assumed to use.
 _CALL_BYTES = 4 << 10
 
-# This many calls of a connection are served even if the byte budget is used up.
+# Concurrent calls per connection that are accepted even if the byte budget is exhausted.
 _GUARANTEED_CALLS = 8
 _SETTINGS = {ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000, ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES}
 _CONFIGURATION = ngh2.Configuration(
-    # Many resets of streams are allowed, because clients end each watch with a reset.
+    # Allow a high rate of stream resets, because clients close every watch with a reset.
     stream_reset_rate_limit=(20_000, 2_000),
     max_inbound_header_list_size=MAX_HEADERS_BYTES,
 )
 
 
 class GrpcConnection(asyncio.Protocol):
-    """The ``connection_limits.ClientConnection`` of a gRPC client. ``client`` is the client's address.
+    """One gRPC client's HTTP/2 connection. Implements ``connection_limits.ClientConnection``.
 
-    As in etcd, it may be idle for any time, unless other clients need room (``ConnectionRegistry.evict_idle_connections``).
+    ``client`` is the client's address. As in etcd, a connection may stay idle indefinitely, unless its slot
+    is needed for other clients (``ConnectionRegistry.evict_idle_connections``).
     """
 
-    has_sent_nothing = is_watcher = lacks_certificate = False
+    has_sent_nothing = False
+    is_watcher = False
+    lacks_certificate = False
 
-    def __init__(self, server: EtcdServer, clients: ConnectionRegistry, client: str) -> None:
+    def __init__(self, server: EtcdServer, registry: ConnectionRegistry, client: str) -> None:
         self.client = client
         self.transport: Any = None
         self.unread_bytes = 0
         self.usage: UsageLimiter | None = None
         self.http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
-        # The calls are keyed by their stream's id.
+        # Active calls, keyed by stream id.
         self.calls: dict[int, _GrpcCall] = {}
-        # These calls wait until the client has read more.
+        # Calls that are waiting for the client to read more of their response.
         self.blocked_calls: set[_GrpcCall] = set()
         self.server = server
-        self._clients = clients
+        self._clients = registry
         self._receive_buffer = bytearray()
         self._authority_rewriter = AuthorityHeaderRewriter()
         self._loop = asyncio.get_running_loop()
         self._last_active_s = self._loop.time()
-        self._is_paused = self._is_flush_scheduled = False
+        self._is_paused = False
+        self._is_flush_scheduled = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
@@ -102,9 +108,10 @@ class GrpcConnection(asyncio.Protocol):
     # -- reading -------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        is_reading = bool(self._receive_buffer)
+        # If there is a backlog, ``_resume_processing_input`` is already scheduled to process it.
+        has_backlog = bool(self._receive_buffer)
         self._receive_buffer += data
-        if not is_reading and self._process_input():
+        if not has_backlog and self._process_input():
             self.transport.pause_reading()
 
     def _resume_processing_input(self) -> None:
@@ -112,11 +119,12 @@ class GrpcConnection(asyncio.Protocol):
             self.transport.resume_reading()
 
     def _process_input(self) -> bool:
-        """Handles received bytes for one time slice, and returns whether some are left for the next pass.
+        """Process buffered input for one time slice, and return whether input remains.
 
-        One read from the socket may contain thousands of calls.
+        A single socket read may contain thousands of calls, so any remaining input is scheduled for the next
+        event loop iteration.
         """
-        pace = TimeSlicer()
+        slicer = TimeSlicer()
         self._last_active_s = self._loop.time()
         while data := bytes(self._receive_buffer[:_READ_BYTES]):
             del self._receive_buffer[:_READ_BYTES]
@@ -129,10 +137,10 @@ class GrpcConnection(asyncio.Protocol):
                 break
             self._handle_events()
 
-            # Most requests need nothing to be sent before their response.
+            # Flush only if necessary. For most requests, there is nothing to send until the response.
             if self.blocked_calls or self.http2.want_write or not self.http2.want_read:
                 self.flush_soon()
-            if self._receive_buffer and pace.should_yield:
+            if self._receive_buffer and slicer.should_yield:
                 self._loop.call_soon(self._resume_processing_input)
                 return True
         return False
@@ -140,32 +148,33 @@ class GrpcConnection(asyncio.Protocol):
     def _handle_events(self) -> None:
         event: Any
         for event in self.http2.events():
-            kind = type(event)
-            if kind is ngh2.RequestReceived:
+            event_type = type(event)
+            if event_type is ngh2.RequestReceived:
                 self._start_call(event.stream_id, dict(event.headers), has_ended=event.end_stream)
-            elif kind is ngh2.DataReceived and (call := self.calls.get(event.stream_id)):
+            elif event_type is ngh2.DataReceived and (call := self.calls.get(event.stream_id)):
                 call.on_data_received(event.data, is_last=event.end_stream)
-            elif kind is ngh2.StreamClosed and (call := self.calls.get(event.stream_id)):
+            elif event_type is ngh2.StreamClosed and (call := self.calls.get(event.stream_id)):
                 call.cancel()
 
-    def _start_call(self, stream: int, headers: dict[Any, Any], *, has_ended: bool) -> None:
+    def _start_call(self, stream_id: int, headers: dict[Any, Any], *, has_ended: bool) -> None:
         server = self.server
         method = GRPC_METHODS.get(headers.get(b":path", b""))
         if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
             with suppress(ngh2.NGH2Error):
-                self.http2.reset_stream(stream, ngh2.ErrorCode.HTTP_1_1_REQUIRED)
+                self.http2.reset_stream(stream_id, ngh2.ErrorCode.HTTP_1_1_REQUIRED)
         elif method is None:
             service, _, name = headers.get(b":path", b"")[1:200].decode("latin-1").rpartition("/")
             self._reject_stream(
-                stream, GrpcError(StatusCode.UNIMPLEMENTED, f"unknown method {name} for service {service}")
+                stream_id, GrpcError(StatusCode.UNIMPLEMENTED, f"unknown method {name} for service {service}")
             )
         elif server.context.budget.is_exhausted and (
             len(self.calls) >= _GUARANTEED_CALLS or self.unread_bytes
         ):
-            self._reject_stream(stream, GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
+            self._reject_stream(stream_id, GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
         else:
-            call = self.calls[stream] = _GrpcCall(server.context, method, self)
-            call.stream_id = stream
+            call = _GrpcCall(server.context, method, self)
+            self.calls[stream_id] = call
+            call.stream_id = stream_id
             call.is_half_closed = has_ended
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.forwarded_for = headers.get(b"x-forwarded-for", b"")
@@ -175,21 +184,24 @@ class GrpcConnection(asyncio.Protocol):
                 call.reservation.add_received_bytes(_CALL_BYTES)
             server.start_call(call)
 
-    def _reject_stream(self, stream: int, error: GrpcError) -> None:
+    def _reject_stream(self, stream_id: int, error: GrpcError) -> None:
         # Sending fails if the client has cancelled the call.
         with suppress(ngh2.NGH2Error):
-            self.http2.send_response(stream, _RESPONSE_HEADERS + _make_error_trailers(error), end_stream=True)
+            self.http2.send_response(
+                stream_id, _RESPONSE_HEADERS + _make_error_trailers(error), end_stream=True
+            )
 
     # -- writing -------------------------------------------------------------------------------------------
 
     def flush_soon(self) -> None:
-        """Schedules a flush, so that all responses of one pass of the event loop are sent together."""
+        """Schedule a flush, so that all responses of one event loop iteration are sent together."""
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_flush_scheduled, self._last_active_s = False, self._loop.time()
+        self._is_flush_scheduled = False
+        self._last_active_s = self._loop.time()
         if self.transport is None or self.transport.is_closing():
             return
         try:
@@ -208,6 +220,7 @@ class GrpcConnection(asyncio.Protocol):
             self.transport.close()
 
     def count_unread(self) -> None:
+        """Report to the connection registry how many response bytes the client hasn't read yet."""
         if self.transport is not None and not self.transport.is_closing():
             self._clients.set_unread_bytes(self, self.queued_bytes + self.transport.get_write_buffer_size())
 
@@ -221,7 +234,7 @@ class GrpcConnection(asyncio.Protocol):
         self._is_paused = False
         self.flush_soon()
 
-    # -- as a client of this node --------------------------------------------------------------------------
+    # -- the ``ClientConnection`` interface ----------------------------------------------------------------
 
     @property
     def may_pause(self) -> bool:
@@ -240,7 +253,7 @@ class GrpcConnection(asyncio.Protocol):
         return None if self.calls or self.queued_bytes else self._last_active_s
 
     def drain(self) -> None:
-        """Tells the client to send further calls elsewhere, and which calls weren't received."""
+        """Send GOAWAY, which tells the client to send new calls elsewhere, and which weren't received."""
         with suppress(ngh2.NGH2Error):
             self.http2.send_goaway()
         self._flush()
@@ -259,15 +272,18 @@ class GrpcConnection(asyncio.Protocol):
 
 
 class _GzippedRequest(bytes):
-    """A request that is decompressed when it is taken, after the credentials were checked."""
+    """A request that is still compressed. It is decompressed only when popped, after authentication."""
 
 
 class _GrpcCall(EtcdCall):
+    """An etcd call on one HTTP/2 stream."""
+
     codec = ProtobufCodec()
     connection: GrpcConnection
     stream_id = 0
-    _headers_sent = _is_cancelled = False
-    # This is the beginning of an incomplete message.
+    _headers_sent = False
+    _is_cancelled = False
+    # The bytes received so far of an incomplete message.
     _partial_message: bytearray | None = None
 
     def release_request_memory(self) -> None:
@@ -286,24 +302,26 @@ class _GrpcCall(EtcdCall):
             self.feed_eof()
 
     def _split_messages(self, data: bytes | bytearray) -> None:
-        at = 0
-        while len(data) - at >= _MESSAGE_PREFIX.size and not self.is_half_closed:
-            is_compressed, size_bytes = _MESSAGE_PREFIX.unpack_from(data, at)
+        """Queue each complete message in ``data`` as a request, and keep the rest in ``_partial_message``."""
+        offset = 0
+        while len(data) - offset >= _MESSAGE_PREFIX.size and not self.is_half_closed:
+            is_compressed, size_bytes = _MESSAGE_PREFIX.unpack_from(data, offset)
             if is_compressed and not self.is_compressed:
                 raise GrpcError(
                     StatusCode.UNIMPLEMENTED, "grpc: this compression isn't supported: use gzip, or none"
                 )
             if size_bytes > self.max_message_bytes:
                 raise message_too_large_error(size_bytes, self.max_message_bytes)
-            if (end := at + _MESSAGE_PREFIX.size + size_bytes) > len(data):
+            start = offset + _MESSAGE_PREFIX.size
+            end = start + size_bytes
+            if end > len(data):
                 break
-            self.feed_request(
-                (_GzippedRequest if is_compressed else bytes)(data[at + _MESSAGE_PREFIX.size : end])
-            )
-            at = end
+            request_class = _GzippedRequest if is_compressed else bytes
+            self.feed_request(request_class(data[start:end]))
+            offset = end
             self.is_half_closed = not self.method.client_streaming
-        if at or self._partial_message is None:
-            self._partial_message = bytearray(data[at:]) if at < len(data) else None
+        if offset or self._partial_message is None:
+            self._partial_message = bytearray(data[offset:]) if offset < len(data) else None
         if len(data) > _CALL_BYTES:
             self._charge_request_memory(len(data))
 
@@ -317,11 +335,11 @@ class _GrpcCall(EtcdCall):
         if type(request) is not _GzippedRequest:
             return request
         decompressor = zlib.decompressobj(_GZIP_WBITS)
-        most_bytes = self.max_message_bytes
+        max_bytes = self.max_message_bytes
         with suppress(zlib.error):
-            message = decompressor.decompress(request, most_bytes + 1)
-            if len(message) > most_bytes:
-                text = f"grpc: received message after decompression larger than max {most_bytes}"
+            message = decompressor.decompress(request, max_bytes + 1)
+            if len(message) > max_bytes:
+                text = f"grpc: received message after decompression larger than max {max_bytes}"
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             if decompressor.eof and not decompressor.unused_data:
                 self._charge_request_memory(len(message))
@@ -332,7 +350,7 @@ class _GrpcCall(EtcdCall):
 
     def cancel(self) -> None:
         if self.task is None and self.connection.server.read_batcher.try_detach_call(self):
-            # The call's own task will have begun by the next pass.
+            # The call has just been given its own task, which will have started by the next loop iteration.
             asyncio.get_running_loop().call_soon(self.cancel)
         elif self.task is None:
             self.abort(GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
@@ -340,19 +358,19 @@ class _GrpcCall(EtcdCall):
             self._is_cancelled = True
             self.task.cancel()
 
-    def _queue_response_data(self, pieces: list[bytes], left_bytes: int = 0) -> None:
+    def _queue_response_data(self, chunks: list[bytes], remaining_bytes: int = 0) -> None:
         http2 = self.connection.http2
-        size_bytes = sum(map(len, pieces))
-        if size_bytes + left_bytes > _MAX_RESPONSE_BYTES:
+        size_bytes = sum(map(len, chunks))
+        if size_bytes + remaining_bytes > _MAX_RESPONSE_BYTES:
             text = "raftkv: a message of gRPC is limited to 4 GiB: use limit, RangeStream or fragment"
             raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
         if not self._headers_sent:
             self._headers_sent = True
             http2.send_response(self.stream_id, _RESPONSE_HEADERS)
-        prefix = b"" if self.is_mid_message else _MESSAGE_PREFIX.pack(False, size_bytes + left_bytes)
-        self.is_mid_message = left_bytes > 0
-        for piece in pieces:
-            http2.send_data(self.stream_id, prefix + piece)
+        prefix = b"" if self.is_mid_message else _MESSAGE_PREFIX.pack(False, size_bytes + remaining_bytes)
+        self.is_mid_message = remaining_bytes > 0
+        for chunk in chunks:
+            http2.send_data(self.stream_id, prefix + chunk)
             prefix = b""
         if size_bytes > _CALL_BYTES:
             self.connection.count_unread()
@@ -371,27 +389,30 @@ class _GrpcCall(EtcdCall):
         finally:
             connection.blocked_calls.discard(self)
 
-    async def _wait_for_client_read(self, left_bytes: int) -> None:
-        """Waits until the client has read some of this stream.
+    async def _wait_for_client_read(self, queued_bytes: int) -> None:
+        """Wait until the client has read enough that fewer than ``queued_bytes`` remain on this stream.
 
-        A stream that is neither read nor paused is reset. The other streams of its connection continue.
+        Unless it is paused, a stalled stream is reset after the stall timeout, or earlier if other calls need
+        its memory. The connection's other streams are unaffected.
         """
         http2 = self.connection.http2
         limits = self.context.limits
         budget = self.context.budget
-        stall_s = (limits.max_watch_stall_ms if self.method.is_long_running else limits.max_stall_ms) / 1000
-        end_s = self.context.time() + stall_s
+        stall_timeout_s = (
+            limits.max_watch_stall_ms if self.method.is_long_running else limits.max_stall_ms
+        ) / 1000
+        deadline = self.context.time() + stall_timeout_s
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(stall_s, MIN_STALL_S)):
-                    while http2.queued_body_size(self.stream_id) >= left_bytes:
+                async with asyncio.timeout(min(stall_timeout_s, MIN_STALL_S)):
+                    while http2.queued_body_size(self.stream_id) >= queued_bytes:
                         await self.wait()
                     return
-            is_in_the_way = budget.is_exhausted or (
+            blocks_other_calls = budget.is_exhausted or (
                 budget.has_waiters and self.reservation.reserved_bytes > 0
             )
-            if not self.paused_bytes and (is_in_the_way or self.context.time() >= end_s):
-                # Go's client resumes after this code.
+            if not self.paused_bytes and (blocks_other_calls or self.context.time() >= deadline):
+                # etcd's Go client resumes the stream after this error code.
                 http2.reset_stream(self.stream_id, ngh2.ErrorCode.INTERNAL_ERROR)
                 self.connection.flush_soon()
                 raise ConnectionResetError("the client doesn't read")
@@ -418,18 +439,19 @@ class _GrpcCall(EtcdCall):
         connection.flush_soon()
 
     def _make_retryable_if_safe(self, error: GrpcError) -> GrpcError:
-        """Returns the error to send. If this node can't take a write, it makes the client try
-        another node.
+        """Return the error to send, reworded if the client can safely retry a write on another node.
+
+        The message ``NO_CONNECTION_AVAILABLE`` triggers that retry.
         """
         is_write = not (self.method.is_read or self.method.server_streaming)
-        can_repeat = error.grpc_code == StatusCode.UNAVAILABLE and error.outcome is Outcome.NOT_APPLIED
-        if is_write and can_repeat and error.detail != NO_LEADER:
+        is_safe_to_retry = error.grpc_code == StatusCode.UNAVAILABLE and error.outcome is Outcome.NOT_APPLIED
+        if is_write and is_safe_to_retry and error.detail != NO_LEADER:
             return GrpcError(error.grpc_code, NO_CONNECTION_AVAILABLE)
         return error
 
 
 def _make_error_trailers(error: GrpcError) -> tuple[tuple[bytes, bytes], ...]:
-    return (b"grpc-status", b"%d" % error.grpc_code), (
-        b"grpc-message",
-        quote(error.detail, _PRINTABLE).encode(),
+    return (
+        (b"grpc-status", b"%d" % error.grpc_code),
+        (b"grpc-message", quote(error.detail, _PRINTABLE).encode()),
     )

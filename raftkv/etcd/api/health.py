@@ -1,6 +1,6 @@
-"""gRPC's health checks: https://github.com/grpc/grpc/blob/master/doc/health-checking.md
+"""Handlers for gRPC health checks: https://github.com/grpc/grpc/blob/master/doc/health-checking.md
 
-As in etcd, the only service is "", the whole node, and its health doesn't depend on a quorum.
+As in etcd, the only service name is "", which means the whole node. Its health doesn't depend on a quorum.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ async def check_health(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("grpc.health.v1.Health.Watch", is_read=True, allows_anonymous=True, is_probe=True)
 async def watch_health(call: EtcdCall, request: Message) -> None:
-    """Streams the node's health.
+    """Stream the node's health status.
 
-    These watches need no credentials, so they have a limit of their own, and take no streams from users.
+    Health watches need no credentials, so they have a separate limit and can't use up the users' streams.
     """
     context = call.context
     if context.health_watch_count >= min(_MAX_WATCHES, context.limits.max_connections // 10):
-        # NB: after this code, clients use the connection without checks. After any other, they avoid it.
+        # After UNIMPLEMENTED, clients keep using the connection without health checks. Any other code would
+        # make them avoid it.
         raise GrpcError(StatusCode.UNIMPLEMENTED, "raftkv: this node has too many health watches: use Check")
     context.health_watch_count += 1
     try:

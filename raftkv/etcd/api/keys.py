@@ -1,6 +1,6 @@
-"""Implements etcd's gRPC service ``KV``.
+"""Handlers for etcd's ``KV`` service: ranges, puts, deletes, transactions and compaction.
 
-Requests are checked as etcd does, and turned into operations of ``state_machine.engine.etcd``.
+Requests are validated as in etcd, and converted to the operations that ``state_machine.engine.etcd`` runs.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ from raftkv.state_machine.store.row import to_stored_key
 
 KeyRange = tuple[bytes, bytes | None]
 
-# This limits a whole transaction. etcd allows 128 operations in each list, and more in nested transactions.
+# The limit for a whole transaction. etcd allows 128 operations per list, and more in nested transactions.
 MAX_OPERATIONS = 5_000
 _STALE = Consistency("stale")
-_SORT_OPTIONS = {(int(order), int(by)): (order, by) for order in SortOrder for by in SortTarget}
+_SORT_OPTIONS = {(int(order), int(target)): (order, target) for order in SortOrder for target in SortTarget}
 _RELATIONS = dict(
     enumerate(
         [CompareOperator.EQUAL, CompareOperator.GREATER, CompareOperator.LESS, CompareOperator.NOT_EQUAL]
@@ -69,39 +69,48 @@ _OPERANDS = {target: target.name.lower() for target in _TARGETS.values()}
 
 @rpc_method("etcdserverpb.KV.Range", "kv/range", is_read=True)
 async def get_range(call: EtcdCall, request: Message) -> Fields:
-    query = call.operation = _parse_range_request(request)
+    query = _parse_range_request(request)
+    call.operation = query
     await _wait_for_consistency(call, is_serializable=request.serializable)
     kvs: list[Fields] | LazyRepeatedField = []
-    if (found := call.database.etcd.read_key(query)) is None:
-        found = await call.database.etcd.read_range(query, call.get_row_tracker())
-        kvs = await _build_kvs_field(call, found.items)
+
+    # Try the fast path for a single key first. It returns None if the query needs a range read.
+    if (result := call.database.etcd.read_key(query)) is None:
+        result = await call.database.etcd.read_range(query, call.get_row_tracker())
+        kvs = await _build_kvs_field(call, result.items)
     else:
-        for key, item in found.items:
+        for key, item in result.items:
             call.reservation.reserve(len(item.value))
             call.charge_response_memory(1, len(item.value))
             kvs = [make_key_value(key, item)]
-    return {"header": call.make_header(found.revision), "kvs": kvs, "more": found.more, "count": found.count}
+    return {
+        "header": call.make_header(result.revision),
+        "kvs": kvs,
+        "more": result.more,
+        "count": result.count,
+    }
 
 
 @rpc_method("etcdserverpb.KV.RangeStream", is_read=True)
 async def stream_range(call: EtcdCall, request: Message) -> None:
-    """Sends the keys of ``Range`` in several messages. As in etcd, only the last has the other fields."""
+    """Send a ``Range`` result in several messages. As in etcd, only the last has fields besides ``kvs``."""
 
-    async def send(page: Iterable[KeyItem], **others: Any) -> None:
-        response = {"range_response": {"kvs": _pairs_to_key_values(page), **others}}
+    async def send(page: Iterable[KeyItem], **extra_fields: Any) -> None:
+        response = {"range_response": {"kvs": _pairs_to_key_values(page), **extra_fields}}
         await call.write([call.codec.encode(call.method.response_type, response)])
 
-    query = call.operation = _parse_range_request(request)
+    query = _parse_range_request(request)
+    call.operation = query
     await _wait_for_consistency(call, is_serializable=request.serializable)
-    found = await call.database.etcd.read_range(query, call.get_row_tracker())
-    pace = TimeSlicer()
-    pages = _iter_pages(found.items)
-    last = next(pages, ())
+    result = await call.database.etcd.read_range(query, call.get_row_tracker())
+    slicer = TimeSlicer()
+    pages = _iter_pages(result.items)
+    pending_page = next(pages, ())
     for page in pages:
-        await send(last)
-        await pace.maybe_yield()
-        last = page
-    await send(last, header=call.make_header(found.revision), more=found.more, count=found.count)
+        await send(pending_page)
+        await slicer.maybe_yield()
+        pending_page = page
+    await send(pending_page, header=call.make_header(result.revision), more=result.more, count=result.count)
 
 
 @rpc_method("etcdserverpb.KV.Put", "kv/put")
@@ -116,7 +125,8 @@ async def put(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
 async def delete_range(call: EtcdCall, request: Message) -> Fields:
-    operation = call.operation = _parse_delete_request(request)
+    operation = _parse_delete_request(request)
+    call.operation = operation
     _reserve_result_memory(call, operation)
     await check_alarms(call, needs_space=False)
     result = await _count_result_memory(call, await call.database.etcd.write(operation, call.deadline))
@@ -125,20 +135,23 @@ async def delete_range(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.KV.Txn", "kv/txn")
 async def execute_txn(call: EtcdCall, request: Message) -> Fields:
-    parsed = _TxnParser(call)
-    operation = call.operation = await parsed.parse_txn(request)
-    if parsed.write_count:
+    parser = _TxnParser(call)
+    operation = await parser.parse_txn(request)
+    call.operation = operation
+    if parser.write_count:
         call.check_write_size()
         _reserve_result_memory(call, operation)
-        if parsed.write_count > 1:
-            if (steps := operation.min_cost) > (budget := call.context.limits.work_budget):
+        if parser.write_count > 1:
+            steps = operation.min_cost
+            budget = call.context.limits.work_budget
+            if steps > budget:
                 raise WorkBudgetExceeded(cost.format_budget_error(budget, steps))
             await _check_write_conflicts([operation], TimeSlicer())
         if call.request_bytes > LARGE_BYTES:
             await pause_if_large(call.request_bytes)
-        result = await apply_write(call, operation, parsed.adds_bytes)
+        result = await apply_write(call, operation, parser.adds_bytes)
     else:
-        await _wait_for_consistency(call, is_serializable=parsed.serializable_flags == {True})
+        await _wait_for_consistency(call, is_serializable=parser.serializable_flags == {True})
         result = await call.database.etcd.read_txn(operation, call.get_row_tracker())
     return await _build_response(call, operation, result, call.make_header(result.revision))
 
@@ -155,14 +168,14 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
 
 
 async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> Any:
-    """Apply a put or transaction, unless there is an alarm."""
+    """Apply a put or transaction unless an alarm forbids it. Exceeding the quota activates NOSPACE."""
     database = call.database
     call.operation = operation
     if database.etcd.alarms:
         await check_alarms(call, needs_space=adds_bytes > 0)
     try:
         match operation:
-            # A plain put costs every node less.
+            # Use the native ``Put`` command if possible, because it is cheaper for every node to apply.
             case EtcdPut() if (
                 operation.value is not None and operation.lease == 0 and not operation.with_previous
             ):
@@ -180,15 +193,18 @@ def _reserve_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
 
 
 async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
-    """Counts the memory of a write's result. A read's result is counted while it is read."""
+    """Count a write's result against the byte budget, and return the result.
+
+    Reads don't need this, because their results are counted as they are read.
+    """
     if type(result) is TxnResult:
-        for each in result.results or ():
-            await _count_result_memory(call, each)
+        for nested_result in result.results or ():
+            await _count_result_memory(call, nested_result)
     elif items := result.items:
-        # A selection only refers to its rows.
+        # A ``RangeCollector`` only holds references to its rows.
         if isinstance(items, RangeCollector):
-            sizes = await TimeSlicer().collect(items.page_size_bytes(each) for each in items.pages())
-            # Count enough items for the response to be encoded in pieces.
+            sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.pages())
+            # Count enough items that the response is encoded in chunks.
             call.count_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
         else:
             call.count_response_memory(len(items), sum(map(_pair_size_bytes, items)))
@@ -196,6 +212,7 @@ async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
 
 
 def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
+    """Wait until a read may run: a stale read if ``is_serializable``, and otherwise a linearizable one."""
     if is_serializable:
         return call.database.wait_until_fresh(_STALE, call.deadline)
     return call.barrier or call.context.service.read_barrier(call.deadline)
@@ -205,7 +222,10 @@ def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable
 
 
 def parse_key_range(key: bytes, range_end: bytes) -> KeyRange:
-    """The first key and the end of a range, as they are stored."""
+    """Convert etcd's ``key`` and ``range_end`` to a half-open range of stored keys.
+
+    An empty ``range_end`` selects a single key. A NUL byte means no upper bound, which is returned as None.
+    """
     if not key:
         raise invalid_argument_error("key is not provided")
     start = key if key[0] else to_stored_key(key)
@@ -215,7 +235,7 @@ def parse_key_range(key: bytes, range_end: bytes) -> KeyRange:
 
 
 def parse_writable_key(call: EtcdCall, key: bytes) -> bytes:
-    """The stored form of a client's key. Raises an error unless it can be written."""
+    """Convert a client's key to its stored form. Raises an error if the key can't be written."""
     if not key:
         raise invalid_argument_error("key is not provided")
     return parse_key(key, call.context.limits)
@@ -264,34 +284,43 @@ def _parse_compare(compare: Message) -> Compare:
     target = _TARGETS.get(compare.target)
     relation = _RELATIONS.get(compare.result)
     if target is None or relation is None:
-        # For etcd, an unknown target is equal, and an unknown result holds. No version is below -1.
+        # In etcd, an unknown target compares as equal, and an unknown operator (``result``) is always true.
+        # The comparison is therefore constant: false for GREATER, LESS and NOT_EQUAL (1, 2, 3), and otherwise
+        # true. Express that by comparing the version with -1, which is below every version.
         relation = CompareOperator.LESS if compare.result in (1, 2, 3) else CompareOperator.GREATER
         return Compare(start, CompareTarget.VERSION, relation, -1)
-    end = None if end == start + b"\0" else end or b""
+
+    # In a ``Compare``, an end of None means a single key, and b"" means no upper bound.
+    if end == start + b"\0":
+        end = None
+    elif end is None:
+        end = b""
     return Compare(start, target, relation, getattr(compare, _OPERANDS[target]), end)
 
 
 class _TxnParser:
-    """Reads a transaction, and notes what all of its branches do."""
+    """Parses a transaction request, and collects totals over all of its branches, including nested ones."""
 
     def __init__(self, call: EtcdCall) -> None:
         self._call = call
         self._slicer = TimeSlicer()
-        self.write_count = self.adds_bytes = self._operation_count = 0
-        # This has the ``serializable_flags`` flags of the transaction's ranges.
+        self.write_count = 0
+        self.adds_bytes = 0
+        self._operation_count = 0
+        # The distinct values of ``serializable`` among the transaction's range requests.
         self.serializable_flags: set[bool] = set()
 
     async def parse_txn(self, request: Message, depth: int = 0) -> EtcdTxn:
         compares = request.compare
-        then = request.success
-        otherwise = request.failure
-        self._operation_count += len(compares) + len(then) + len(otherwise)
+        on_success = request.success
+        on_failure = request.failure
+        self._operation_count += len(compares) + len(on_success) + len(on_failure)
         if self._operation_count > MAX_OPERATIONS or depth == MAX_DEPTH:
             raise invalid_argument_error("too many operations in txn request")
         return EtcdTxn(
             list(map(_parse_compare, compares)),
-            await self._parse_branch(then, depth),
-            await self._parse_branch(otherwise, depth),
+            await self._parse_branch(on_success, depth),
+            await self._parse_branch(on_failure, depth),
         )
 
     async def _parse_branch(self, requests: Sequence[Message], depth: int) -> list[EtcdOperation]:
@@ -324,44 +353,49 @@ class _TxnParser:
 
 
 async def _check_write_conflicts(
-    branch: Sequence[EtcdOperation], pace: TimeSlicer
+    branch: Sequence[EtcdOperation], slicer: TimeSlicer
 ) -> tuple[set[bytes], list[KeyRange]]:
-    """The keys that a branch may put, and the ranges that it may delete. Raises an error if one of its
-    operations puts a key that another one puts or deletes.
+    """Raise an error if one operation in a branch puts a key that another operation puts or deletes.
+
+    Returns the branch's *write set*: the keys that it may put, and the ranges that it may delete.
     """
-    parts: list[tuple[set[bytes], list[KeyRange]]] = []
+    write_sets: list[tuple[set[bytes], list[KeyRange]]] = []
     for operation in branch:
         match operation:
             case EtcdPut():
-                parts.append(({operation.key}, []))
+                write_sets.append(({operation.key}, []))
             case EtcdDelete():
-                parts.append((set(), [(operation.start, operation.end)]))
+                write_sets.append((set(), [(operation.start, operation.end)]))
             case EtcdRange():
                 pass
             case EtcdTxn():
-                then, otherwise = [
-                    await _check_write_conflicts(each, pace) for each in (operation.then, operation.otherwise)
-                ]
-                await pace.maybe_yield()
-                parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
+                # Only one of the two branches runs, so they can't conflict with each other.
+                then_puts, then_deletes = await _check_write_conflicts(operation.then, slicer)
+                else_puts, else_deletes = await _check_write_conflicts(operation.otherwise, slicer)
+                await slicer.maybe_yield()
+                write_sets.append((then_puts | else_puts, then_deletes + else_deletes))
             case _:
                 assert_never(operation)
-    if len(parts) == 1:
-        return parts[0]
-    puts = sorted(key for keys, _ in parts for key in keys)
-    has_conflict = len(set(puts)) < len(puts)
-    for keys, spans in parts:
-        own = sorted(keys)
+    if len(write_sets) == 1:
+        return write_sets[0]
+    all_puts = sorted(key for keys, _ in write_sets for key in keys)
+    has_conflict = len(set(all_puts)) < len(all_puts)
+    for keys, deleted_ranges in write_sets:
+        # A deleted range conflicts if it covers more puts than those of its own operation.
+        operation_puts = sorted(keys)
         has_conflict |= any(
-            _count_keys_in_range(puts, *span) > _count_keys_in_range(own, *span) for span in spans
+            _count_keys_in_range(all_puts, *key_range) > _count_keys_in_range(operation_puts, *key_range)
+            for key_range in deleted_ranges
         )
     if has_conflict:
         raise invalid_argument_error("duplicate key given in txn request")
-    return set(puts), [span for _, spans in parts for span in spans]
+    return set(all_puts), [key_range for _, deleted_ranges in write_sets for key_range in deleted_ranges]
 
 
-def _count_keys_in_range(keys: list[bytes], start: bytes, end: bytes | None) -> int:
-    return (len(keys) if end is None else bisect_left(keys, end)) - bisect_left(keys, start)
+def _count_keys_in_range(sorted_keys: list[bytes], start: bytes, end: bytes | None) -> int:
+    return (len(sorted_keys) if end is None else bisect_left(sorted_keys, end)) - bisect_left(
+        sorted_keys, start
+    )
 
 
 # -- responses ---------------------------------------------------------------------------------------------
@@ -377,11 +411,11 @@ _RESPONSE_FIELDS = {
 async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any, header: Fields) -> Fields:
     if isinstance(operation, EtcdTxn):
         responses = []
-        for each, its in zip(
-            operation.then if result.succeeded else operation.otherwise, result.results, strict=True
-        ):
-            inner = {} if isinstance(each, EtcdTxn) else {"revision": its.revision}
-            responses.append({_RESPONSE_FIELDS[type(each)]: await _build_response(call, each, its, inner)})
+        branch = operation.then if result.succeeded else operation.otherwise
+        for nested, nested_result in zip(branch, result.results, strict=True):
+            nested_header = {} if isinstance(nested, EtcdTxn) else {"revision": nested_result.revision}
+            field_name = _RESPONSE_FIELDS[type(nested)]
+            responses.append({field_name: await _build_response(call, nested, nested_result, nested_header)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     items = result.items
     call.count_response_memory(1, 0)
@@ -399,13 +433,11 @@ async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any,
 
 async def _build_kvs_field(call: EtcdCall, items: KeyItemPairs) -> list[Fields] | LazyRepeatedField:
     if len(items) >= 100:
-        # Many calls may have waited for the same command.
+        # Yield first, because many calls that waited for the same command may resume together.
         await yield_to_event_loop()
-    return (
-        LazyRepeatedField(_iter_pages(items), _pairs_to_key_values)
-        if call.is_chunked and items
-        else _pairs_to_key_values(items)
-    )
+    if call.is_chunked and items:
+        return LazyRepeatedField(_iter_pages(items), _pairs_to_key_values)
+    return _pairs_to_key_values(items)
 
 
 def _iter_pages(items: KeyItemPairs) -> Iterator[Iterable[KeyItem]]:

@@ -1,4 +1,4 @@
-"""Implements etcd's gRPC service ``Lease``, whose TTLs are in seconds."""
+"""Handlers for etcd's ``Lease`` service. etcd's TTLs are in seconds, and raftkv's are in milliseconds."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
 
 _MIN_TTL_S = 2
 
-# This is the size of a reference to a key in a list.
+# Memory per key reference in a list.
 _REFERENCE_BYTES = 8
 
-# One stream renews at most this many leases at once.
+# Per keepalive stream.
 _MAX_CONCURRENT_RENEWALS = 200
 
 
@@ -43,21 +43,25 @@ async def revoke_lease(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Lease.LeaseKeepAlive", "lease/keepalive", is_long_running=True)
 async def keep_alive(call: EtcdCall) -> None:
+    """Renew the leases that a stream requests, in concurrent batches, and respond in request order."""
+
     async def renew(lease: int) -> Fields:
         try:
             renewed: LeaseResult = await call.database.execute(KeepAlive(lease), deadline=call.deadline)
             ttl_s = _ttl_to_seconds(renewed.ttl_ms)
         except NoSuchLease:
+            # A TTL of 0 tells the client that the lease no longer exists.
             ttl_s = 0
         return {"header": call.make_header(), "ID": lease, "TTL": ttl_s}
 
-    while leases := [each.ID for each in await call.receive_batch(_MAX_CONCURRENT_RENEWALS)]:
+    while leases := [request.ID for request in await call.receive_batch(_MAX_CONCURRENT_RENEWALS)]:
         call.audit_query = "&".join(f"ID={lease}" for lease in leases)
         renewals: dict[int, asyncio.Task[Fields]] = {}
         try:
             for lease in dict.fromkeys(leases):
                 renewals[lease] = asyncio.create_task(renew(lease))
-                # Yield, because each renewal checks the permissions for all keys of its lease.
+                # Yield to the event loop, because each renewal checks permissions for all of its lease's
+                # keys.
                 if call.database.session is not None:
                     await asyncio.sleep(0)
         finally:
@@ -71,19 +75,20 @@ async def keep_alive(call: EtcdCall) -> None:
 async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     await call.database.etcd.catch_up(call.deadline)
 
-    # As in etcd, only reading the lease's keys needs a permission.
-    found = call.context.database.get_lease(request.ID)
-    if found is None:
+    # As in etcd, a permission is required only to list the lease's keys.
+    lease = call.context.database.get_lease(request.ID)
+    if lease is None:
         return {"header": call.make_header(), "ID": request.ID, "TTL": -1}
     keys = list(call.database.iter_leased_keys(request.ID, FIRST_KEY)) if request.keys else []
-    call.reservation.reserve(size_bytes := _REFERENCE_BYTES * len(keys) + sum(map(len, keys)))
+    size_bytes = _REFERENCE_BYTES * len(keys) + sum(map(len, keys))
+    call.reservation.reserve(size_bytes)
     call.charge_response_memory(1, size_bytes)
     return {
         "header": call.make_header(),
         "ID": request.ID,
-        # The TTL is rounded down, and some time has always passed.
-        "TTL": max(0, found.remaining_ms - 1) // 1000,
-        "grantedTTL": _ttl_to_seconds(found.ttl_ms),
+        # Round down. Subtract 1 ms first, because some time has always elapsed since the last renewal.
+        "TTL": max(0, lease.remaining_ms - 1) // 1000,
+        "grantedTTL": _ttl_to_seconds(lease.ttl_ms),
         "keys": LazyRepeatedField(split_into_batches(keys, len), _to_client_keys)
         if call.is_chunked and keys
         else _to_client_keys(keys),
@@ -96,7 +101,10 @@ async def list_leases(call: EtcdCall, request: Message) -> Fields:
     call.reservation.reserve(ITEM_BYTES * call.context.database.statistics().leases)
     ids = await call.database.etcd.list_lease_ids()
     call.charge_response_memory(len(ids), 0)
-    return {"header": call.make_header(), "leases": await TimeSlicer().collect({"ID": each} for each in ids)}
+    return {
+        "header": call.make_header(),
+        "leases": await TimeSlicer().collect({"ID": lease} for lease in ids),
+    }
 
 
 def _to_client_keys(keys: list[bytes]) -> list[bytes]:
@@ -104,8 +112,8 @@ def _to_client_keys(keys: list[bytes]) -> list[bytes]:
 
 
 def _ttl_to_seconds(ttl_ms: int) -> int:
-    """Converts a TTL to whole seconds, at least 1.
+    """Convert a TTL to whole seconds, with a minimum of 1.
 
-    A lease of the REST API may last less than a second, but for a client, 0 means that the lease has ended.
+    A lease created through the REST API may be shorter than a second, but etcd clients treat 0 as expired.
     """
     return max(1, ttl_ms // 1000)

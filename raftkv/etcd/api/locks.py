@@ -1,5 +1,8 @@
-"""The services Lock and Election, with the same keys as the recipes in etcd's clients, so that they exclude
-each other: each candidate creates ``NAME/LEASE``, and the oldest such key holds the lock.
+"""Handlers for etcd's ``Lock`` and ``Election`` services.
+
+Each candidate creates the key ``NAME/LEASE``. These keys form a wait queue, ordered by creation revision, and
+the oldest key holds the lock or leads the election. The recipes in etcd's client libraries use the same keys,
+so mutual exclusion also holds between those recipes and these services.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from raftkv.state_machine.commands.operations import Compare, CompareOperator, C
 from raftkv.state_machine.engine.etcd.ranges import KeyItem
 from raftkv.state_machine.store.row import Item, to_client_key, without_value
 
-# A candidate without a lease gets a lease with this TTL. Nothing renews it.
+# TTL of the lease that is granted to a candidate without one. That lease is never renewed.
 _DEFAULT_TTL_MS = 60_000
 _RETRY_S = 0.2
 
@@ -62,6 +65,7 @@ async def unlock(call: EtcdCall, request: Message) -> Fields:
 async def campaign(call: EtcdCall, request: Message) -> Fields:
     name = request.name
     acquiring = _acquire(call, request.name, request.lease, request.value)
+    # The request may be large, so don't keep it in memory while waiting.
     del request
     key, item = await acquiring
     leader = {"name": name, "key": to_client_key(key), "rev": item.create_revision, "lease": item.lease}
@@ -70,10 +74,10 @@ async def campaign(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("v3electionpb.Election.Proclaim", "election/proclaim")
 async def proclaim(call: EtcdCall, request: Message) -> Fields:
-    key, created = _parse_leader_key(call, request)
+    key, create_revision = _parse_leader_key(call, request)
     put = EtcdPut(key, request.value, lease=None)
     result = await apply_write(
-        call, _guard_by_create_revision(key, created, put), len(key) + len(request.value)
+        call, _guard_by_create_revision(key, create_revision, put), len(key) + len(request.value)
     )
     if not result.succeeded:
         raise GrpcError(StatusCode.UNKNOWN, "election: not leader")
@@ -82,8 +86,10 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("v3electionpb.Election.Resign", "election/resign")
 async def resign(call: EtcdCall, request: Message) -> Fields:
-    key, created = _parse_leader_key(call, request)
-    result = await apply_write(call, _guard_by_create_revision(key, created, _make_key_delete(key)), 0)
+    key, create_revision = _parse_leader_key(call, request)
+    result = await apply_write(
+        call, _guard_by_create_revision(key, create_revision, _make_key_delete(key)), 0
+    )
     return {"header": call.make_header(result.revision)}
 
 
@@ -99,9 +105,9 @@ async def get_leader(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("v3electionpb.Election.Observe", "election/observe", is_read=True, is_long_running=True)
 async def observe(call: EtcdCall, request: Message) -> None:
-    """Sends each leader, and each value that it proclaims.
+    """Stream each new leader of an election, and each value that the leader proclaims.
 
-    An observer that has fallen behind the history in memory continues with the current leader.
+    An observer that falls behind the in-memory history skips ahead to the current leader.
     """
     await call.database.service.read_barrier(call.deadline)
     query = _make_candidates_query(call, request.name)
@@ -110,38 +116,42 @@ async def observe(call: EtcdCall, request: Message) -> None:
         with _open_watch(call, query.start, query.end) as watch, suppress(CompactedError, RevisionCompacted):
             leader = await _send_leader_if_changed(call, query, leader)
             while not call.has_stale_admission:
-                changes, more = watch.pull_changes()
-                read_at, pace = 0, TimeSlicer()
+                changes, has_more = watch.pull_changes()
+                read_revision = 0
+                slicer = TimeSlicer()
                 for revision, key, _, _ in changes:
-                    if revision > read_at and (leader is None or key == leader[0]):
-                        read_at = revision
+                    if revision > read_revision and (leader is None or key == leader[0]):
+                        read_revision = revision
                         leader = await _send_leader_if_changed(
                             call, replace(query, revision=revision), leader
                         )
-                    await pace.maybe_yield()
-                await (asyncio.sleep(0) if more else watch.wait())
+                    await slicer.maybe_yield()
+                await (asyncio.sleep(0) if has_more else watch.wait())
         await asyncio.sleep(0)
     raise GrpcError(StatusCode.UNAVAILABLE, "raftkv: this stream can't continue: call again")
 
 
 async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> KeyItem:
-    """Joins the queue, and returns once the caller's key is first. A repeated call keeps its place.
+    """Join the wait queue, and return once the caller's key is first. A retried call keeps its position.
 
-    A call that fails leaves the queue before its client is told, because many clients don't call again.
+    ``value`` is the candidate's value in an election, or None for a lock.
+
+    A failed call leaves the queue before it reports the error, because many clients don't retry.
     """
     query = _make_candidates_query(call, name)
 
-    # Check the permission first: a user who can't wait must not get a place.
+    # Check the read permission first: a user who isn't allowed to watch the queue must not join it.
     call.database.open_range(query.start, query.end)
     has_lease = bool(lease)
     lease = lease or (await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, 0, call.deadline)).lease
     key = parse_writable_key(call, b"%b/%x" % (name, lease))
-    joining = asyncio.ensure_future(
+    enqueue_task = asyncio.ensure_future(
         apply_write(call, _make_enqueue_txn(key, lease, value), len(key) + len(value or b""))
     )
+    # The value may be large, so don't keep it in memory while waiting.
     del value
     try:
-        await asyncio.shield(joining)
+        await asyncio.shield(enqueue_task)
         call.operation = _make_enqueue_txn(key, lease, None)
         call.release_request_memory()
         return await _wait_until_first(call, query, key)
@@ -149,22 +159,27 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
         raise GrpcError(StatusCode.UNKNOWN, to_grpc_error(error).detail) from None
     except (asyncio.CancelledError, RaftkvError) as error:
         with suppress(RaftkvError):
-            joined = await joining
+            enqueue_result = await enqueue_task
             if not has_lease:
                 await call.context.database.execute(Revoke(lease), deadline=call.deadline)
-            elif (first := await _leave_wait_queue(call, query, key)) and call.context.traffic.is_draining:
-                # The call's turn came while the node was stopping, so an error would hide that it has the
-                # lock.
+            elif (holder := await _leave_wait_queue(call, query, key)) and call.context.traffic.is_draining:
+                # The lock was acquired during shutdown. Report success, because an error would hide from the
+                # client that it holds the lock.
                 call.database.open_range(query.start, query.end)
-                return key, first
-            elif first and isinstance(error, PermissionDenied) and not joined.succeeded:
-                # The user can't unlock any more. An older key stays: an earlier call may have got the lock.
-                delete = _guard_by_create_revision(key, joined.revision, _make_key_delete(key))
+                return key, holder
+            elif holder and isinstance(error, PermissionDenied) and not enqueue_result.succeeded:
+                # The user has lost the permission to unlock, so delete the key if this call created it. An
+                # older key stays, because an earlier call may have acquired the lock with it.
+                delete = _guard_by_create_revision(key, enqueue_result.revision, _make_key_delete(key))
                 await call.context.database.etcd.write(delete, call.deadline)
         raise
 
 
 def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
+    """Build a transaction that writes the candidate's key, unless it exists (with ``value``, if given).
+
+    The put is in the failure branch, so ``succeeded`` means that nothing was written.
+    """
     target, operand = (CompareTarget.EXISTS, 1) if value is None else (CompareTarget.VALUE, value)
     return EtcdTxn(
         [Compare(key, target, CompareOperator.EQUAL, operand)], [], [EtcdPut(key, value or b"", lease)]
@@ -172,57 +187,62 @@ def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
 
 
 async def _leave_wait_queue(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
-    """Deletes the key, unless it is first by then. In that case, returns its item.
+    """Delete ``key`` and return None, unless it is first in the queue by now. In that case, return its item.
 
-    The first key stays because the client may have got the lock through another node.
+    The first key is kept because the client may have acquired the lock through another node.
     """
     database = call.context.database
-    if (own := database.get_local(key)) is not None:
+    if (item := database.get_local(key)) is not None:
         is_first = Compare(
             query.start,
             CompareTarget.CREATE_REVISION,
             CompareOperator.GREATER,
-            own.create_revision - 1,
+            item.create_revision - 1,
             query.end,
         )
-        delete = _guard_by_create_revision(key, own.create_revision, _make_key_delete(key))
+        delete = _guard_by_create_revision(key, item.create_revision, _make_key_delete(key))
         await database.etcd.write(EtcdTxn([is_first], [], [delete]), call.deadline)
-    left = database.get_local(key)
-    return left if own and left and left.create_revision == own.create_revision else None
+    remaining = database.get_local(key)
+    return remaining if item and remaining and remaining.create_revision == item.create_revision else None
 
 
 async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> KeyItem:
-    """Waits until ``key`` is first. It keeps no values: they may be large, and the wait may take hours."""
+    """Wait until ``key`` is first in the queue, by watching its predecessor.
+
+    Values are dropped, because they may be large and the wait may take hours.
+    """
     database = call.database
 
-    def item(key: bytes) -> Item | None:
-        found = database.get_local(key)
-        return found and without_value(found)
+    def get_metadata(key: bytes) -> Item | None:
+        stored = database.get_local(key)
+        return None if stored is None else without_value(stored)
 
-    while (own := item(key)) is not None:
-        earlier = replace(query, order=SortOrder.DESCEND, max_create=own.create_revision - 1, keys_only=True)
-        if (ahead := await _read_first_key(call, earlier)) is None:
-            # Confirm with the leader, because the key's lease may have ended.
-            if await _try_read_barrier(call) and item(key) == own:
-                return key, own
+    while (candidate := get_metadata(key)) is not None:
+        predecessor_query = replace(
+            query, order=SortOrder.DESCEND, max_create=candidate.create_revision - 1, keys_only=True
+        )
+        if (predecessor := await _read_first_key(call, predecessor_query)) is None:
+            # Confirm with the Raft leader, because the key's lease may have expired or been revoked.
+            if await _try_read_barrier(call) and get_metadata(key) == candidate:
+                return key, candidate
             continue
         with (
-            _open_watch(call, ahead[0], ahead[0] + b"\0") as its,
-            _open_watch(call, key, key + b"\0") as mine,
+            _open_watch(call, predecessor[0], predecessor[0] + b"\0") as predecessor_watch,
+            _open_watch(call, key, key + b"\0") as candidate_watch,
         ):
-            its.set_wake_callback(call.wake)
-            mine.set_wake_callback(call.wake)
-            while item(ahead[0]) == ahead[1] and item(key) == own:
+            predecessor_watch.set_wake_callback(call.wake)
+            candidate_watch.set_wake_callback(call.wake)
+            while get_metadata(predecessor[0]) == predecessor[1] and get_metadata(key) == candidate:
                 await call.wait()
-                its.skip_pending()
-                mine.skip_pending()
+                predecessor_watch.skip_pending()
+                candidate_watch.skip_pending()
     raise GrpcError(StatusCode.UNKNOWN, "mutex: session is expired")
 
 
 async def _try_read_barrier(call: EtcdCall) -> bool:
-    """Catches up with the leader, or returns False if that isn't possible now.
+    """Catch up with the Raft leader. If that is currently impossible, sleep briefly and return False.
 
-    The call must then go on waiting, because it can't leave the queue.
+    The call must keep waiting instead of failing, because it couldn't leave the queue either.
     """
     try:
         await call.database.service.read_barrier(call.deadline)
@@ -233,23 +253,24 @@ async def _try_read_barrier(call: EtcdCall) -> bool:
 
 
 async def _send_leader_if_changed(
-    call: EtcdCall, query: EtcdRange, before: tuple[bytes, int] | None
+    call: EtcdCall, query: EtcdRange, last_sent: tuple[bytes, int] | None
 ) -> tuple[bytes, int] | None:
-    """Sends the leader, unless it equals ``before``. Returns its key and ``mod_revision``, or None if there
-    is no leader.
+    """Send the election's leader, unless its (key, ``mod_revision``) equals ``last_sent``.
 
-    An observer doesn't keep the value, which may be large.
+    Return that pair, or None if there is no leader. The value isn't retained, because it may be large.
     """
     try:
         while (leader := await _read_first_key(call, query)) is not None:
-            seen, size_bytes = (leader[0], leader[1].mod_revision), len(leader[1].value)
-            if seen == before:
-                return seen
+            current = (leader[0], leader[1].mod_revision)
+            size_bytes = len(leader[1].value)
+            if current == last_sent:
+                return current
             if call.reservation.try_reserve(size_bytes):
-                # The observer keeps the value and its encoded message.
+                # Both the value and the encoded message stay in memory until they are sent.
                 call.unsent_bytes = 2 * size_bytes
                 await call.send({"header": call.make_header(query.revision), "kv": make_key_value(*leader)})
-                return seen
+                return current
+            # Drop the value while waiting for memory, and read it again afterwards.
             del leader
             await call.reservation.wait_and_reserve(size_bytes)
         return None
@@ -258,13 +279,14 @@ async def _send_leader_if_changed(
 
 
 def _make_candidates_query(call: EtcdCall, name: bytes) -> EtcdRange:
+    """Build a query for the oldest candidate key of the lock or election ``name``."""
     prefix = parse_writable_key(call, name + b"/")
     return EtcdRange(prefix, prefix_end(prefix), limit=1, order=SortOrder.ASCEND, sort_by=SortTarget.CREATE)
 
 
 async def _read_first_key(call: EtcdCall, query: EtcdRange) -> KeyItem | None:
-    found = await call.database.etcd.read_range(query)
-    return next(iter(found.items), None)
+    result = await call.database.etcd.read_range(query)
+    return next(iter(result.items), None)
 
 
 def _open_watch(call: EtcdCall, start: bytes, end: bytes | None) -> Watch:
@@ -273,13 +295,16 @@ def _open_watch(call: EtcdCall, start: bytes, end: bytes | None) -> Watch:
 
 
 def _parse_leader_key(call: EtcdCall, request: Message) -> tuple[bytes, int]:
+    """Return the key and the creation revision from the request's ``leader`` field."""
     if not request.HasField("leader"):
         raise GrpcError(StatusCode.UNKNOWN, '"leader" field must be provided')
     return parse_writable_key(call, request.leader.key), request.leader.rev
 
 
-def _guard_by_create_revision(key: bytes, revision: int, then: EtcdOperation) -> EtcdTxn:
-    return EtcdTxn([Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, revision)], [then], [])
+def _guard_by_create_revision(key: bytes, revision: int, operation: EtcdOperation) -> EtcdTxn:
+    return EtcdTxn(
+        [Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, revision)], [operation], []
+    )
 
 
 def _make_key_delete(key: bytes) -> EtcdDelete:

@@ -1,4 +1,4 @@
-"""Implements etcd's gRPC service ``Maintenance``: status, alarms, checksums and snapshots."""
+"""Handlers for etcd's ``Maintenance`` service: status, alarms, checksums and snapshots."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from raftkv.etcd.api.status import GrpcError, StatusCode
 from raftkv.etcd.formats import bolt, snapshot_file
 from raftkv.etcd.formats.messages import Fields, Message
 
-# Programs choose features by this version, and kubeadm rejects old versions.
+# The reported server version. Clients use it for feature detection, and kubeadm rejects old versions.
 ETCD_VERSION = "3.6.14"
 
-# etcd's API reports ``ETCD_CLUSTER_VERSION`` as the version of the cluster and of its storage.
+# The reported cluster version and storage version.
 ETCD_CLUSTER_VERSION = "3.6.0"
+# Values of ``AlarmRequest.action``.
 _ACTIVATE = 1
 _DEACTIVATE = 2
 _BLOB_BYTES = 32 << 10
@@ -32,24 +33,24 @@ _NO_QUOTA_BYTES = (1 << 63) - 1
 async def get_status(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     service = call.database.service
-    own = database.node.status()
+    status = database.node.status()
     size_bytes = max(bolt.PAGE_BYTES, database.statistics().size_bytes)
     errors = [] if service.leader else ["etcdserver: no leader"]
     errors += [
-        f"{f'memberID:{member} ' if member else ''}alarm:{ALARM_NAMES[kind]} "
-        for member, kind in database.etcd.alarms
+        f"{f'memberID:{member} ' if member else ''}alarm:{ALARM_NAMES[alarm_type]} "
+        for member, alarm_type in database.etcd.alarms
     ]
     return {
         "header": call.make_header(),
         "version": ETCD_VERSION,
         "dbSize": size_bytes,
         "leader": derive_etcd_id(service.cluster_id, service.leader) if service.leader else 0,
-        "raftIndex": own["commit_index"],
-        "raftTerm": own["term"],
-        "raftAppliedIndex": own["last_applied"],
+        "raftIndex": status["commit_index"],
+        "raftTerm": status["term"],
+        "raftAppliedIndex": status["last_applied"],
         "errors": errors,
         "dbSizeInUse": size_bytes,
-        "isLearner": service.node_id in own["learners"],
+        "isLearner": service.node_id in status["learners"],
         "storageVersion": ETCD_CLUSTER_VERSION,
         "dbSizeQuota": int(min(database.quota_bytes, _NO_QUOTA_BYTES)),
         "downgradeInfo": {},
@@ -58,7 +59,7 @@ async def get_status(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Maintenance.Defragment", "maintenance/defragment", is_read=True)
 async def defragment(call: EtcdCall, request: Message) -> Fields:
-    """Does nothing, because raftkv's files have no free pages."""
+    """Do nothing, because raftkv's files have no free pages to reclaim."""
     call.database.etcd.require_admin()
     return {}
 
@@ -68,37 +69,40 @@ async def defragment(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Maintenance.Alarm", "maintenance/alarm")
 async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
+    """Activate or deactivate an alarm, or list the active alarms. An alarm is a (member ID, type) pair."""
     etcd = call.database.etcd
-    named = (request.memberID, request.alarm)
+    requested = (request.memberID, request.alarm)
     await call.database.service.read_barrier(call.deadline)
     if request.action in (_ACTIVATE, _DEACTIVATE):
         etcd.require_admin()
         is_raised = request.action == _ACTIVATE
-        found = [named] if request.alarm in ALARM_NAMES and (is_raised or named in etcd.alarms) else []
-        if found:
-            await etcd.set_alarm(*named, call.deadline, is_raised=is_raised)
+        alarms = (
+            [requested] if request.alarm in ALARM_NAMES and (is_raised or requested in etcd.alarms) else []
+        )
+        if alarms:
+            await etcd.set_alarm(*requested, call.deadline, is_raised=is_raised)
     else:
-        found = [each for each in etcd.alarms if request.alarm in (0, each[1])]
+        alarms = [alarm for alarm in etcd.alarms if request.alarm in (0, alarm[1])]
     return {
         "header": call.make_header(),
-        "alarms": [{"memberID": member, "alarm": kind} for member, kind in found],
+        "alarms": [{"memberID": member, "alarm": alarm_type} for member, alarm_type in alarms],
     }
 
 
 async def check_alarms(call: EtcdCall, *, needs_space: bool) -> None:
-    """Raises an error if an alarm forbids a write. ``adds`` says whether the write needs space."""
+    """Raise an error if an active alarm forbids a write. NOSPACE applies only if ``needs_space`` is set."""
     if call.database.etcd.alarms:
         # The alarm may have been disarmed through another node.
         await call.database.service.read_barrier(call.deadline)
-    kinds = {kind for _, kind in call.database.etcd.alarms}
-    if CORRUPT in kinds:
+    alarm_types = {alarm_type for _, alarm_type in call.database.etcd.alarms}
+    if CORRUPT in alarm_types:
         raise GrpcError(StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")
-    if NO_SPACE in kinds and needs_space:
+    if NO_SPACE in alarm_types and needs_space:
         raise QuotaExceeded("there is an alarm")
 
 
 async def activate_no_space_alarm(call: EtcdCall) -> None:
-    """Activates the alarm NOSPACE, after a write has exceeded the quota."""
+    """Activate the NOSPACE alarm after a write has exceeded the quota."""
     context = call.context
 
     # If this fails, the next write tries again.
@@ -111,8 +115,9 @@ async def activate_no_space_alarm(call: EtcdCall) -> None:
 
 @rpc_method("etcdserverpb.Maintenance.Hash", "maintenance/hash", is_read=True)
 async def hash_store(call: EtcdCall, request: Message) -> Fields:
-    """Returns the checksum of the keys. etcd's covers its whole file, and can't be compared between
-    members.
+    """Return the checksum of the keys.
+
+    etcd instead hashes its whole database file, so its result isn't comparable between members.
     """
     return await _compute_kv_hash(call, 0) | {"compact_revision": 0, "hash_revision": 0}
 
@@ -128,61 +133,66 @@ async def _open_mvcc_snapshot(call: EtcdCall) -> AsyncIterator[MvccSnapshot]:
     await call.database.etcd.catch_up(call.deadline)
     async with (
         call.context.full_scan_semaphore,
-        aclosing(await call.database.etcd.collect_versions()) as versions,
+        aclosing(await call.database.etcd.collect_versions()) as snapshot,
     ):
-        yield versions
+        yield snapshot
 
 
 async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
-    """Returns the same checksum as etcd 3.4 and 3.5 do for the same history."""
-    async with _open_mvcc_snapshot(call) as versions:
-        pace = TimeSlicer()
-        if 0 < revision <= versions.compact_revision:
+    """Compute the checksum that etcd 3.4 and 3.5 would return for the same history."""
+    async with _open_mvcc_snapshot(call) as snapshot:
+        slicer = TimeSlicer()
+        if 0 < revision <= snapshot.compact_revision:
             raise RevisionCompacted("it is compacted")
-        if revision > versions.revision:
+        if revision > snapshot.revision:
             raise FutureRevision("it doesn't exist yet")
-        revision = revision or versions.revision
-        # NB: etcd leaves out old versions of keys that have changed since, unless no key is left at all.
-        is_pruned = versions.compact_revision > 0 and await versions.has_keys_at(revision)
+        revision = revision or snapshot.revision
+        # NB: etcd omits a key's pre-compaction version if the key has changed since, unless the store has no
+        # keys at ``revision``.
+        is_pruned = snapshot.compact_revision > 0 and await snapshot.has_keys_at(revision)
         checksum = google_crc32c.value(snapshot_file.KEY_BUCKET)
         extend = google_crc32c.extend
-        for at, value in snapshot_file.encode_key_bucket(
-            versions.iter_versions(revision, is_pruned=is_pruned)
+        for revision_key, value in snapshot_file.encode_key_bucket(
+            snapshot.iter_versions(revision, is_pruned=is_pruned)
         ):
-            checksum = extend(checksum, at + value)
-            if pace.should_yield:
-                await pace.maybe_yield()
+            checksum = extend(checksum, revision_key + value)
+            if slicer.should_yield:
+                await slicer.maybe_yield()
     return {
-        "header": call.make_header(versions.revision),
+        "header": call.make_header(snapshot.revision),
         "hash": checksum,
-        "compact_revision": versions.compact_revision or -1,
+        "compact_revision": snapshot.compact_revision or -1,
         "hash_revision": revision,
     }
 
 
 @rpc_method("etcdserverpb.Maintenance.Snapshot", "maintenance/snapshot", is_read=True)
 async def stream_snapshot(call: EtcdCall, request: Message) -> None:
-    """Sends the keys, their history and the leases, in etcd's own format."""
-    async with _open_mvcc_snapshot(call) as versions:
-        pace = TimeSlicer()
-        leases = await pace.collect((lease, -(-each.ttl_ms // 1000)) for lease, each in versions.leases)
-        writer = snapshot_file.make_snapshot_writer(
-            lambda: versions.iter_versions(versions.revision), versions.compact_revision, leases
+    """Stream the keys, their history and the leases in etcd's snapshot format."""
+    async with _open_mvcc_snapshot(call) as snapshot:
+        slicer = TimeSlicer()
+        # TTLs are rounded up to whole seconds.
+        leases = await slicer.collect(
+            (lease_id, -(-state.ttl_ms // 1000)) for lease_id, state in snapshot.leases
         )
+        writer = snapshot_file.make_snapshot_writer(
+            lambda: snapshot.iter_versions(snapshot.revision), snapshot.compact_revision, leases
+        )
+        # The first pass only determines the file's size and root page.
         for _ in writer.lay_out_pages():
-            await pace.maybe_yield()
-        left_bytes = writer.size_bytes
+            await slicer.maybe_yield()
+        remaining_bytes = writer.size_bytes
         digest = sha256()
         pending = bytearray()
-        for piece in writer.iter_pages():
-            digest.update(piece)
-            pending += piece
-            while pending and len(pending) >= min(_BLOB_BYTES, left_bytes):
+        for page in writer.iter_pages():
+            digest.update(page)
+            pending += page
+            while pending and len(pending) >= min(_BLOB_BYTES, remaining_bytes):
                 blob = bytes(pending[:_BLOB_BYTES])
                 del pending[:_BLOB_BYTES]
-                left_bytes -= len(blob)
+                remaining_bytes -= len(blob)
                 await call.send(
-                    {"remaining_bytes": left_bytes, "blob": blob, "version": ETCD_CLUSTER_VERSION}
+                    {"remaining_bytes": remaining_bytes, "blob": blob, "version": ETCD_CLUSTER_VERSION}
                 )
-                await pace.maybe_yield()
+                await slicer.maybe_yield()
         await call.send({"blob": digest.digest(), "version": ETCD_CLUSTER_VERSION})

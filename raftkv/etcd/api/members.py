@@ -1,7 +1,6 @@
-"""Implements etcd's gRPC service ``Cluster``, which lists and changes the members, and ``MoveLeader``.
+"""Handlers for etcd's ``Cluster`` service (membership) and for ``MoveLeader``.
 
-What etcd calls a member's name is the node's id in raftkv. etcd's numeric member ID is a hash of the
-cluster's id and the node's id.
+etcd's member name is raftkv's node id. etcd's numeric member ID is a hash of the cluster id and the node id.
 """
 
 from __future__ import annotations
@@ -32,15 +31,18 @@ async def list_members(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Cluster.MemberAdd", "cluster/member/add")
 async def add_member(call: EtcdCall, request: Message) -> Fields:
-    """Adds a member. etcd's request has no name, so the new node must start with the name chosen here."""
+    """Add a member under a generated name, because etcd's request has none.
+
+    The new node must be started with that name as its id.
+    """
     call.database.etcd.require_admin()
     name = NodeId(f"n{token_hex(4)}")
     address = _parse_peer_address(request)
-    if any(each["address"] == address for each in call.database.node.members()["members"]):
+    if any(member["address"] == address for member in call.database.node.members()["members"]):
         raise failed_precondition_error("Peer URLs already exists")
-    listed = await _change_membership(call, AddLearner(name, address, not request.isLearner, None))
-    added = next((each for each in listed["members"] if each["name"] == name), None)
-    return {"header": listed["header"], "member": added, "members": listed["members"]}
+    response = await _change_membership(call, AddLearner(name, address, not request.isLearner, None))
+    added = next((member for member in response["members"] if member["name"] == name), None)
+    return {"header": response["header"], "member": added, "members": response["members"]}
 
 
 @rpc_method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
@@ -78,26 +80,27 @@ def _build_member_list(call: EtcdCall) -> Fields:
     scheme = (service.client_url(service.node_id) or "http").partition(":")[0]
     members = [
         {
-            "ID": derive_etcd_id(service.cluster_id, each["id"]),
-            "name": each["id"],
-            "peerURLs": [f"{scheme}://{each['address']}"],
-            "clientURLs": list(filter(None, [service.client_url(each["id"])])),
-            "isLearner": each["role"] == "learner",
+            "ID": derive_etcd_id(service.cluster_id, member["id"]),
+            "name": member["id"],
+            "peerURLs": [f"{scheme}://{member['address']}"],
+            "clientURLs": list(filter(None, [service.client_url(member["id"])])),
+            "isLearner": member["role"] == "learner",
         }
-        for each in call.database.node.members()["members"]
+        for member in call.database.node.members()["members"]
     ]
     return {
         "header": call.make_header() | {"revision": 0},
-        "members": sorted(members, key=lambda each: each["ID"]),
+        "members": sorted(members, key=lambda member: member["ID"]),
     }
 
 
-async def _resolve_member_id(call: EtcdCall, number: int) -> NodeId:
+async def _resolve_member_id(call: EtcdCall, member_id: int) -> NodeId:
+    """Return the node id for etcd's numeric member ID. Requires admin permissions."""
     call.database.etcd.require_admin()
     await call.database.service.read_barrier(call.deadline)
-    for each in _build_member_list(call)["members"]:
-        if each["ID"] == number:
-            return NodeId(each["name"])
+    for member in _build_member_list(call)["members"]:
+        if member["ID"] == member_id:
+            return NodeId(member["name"])
     raise GrpcError(StatusCode.NOT_FOUND, "etcdserver: member not found")
 
 

@@ -1,13 +1,15 @@
-"""Linearizable ``Range`` calls that arrive in one pass of the event loop share a barrier and a task.
+"""Batching of linearizable ``Range`` calls.
 
-Estimated from a profile, a task and a barrier for each call would take a fifth of its time (decision 71).
+Calls that arrive in the same event loop iteration share one read barrier and one task. Profiling suggests
+that a separate task and barrier would take a fifth of each call's time (decision 71).
 
-Rules:
+Invariants:
 
-- A group is closed before its barrier is requested, so no call is answered after an older barrier.
-- After the barrier, each call runs like any other, with all of its checks. No decision is kept for it.
-- A call only waits here if nothing would reject it at once, or answer it without a quorum.
-- No call waits for another. If one has to wait, it keeps the task, and the rest get their own.
+- A batch is closed before its barrier is requested, so a call never relies on a barrier that predates it.
+- After the barrier, each call runs through all the usual checks. No earlier check result is reused.
+- A call is batched only if it would be neither rejected immediately nor served without a quorum.
+- Calls never block each other. If a call suspends, it keeps the shared task, and the remaining calls move to
+  separate tasks.
 """
 
 from __future__ import annotations
@@ -20,16 +22,18 @@ from typing import Any
 
 from raftkv.etcd.api.calls import EtcdCall, ServerContext
 
-# The node's limit of waiting requests counts a group as one. So further calls wait by themselves.
+# The node's limit on pending requests counts a batch as one request, so batched calls need their own limit.
+# Further calls run individually.
 MAX_BATCHED_READS = 512
-# Without a leader for so long, calls wait by themselves, and each is checked first.
+# After this long without a leader, calls run individually, so that each is checked before it waits.
 _MAX_STALENESS_MS = 500
 
+# An ordered set.
 _ReadBatch = OrderedDict[EtcdCall, None]
 
 
 class ReadBatcher:
-    """The groups of calls on one node. ``run`` runs a call until it is finished, and raises no error."""
+    """Batches the ``Range`` calls of one node. ``run`` must run a call to completion without raising."""
 
     def __init__(self, context: ServerContext, run: Callable[[EtcdCall], Coroutine[Any, Any, None]]) -> None:
         self._context = context
@@ -39,55 +43,59 @@ class ReadBatcher:
         self._closed_batches: dict[asyncio.Future[None], _ReadBatch] = {}
 
     def add(self, call: EtcdCall) -> None:
-        """Run a ``Range`` call whose headers have arrived."""
+        """Schedule a ``Range`` call whose headers have arrived."""
         if not self._open_batch:
             self._loop.create_task(self._run_batch())
         self._open_batch[call] = None
 
     def try_detach_call(self, call: EtcdCall) -> bool:
-        """If ``call`` waits for the barrier of a group, give it a task of its own, which can be cancelled."""
-        for group in self._closed_batches.values():
-            if call in group:
-                del group[call]
+        """Move ``call`` to a separate task, so that it can be cancelled.
+
+        Return False if the call isn't waiting for a batch's barrier.
+        """
+        for batch in self._closed_batches.values():
+            if call in batch:
+                del batch[call]
                 self._loop.create_task(self._run_call(call))
                 return True
         return False
 
     async def _run_batch(self) -> None:
         arrived, self._open_batch = self._open_batch, OrderedDict()
-        group: _ReadBatch = OrderedDict()
-        room = self._remaining_capacity()
+        batch: _ReadBatch = OrderedDict()
+        capacity = self._remaining_capacity()
         for call in arrived:
-            if len(group) < room and _needs_barrier(call):
-                group[call] = None
+            if len(batch) < capacity and _needs_barrier(call):
+                batch[call] = None
             else:
                 self._loop.create_task(self._run_call(call))
-        if not group:
+        if not batch:
             return
         try:
-            barrier = asyncio.ensure_future(self._context.service.read_barrier(next(iter(group)).deadline))
+            barrier = asyncio.ensure_future(self._context.service.read_barrier(next(iter(batch)).deadline))
         except Exception:
-            # Each call gets this error from a barrier of its own.
-            self._detach_all_calls(group)
+            # Run the calls individually, so that each gets this error from its own barrier.
+            self._detach_all_calls(batch)
             return
 
-        # Each call gets the barrier's error when its handler awaits it.
-        self._closed_batches[barrier] = group
+        # A barrier error is suppressed here, because it is raised again when each handler awaits the barrier.
+        self._closed_batches[barrier] = batch
         with suppress(Exception):
             await barrier
         del self._closed_batches[barrier]
-        for call in group:
+        for call in batch:
             call.barrier = barrier
 
-        # The group is empty by the next pass, unless a call has waited or has cancelled this task.
-        self._loop.call_soon(self._detach_all_calls, group)
+        # Normally, the loop below empties the batch before this callback runs. If a call suspends or cancels
+        # this task, the callback moves the remaining calls to separate tasks.
+        self._loop.call_soon(self._detach_all_calls, batch)
         task = asyncio.current_task(self._loop)
         assert task is not None
-        while group and not task.cancelling():
-            await self._run_call(group.popitem(last=False)[0])
+        while batch and not task.cancelling():
+            await self._run_call(batch.popitem(last=False)[0])
 
     def _remaining_capacity(self) -> int:
-        """How many more calls may wait in a group now."""
+        """Return how many more calls may be batched, or 0 if batching is currently not allowed."""
         database = self._context.database
         staleness_ms = self._context.service.staleness_ms()
         if staleness_ms is None or staleness_ms > _MAX_STALENESS_MS or not database.accounts.allows_anonymous:
@@ -96,14 +104,14 @@ class ReadBatcher:
             return 0
         return MAX_BATCHED_READS - sum(map(len, self._closed_batches.values()))
 
-    def _detach_all_calls(self, group: _ReadBatch) -> None:
-        for call in group:
+    def _detach_all_calls(self, batch: _ReadBatch) -> None:
+        for call in batch:
             self._loop.create_task(self._run_call(call))
-        group.clear()
+        batch.clear()
 
 
 def _needs_barrier(call: EtcdCall) -> bool:
-    """Whether the request has arrived, is valid, and is linearizable."""
+    """Return whether the call's request has arrived, is valid, and is linearizable."""
     if call.failure is not None or call.is_compressed or call.connection.lacks_certificate:
         return False
     if not call.requests or len(call.requests[0]) > call.context.max_stream_message_bytes:

@@ -1,4 +1,8 @@
-"""etcd's errors. Clients recognize them by their exact text, and decide by code and text whether to retry."""
+"""gRPC status codes, and the mapping from raftkv's errors to etcd's.
+
+The messages must match etcd's exactly: clients identify errors by their text, and use both the code and the
+text to decide whether to retry.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from raftkv.errors import Outcome, RaftkvError
 
 
 class StatusCode(IntEnum):
-    """The status codes of gRPC: https://grpc.io/docs/guides/status-codes/"""
+    """gRPC status codes: https://grpc.io/docs/guides/status-codes/"""
 
     CANCELED = 1
     UNKNOWN = 2
@@ -30,15 +34,15 @@ _HTTP_STATUS_BY_CODE = {1: 408, 3: 400, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400,
 
 
 class GrpcError(RaftkvError):
-    """The error of a failed call, with its gRPC code and text."""
+    """The status of a failed call: a gRPC code and a message."""
 
     code = "etcd"
 
-    def __init__(self, number: StatusCode, text: str, outcome: Outcome = Outcome.NOT_APPLIED) -> None:
+    def __init__(self, grpc_code: StatusCode, text: str, outcome: Outcome = Outcome.NOT_APPLIED) -> None:
         super().__init__(text.encode("utf-8", "backslashreplace").decode(), outcome=outcome)
-        self.grpc_code = number
-        self.status = _HTTP_STATUS_BY_CODE.get(number, 500)
-        self.code = f"etcd_{number.name.lower()}"
+        self.grpc_code = grpc_code
+        self.status = _HTTP_STATUS_BY_CODE.get(grpc_code, 500)
+        self.code = f"etcd_{grpc_code.name.lower()}"
 
     @property
     def code_name(self) -> str:
@@ -65,11 +69,9 @@ def message_too_large_error(size_bytes: int, max_bytes: int) -> GrpcError:
 
 
 NO_LEADER = "etcdserver: no leader"
-"""NB: with this text, Go's client doesn't resume a watch."""
+"""NB: etcd's Go client doesn't resume a watch after this message."""
 NO_CONNECTION_AVAILABLE = "there is no connection available"
-"""NB: with this text, Go's client repeats a write. So it is only for writes that certainly weren't
-applied.
-"""
+"""NB: etcd's Go client retries a write after this message, so use it only if the write wasn't applied."""
 SERVER_STOPPED = "etcdserver: server stopped"
 
 _TIMED_OUT = StatusCode.UNAVAILABLE, "request timed out"
@@ -102,10 +104,11 @@ _CODE_BY_HTTP_STATUS = {
 
 
 def to_grpc_error(error: RaftkvError) -> GrpcError:
-    """Returns etcd's error for the same case, or an error with raftkv's own text if etcd has none."""
+    """Convert an error to its etcd equivalent. If there is none, keep raftkv's message."""
     if isinstance(error, GrpcError):
         return error
-    if known := _ETCD_ERRORS.get(type(error)):
-        return GrpcError(known[0], f"etcdserver: {known[1]}", error.outcome)
-    number = None if isinstance(error, errors.CrossShard) else _CODE_BY_HTTP_STATUS.get(error.status)
-    return GrpcError(number or StatusCode.FAILED_PRECONDITION, f"raftkv: {error.detail}", error.outcome)
+    if equivalent := _ETCD_ERRORS.get(type(error)):
+        etcd_code, text = equivalent
+        return GrpcError(etcd_code, f"etcdserver: {text}", error.outcome)
+    code = None if isinstance(error, errors.CrossShard) else _CODE_BY_HTTP_STATUS.get(error.status)
+    return GrpcError(code or StatusCode.FAILED_PRECONDITION, f"raftkv: {error.detail}", error.outcome)

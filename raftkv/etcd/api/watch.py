@@ -1,12 +1,13 @@
-"""Implements etcd's gRPC service ``Watch``, in which one stream carries many watches.
+"""Handler for etcd's ``Watch`` service, which multiplexes many watches over one stream.
 
-Rules:
+Invariants:
 
-- The node never ends a stream cleanly: clients would take that as final, and not resume.
-- Many clients never resume. So a stream outlasts outages, and is paused while its client doesn't read.
-- A message without events promises that all events up to its revision were sent.
-- An event is the same on all nodes. If this node lacks history, the watch waits for it, or fails.
-- Each event is encoded once for all streams (``EtcdServer.events``).
+- The node never closes a stream with status OK, because clients would treat that as final and not resume.
+- Many clients never resume at all, so a stream survives outages, and is paused rather than closed while its
+  client isn't reading.
+- A progress notification (a message without events) guarantees that all events up to its revision were sent.
+- An event is identical on all nodes. If this node lacks the history, the watch waits for it or fails.
+- Each event is encoded once for all streams (``ServerContext.event_cache``).
 """
 
 from __future__ import annotations
@@ -38,33 +39,33 @@ from raftkv.state_machine.store.row import MAX_REVISION, to_client_key, unpack_i
 
 _NO_WATCH_ID = -1
 
-# These are the types of events, and also the filters that leave them out.
+# Event types. The filters that exclude them (NOPUT and NODELETE) have the same values.
 _PUT = 0
 _DELETE = 1
 _MAX_REVISIONS = 1_000  # per message
 
-# Once a message has this size, the next revision begins another message.
+# Once a message reaches this size, the next revision starts a new message.
 _MESSAGE_BYTES = 1 << 20
 
-# An event has at most this size, besides its keys and rows.
+# Upper bound on an event's size, excluding its keys and rows.
 _EVENT_BYTES = 100
 
-# A change that waits to be encoded takes this much memory.
+# Memory per change that is waiting to be encoded.
 _REFERENCE_BYTES = 32
 
-# At most this many requests are handled before events are sent again.
+# Maximum number of requests to handle between two rounds of event delivery.
 _MAX_REQUESTS = 1_000
 
-# One message takes at most this many further pulls after the first.
+# Maximum number of additional ``pull_changes`` calls to fill one message.
 _MAX_PULLS = 16
 
-# A message up to this size is sent even if the byte budget is used up.
+# Messages up to this size are sent even if the byte budget (``--max-buffer-bytes``) is exhausted.
 _SMALL_BYTES = 16 << 10
 _MAX_COMPACTED_IDS = 100
 _POLL_S = 0.05
 
-# A watch waits for a blocked archive. If its client has sent ``hasleader``, and so prefers an error to an
-# outage, the stream ends after this long.
+# A watch normally waits indefinitely for a blocked archive. A client that sent ``hasleader`` prefers an error
+# to an outage, so its stream fails after this long.
 _MAX_BLOCKED_S = 30.0
 _RETRY_S = 0.5
 
@@ -76,7 +77,7 @@ async def watch(call: EtcdCall) -> None:
 
 
 async def reject_watches(call: EtcdCall, error: GrpcError) -> None:
-    """Rejects the watches of a stream without valid credentials, until the request timeout."""
+    """Reject every watch on a stream that lacks valid credentials, until the request timeout."""
     with suppress(TimeoutError):
         async with asyncio.timeout_at(call.deadline):
             while (request := await call.receive()) is not None:
@@ -97,37 +98,44 @@ def _make_rejection_response(call: EtcdCall, reason: str) -> Fields:
 
 @dataclass(slots=True)
 class _WatchSubscription:
+    """One watch within a stream: its options and its delivery state."""
+
     id: int
     watch: Watch
     filters: set[int]
     with_previous: bool
     with_progress: bool
     allows_fragments: bool
-    # This was ``client_compact_revision`` when the watch began. As in etcd, its events have no previous values.
+    # ``client_compact_revision`` when the watch was created. As in etcd, events at this revision have no
+    # previous values.
     compact_revision: int
-    # These changes of the compacted revision are still to be sent. The watch's position is after them.
+    # Unsent changes at the compacted revision. ``watch`` is positioned after them.
     initial_changes: Sequence[Change]
-    # Whether the watch had no event since the last heartbeat.
+    # Whether no event has been sent since the last heartbeat.
     is_idle: bool = True
-    # The watch has waited for a blocked archive since this time.
+    # The event loop time since which the watch has been waiting for a blocked archive.
     blocked_since_s: float | None = None
-    # This timer makes the watch try the archive again.
+    # Timer for the next attempt to read the archive.
     retry_timer: asyncio.TimerHandle | None = None
 
 
 class _WatchStream:
+    """One ``Watch`` call. A single task handles its requests and delivers the events of all its watches."""
+
     def __init__(self, call: EtcdCall) -> None:
         self._call = call
         self._watches: dict[int, _WatchSubscription] = {}
+        # Ordered set of the watches that may have something to send.
         self._ready_ids: dict[int, None] = {}
-        # As in etcd, a watch that compaction has ended keeps its id until its client cancels it.
+        # As in etcd, the id of a watch that was cancelled by compaction stays in use until the client cancels
+        # the watch too.
         self._compacted_ids = deque[int](maxlen=_MAX_COMPACTED_IDS)
         self._next_id = 0
         self._slicer = TimeSlicer()
 
     def close(self) -> None:
-        for each in self._watches.values():
-            each.watch.close()
+        for subscription in self._watches.values():
+            subscription.watch.close()
 
     async def run(self) -> None:
         call = self._call
@@ -135,21 +143,21 @@ class _WatchStream:
             if not (self._ready_ids or (call.requests and not call.is_throttled)):
                 await call.wait()
                 self._slicer = TimeSlicer()
-            if arrived := call.admit_requests(min(len(call.requests), _MAX_REQUESTS)):
+            if admitted_count := call.admit_requests(min(len(call.requests), _MAX_REQUESTS)):
                 await self._catch_up()
-            for _ in range(arrived):
+            for _ in range(admitted_count):
                 await self._handle_request(call.pop_request())
                 await self._slicer.maybe_yield()
-            woken, self._ready_ids = self._ready_ids, {}
-            for watch_id in woken:
+            ready_ids, self._ready_ids = self._ready_ids, {}
+            for watch_id in ready_ids:
                 if watch_id in self._watches:
                     await self._deliver_changes(self._watches[watch_id])
 
     async def _catch_up(self) -> None:
-        """Catches up with the leader, so that a new watch sees no change that was acknowledged before it.
+        """Catch up with the leader, so that a new watch skips all changes acknowledged before its creation.
 
-        Without a quorum, the watch begins at this node's revision, as in etcd: an error would end the
-        stream's other watches, too.
+        Without a quorum, the watch starts at the local revision, as in etcd, because an error would also
+        terminate the stream's other watches.
         """
         context = self._call.context
         if not context.is_leaderless or context.service.leader is not None:
@@ -164,8 +172,8 @@ class _WatchStream:
         match request.WhichOneof("kind"):
             case "create_request":
                 await self._create_watch(request.create_request)
-            case "cancel_request" if watched := self._watches.get(request.cancel_request.watch_id):
-                await self._cancel_watch(watched, self._call.make_header())
+            case "cancel_request" if subscription := self._watches.get(request.cancel_request.watch_id):
+                await self._cancel_watch(subscription, self._call.make_header())
             case "cancel_request" if (watch_id := request.cancel_request.watch_id) in self._compacted_ids:
                 self._compacted_ids.remove(watch_id)
                 await self._call.send(
@@ -175,19 +183,21 @@ class _WatchStream:
                 await self._report_progress()
 
     async def _report_progress(self) -> None:
-        """Sends all events up to this node's revision, and then that revision.
+        """Send all events up to the local revision, followed by a progress notification for that revision.
 
-        As in etcd, there is no answer if it would be wrong for any watch. Waiting would hold up the others.
+        As in etcd, the notification is skipped if it would be wrong for any watch, because waiting for that
+        watch would delay the others.
         """
         revision = self._call.database.revision
         watches = list(self._watches.values())
 
-        # A watch that was resumed here may be ahead of this node. Its client must not go back.
-        is_behind = any(each.watch.position > revision for each in watches)
-        for each in watches:
-            while each.id in self._watches and each.watch.position < revision:
-                await self._deliver_changes(each, until=revision)
-                if each.blocked_since_s is not None:
+        # A watch that was resumed from another node may be ahead of this node, and its client must not see
+        # the revision go backwards.
+        is_behind = any(subscription.watch.position > revision for subscription in watches)
+        for subscription in watches:
+            while subscription.id in self._watches and subscription.watch.position < revision:
+                await self._deliver_changes(subscription, until=revision)
+                if subscription.blocked_since_s is not None:
                     return
         if not is_behind:
             await self._call.send({"header": self._call.make_header(revision), "watch_id": _NO_WATCH_ID})
@@ -206,35 +216,44 @@ class _WatchStream:
             return await call.send(
                 _make_rejection_response(call, "raftkv: the key is longer than --max-key-bytes")
             )
-        span = parse_key_range(key, request.range_end)
-        first = request.start_revision
-        call.operation = EtcdRange(*span)
-        compacted = database.etcd.client_compact_revision
+        key_range = parse_key_range(key, request.range_end)
+        start_revision = request.start_revision
+        call.operation = EtcdRange(*key_range)
+        compact_revision = database.etcd.client_compact_revision
         try:
             database.check_watch_limit(call.context.limits.max_watches)
-            earliest = database.etcd.get_changes_at_compaction(*span) if 0 < first == compacted else None
-            after = max(0, first - (earliest is None)) if first else None
-            opened = database.watch(*span, after)
+            initial_changes = None
+            if 0 < start_revision == compact_revision:
+                initial_changes = database.etcd.get_changes_at_compaction(*key_range)
+            if not start_revision:
+                after_revision = None
+            elif initial_changes is None:
+                after_revision = max(0, start_revision - 1)
+            else:
+                after_revision = start_revision
+            database_watch = database.watch(*key_range, after_revision)
         except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimitExceeded) as error:
             call.record_audit_and_stats(to_grpc_error(error))
             return await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_text))
         call.record_audit_and_stats()
         watch_id = request.watch_id or self._allocate_watch_id()
         filters = {_PUT, _DELETE}.intersection(request.filters)
-        watched = _WatchSubscription(
+        subscription = _WatchSubscription(
             watch_id,
-            opened,
+            database_watch,
             filters,
             request.prev_kv,
             request.progress_notify,
             request.fragment,
-            compacted,
-            earliest or (),
+            compact_revision,
+            initial_changes or (),
         )
-        self._watches[watched.id] = watched
-        opened.set_wake_callback(partial(self._wake_watch, watched.id))
-        await call.send({"header": call.make_header(), "watch_id": watched.id, "created": True})
-        return await self._deliver_changes(watched) if earliest else None
+        self._watches[subscription.id] = subscription
+        database_watch.set_wake_callback(partial(self._wake_watch, subscription.id))
+        await call.send({"header": call.make_header(), "watch_id": subscription.id, "created": True})
+        if initial_changes:
+            await self._deliver_changes(subscription)
+        return None
 
     def _is_id_in_use(self, watch_id: int) -> bool:
         return watch_id in self._watches or watch_id in self._compacted_ids
@@ -245,93 +264,106 @@ class _WatchStream:
         self._next_id += 1
         return self._next_id - 1
 
-    async def _cancel_watch(self, watched: _WatchSubscription, header: Fields, **why: int | str) -> None:
-        del self._watches[watched.id]
-        watched.watch.close()
-        await self._call.send({"header": header, "watch_id": watched.id, "canceled": True, **why})
+    async def _cancel_watch(
+        self, subscription: _WatchSubscription, header: Fields, **reason_fields: int | str
+    ) -> None:
+        del self._watches[subscription.id]
+        subscription.watch.close()
+        await self._call.send(
+            {"header": header, "watch_id": subscription.id, "canceled": True, **reason_fields}
+        )
 
-    async def _deliver_changes(self, watched: _WatchSubscription, until: int = MAX_REVISION) -> None:
+    async def _deliver_changes(self, subscription: _WatchSubscription, until: int = MAX_REVISION) -> None:
+        """Send a watch's next batch of changes, up to revision ``until``, and release the reserved memory."""
         try:
-            await self._pull_and_send_changes(watched, until)
+            await self._pull_and_send_changes(subscription, until)
         finally:
             self._call.reservation.release_reservation()
             self._call.unsent_bytes = 0
 
-    async def _pull_and_send_changes(self, watched: _WatchSubscription, until: int) -> None:
+    async def _pull_and_send_changes(self, subscription: _WatchSubscription, until: int) -> None:
         call = self._call
-        opened = watched.watch
+        database_watch = subscription.watch
         await self._slicer.maybe_yield()
-        while call.has_stale_admission:  # noqa: ASYNC110 - the server ends it in a moment
+        while call.has_stale_admission:  # noqa: ASYNC110 - the server is about to abort the call
             await asyncio.sleep(_POLL_S)
-        if opened.is_awaiting_backfill:
+        if database_watch.is_awaiting_backfill:
             await asyncio.sleep(_POLL_S)
-            return self._wake_watch(watched.id)
-        if size_bytes := opened.max_prefetch_bytes:
+            return self._wake_watch(subscription.id)
+        if size_bytes := database_watch.max_prefetch_bytes:
             await call.reservation.wait_and_reserve(size_bytes)
         try:
-            await opened.prefetch_from_archive(with_previous=watched.with_previous)
+            await database_watch.prefetch_from_archive(with_previous=subscription.with_previous)
         except TimedOut as error:
-            return self._schedule_archive_retry(watched, error)
-        watched.blocked_since_s = None
+            return self._schedule_archive_retry(subscription, error)
+        subscription.blocked_since_s = None
         try:
-            changes, more = opened.pull_changes(until)
+            changes, has_more = database_watch.pull_changes(until)
 
-            # A slow client gets small messages, so that its next pause takes little memory.
+            # Keep a slow client's messages small, so that the stream holds little memory if it is paused
+            # again.
             for _ in range(0 if call.was_paused else _MAX_PULLS):
-                if more and len(changes) < _MAX_REVISIONS:
-                    later, more = opened.pull_changes(until)
-                    changes += later
+                if has_more and len(changes) < _MAX_REVISIONS:
+                    next_changes, has_more = database_watch.pull_changes(until)
+                    changes += next_changes
         except CompactedError as error:
-            # The client may watch again from there.
-            is_in_memory = call.database.etcd.get_changes_at_compaction(opened.start, opened.end) is not None
+            # Report the oldest revision from which the client can restart the watch.
+            is_in_memory = (
+                call.database.etcd.get_changes_at_compaction(database_watch.start, database_watch.end)
+                is not None
+            )
             oldest = (
                 error.oldest
-                if is_in_memory or opened.can_resume_from_archive(error.oldest)
+                if is_in_memory or database_watch.can_resume_from_archive(error.oldest)
                 else error.oldest + 1
             )
-            self._compacted_ids.append(watched.id)
+            self._compacted_ids.append(subscription.id)
             return await self._cancel_watch(
-                watched, call.make_header() | {"revision": 0}, compact_revision=oldest
+                subscription, call.make_header() | {"revision": 0}, compact_revision=oldest
             )
         except (PermissionDenied, Unauthenticated) as error:
             return await self._cancel_watch(
-                watched, call.make_header(), cancel_reason=to_grpc_error(error).go_error_text
+                subscription, call.make_header(), cancel_reason=to_grpc_error(error).go_error_text
             )
-        if more:
-            self._wake_watch(watched.id)
-        changes = [*watched.initial_changes, *changes]
-        watched.initial_changes = ()
-        await self._send_changes(watched, changes, min(until, opened.position))
-        if opened.consume_heartbeat():
-            was_quiet, watched.is_idle = watched.is_idle, True
-            if was_quiet and watched.with_progress and opened.position == call.database.revision:
-                await call.send({"header": call.make_header(), "watch_id": watched.id})
+        if has_more:
+            self._wake_watch(subscription.id)
+        changes = [*subscription.initial_changes, *changes]
+        subscription.initial_changes = ()
+        await self._send_changes(subscription, changes, min(until, database_watch.position))
+        if database_watch.consume_heartbeat():
+            was_idle = subscription.is_idle
+            subscription.is_idle = True
+            if was_idle and subscription.with_progress and database_watch.position == call.database.revision:
+                await call.send({"header": call.make_header(), "watch_id": subscription.id})
         return None
 
-    def _schedule_archive_retry(self, watched: _WatchSubscription, error: TimedOut) -> None:
-        """Lets the watch try again soon, while the others go on. Raises ``GrpcError`` to end the stream."""
+    def _schedule_archive_retry(self, subscription: _WatchSubscription, error: TimedOut) -> None:
+        """Schedule another archive read for this watch, without blocking the stream's other watches.
+
+        Raises ``GrpcError`` to terminate the stream if ``_MAX_BLOCKED_S`` applies and has elapsed.
+        """
         loop = asyncio.get_running_loop()
-        if watched.blocked_since_s is None:
-            watched.blocked_since_s = loop.time()
-        if self._call.needs_leader and loop.time() >= watched.blocked_since_s + _MAX_BLOCKED_S:
+        if subscription.blocked_since_s is None:
+            subscription.blocked_since_s = loop.time()
+        if self._call.needs_leader and loop.time() >= subscription.blocked_since_s + _MAX_BLOCKED_S:
             raise GrpcError(StatusCode.UNAVAILABLE, f"raftkv: {error.detail}")
-        if watched.retry_timer is not None:
-            watched.retry_timer.cancel()
-        watched.retry_timer = loop.call_later(_RETRY_S, self._wake_watch, watched.id)
+        if subscription.retry_timer is not None:
+            subscription.retry_timer.cancel()
+        subscription.retry_timer = loop.call_later(_RETRY_S, self._wake_watch, subscription.id)
 
     async def _send_changes(
-        self, watched: _WatchSubscription, changes: Sequence[Change], position: int
+        self, subscription: _WatchSubscription, changes: Sequence[Change], position: int
     ) -> None:
-        """Sends ``changes``, which are all changes up to the revision ``position``.
+        """Filter and send ``changes``, which must be complete up to revision ``position``.
 
-        Messages have whole revisions, unless the client accepts fragments.
+        A revision is split across messages only if the client accepts fragments.
         """
         call = self._call
-        filters = watched.filters
-        with_previous = watched.with_previous
+        filters = subscription.filters
+        with_previous = subscription.with_previous
         context = call.context
 
-        # A sample is enough, because more changes than this are large anyway.
+        # A sample suffices, because this many changes always exceed ``LARGE_BYTES``.
         sample = changes[: LARGE_BYTES // _EVENT_BYTES + 1]
         total_bytes = sum(map(_estimate_event_bytes, sample))
         call.unsent_bytes = total_bytes * len(changes) // max(1, len(sample))
@@ -345,60 +377,68 @@ class _WatchStream:
         while total_bytes > _SMALL_BYTES and context.budget.is_exhausted:
             await asyncio.sleep(_POLL_S)
             await wait_for_time_slice()
-        max_bytes = context.limits.max_request_bytes if watched.allows_fragments else float("inf")
+        max_bytes = context.limits.max_request_bytes if subscription.allows_fragments else float("inf")
         events: list[Change] = []
-        last = revisions = size_bytes = 0
+        last_revision = revision_count = size_bytes = 0
         for change in changes:
             if self._slicer.should_yield:
                 await self._slicer.maybe_yield()
             revision, key, _, new = change
             if (_DELETE if new is None else _PUT) in filters:
                 continue
-            more_bytes = _estimate_event_bytes(change, with_previous=with_previous)
-            is_full = revision != last and (revisions == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES)
-            if is_full or (events and size_bytes + more_bytes > max_bytes):
+            event_bytes = _estimate_event_bytes(change, with_previous=with_previous)
+            is_full = revision != last_revision and (
+                revision_count == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES
+            )
+            if is_full or (events and size_bytes + event_bytes > max_bytes):
+                header_revision = last_revision if revision_count < _MAX_REVISIONS else 0
                 await self._send_events(
-                    watched, events, last * (revisions < _MAX_REVISIONS), is_fragment=revision == last
+                    subscription, events, header_revision, is_fragment=revision == last_revision
                 )
                 events = []
-                revisions = 0
+                revision_count = 0
                 size_bytes = 0
-            events.append(change if revision > watched.compact_revision else (revision, key, None, new))
-            last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
+            events.append(change if revision > subscription.compact_revision else (revision, key, None, new))
+            if revision != last_revision:
+                revision_count += 1
+            last_revision = revision
+            size_bytes += event_bytes
         if events:
-            await self._send_events(watched, events, position, is_fragment=False)
+            await self._send_events(subscription, events, position, is_fragment=False)
 
     async def _send_events(
-        self, watched: _WatchSubscription, events: list[Change], revision: int, *, is_fragment: bool
+        self, subscription: _WatchSubscription, events: list[Change], revision: int, *, is_fragment: bool
     ) -> None:
-        """Sends one message. ``revision`` is for its header, or 0 for the current revision.
+        """Send one message, with ``revision`` in its header. 0 stands for the current revision.
 
-        NB: npm's etcd3 resumes after that revision. So it is only ahead of what was sent where etcd's is,
-        too: after a message with a thousand revisions.
+        NB: npm's etcd3 client resumes after the header's revision. The header may therefore be ahead of the
+        sent events only where etcd's is too: in a message with 1,000 revisions.
         """
-        watched.is_idle, call = False, self._call
-        fields = {"header": call.make_header(revision), "watch_id": watched.id, "fragment": is_fragment}
-        with_previous = watched.with_previous
+        subscription.is_idle = False
+        call = self._call
+        fields = {"header": call.make_header(revision), "watch_id": subscription.id, "fragment": is_fragment}
+        with_previous = subscription.with_previous
         call.count_response_memory(1, _REFERENCE_BYTES * len(events))
-        pieces = await self._slicer.collect(
-            call.make_chunk(partial(_encode_events, call, tuple(part), with_previous=with_previous))
-            for part in split_into_batches(
+        chunks = await self._slicer.collect(
+            call.make_chunk(partial(_encode_events, call, tuple(batch), with_previous=with_previous))
+            for batch in split_into_batches(
                 events, partial(_estimate_event_bytes, with_previous=with_previous)
             )
         )
         await call.send_encoded(
-            call.codec.encode_with_elements(call.method.response_type, fields, "events", pieces)
+            call.codec.encode_with_elements(call.method.response_type, fields, "events", chunks)
         )
 
 
 def _estimate_event_bytes(change: Change, *, with_previous: bool = True) -> int:
-    """Returns an upper bound for the size of a change's event."""
+    """Return an upper bound on the size of a change's event."""
     _, key, old, new = change
-    return 2 * len(key) + len(old or b"") * with_previous + len(new or b"") + _EVENT_BYTES
+    previous_bytes = len(old or b"") if with_previous else 0
+    return 2 * len(key) + previous_bytes + len(new or b"") + _EVENT_BYTES
 
 
 def _event_cache_key(call: EtcdCall, change: Change, with_previous: bool) -> Hashable:
-    """Returns the key of a change's event in the cache that streams share."""
+    """Return the key for a change in the event cache, which all streams share."""
     revision, key, old, _ = change
     return type(call.codec), revision, key, old is None or not with_previous
 
@@ -407,10 +447,10 @@ def _encode_events(call: EtcdCall, changes: Sequence[Change], *, with_previous: 
     events = []
     for revision, key, old, new in changes:
         change = revision, key, old if with_previous else None, new
-        name = _event_cache_key(call, change, with_previous)
+        cache_key = _event_cache_key(call, change, with_previous)
         events.append(
             call.context.event_cache.get_or_create(
-                name, partial(_encode_event, call, change), _estimate_event_bytes(change)
+                cache_key, partial(_encode_event, call, change), _estimate_event_bytes(change)
             )
         )
     return call.codec.separator.join(events)

@@ -1,1 +1,1 @@
-"""etcd's formats: its messages as protobuf and JSON, and its snapshot files. Knows nothing of a node."""
+"""etcd's data formats: protobuf and JSON messages, and snapshot files. Independent of the server code."""

@@ -1,8 +1,9 @@
-"""Messages as the JSON gateway of etcd 3.5 reads and writes them: bytes in base64, numbers of 64 bits as
-strings, zeros left out, and the error texts of Go.
+"""JSON encoding of etcd's messages, compatible with the JSON gateway of etcd 3.5.
 
-It also reads the spellings that etcd 3.6 has added: whole numbers such as ``1.0`` and ``1e2``, and base64
-that is URL-safe or has no padding.
+Bytes are base64, 64-bit integers are strings, zero values are omitted, and error messages match Go's.
+
+The decoder also accepts the notations that etcd 3.6 added: integers written as ``1.0`` or ``1e2``, and
+URL-safe or unpadded base64.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftkv.etcd.formats.messages import (
 
 Converter = Callable[[Any], Any]
 
-# A request may have at most this many values: reading more would delay other clients.
+# Maximum number of JSON values per request. Parsing more would delay other clients.
 _MAX_VALUES = 50_000
 _GO_INT_RANGES = {
     "int64": range(-(1 << 63), 1 << 63),
@@ -46,7 +47,7 @@ _GO_INT_TYPES = {Field.TYPE_INT64: "int64", Field.TYPE_UINT64: "uint64", Field.T
 _JSON_TYPE_NAMES = {str: "string", bool: "bool", list: "array", dict: "object"}
 _BASE64_ALPHABET = string.ascii_letters + string.digits + "+/"
 
-# These are Go's error texts, keyed by the beginning of Python's message.
+# Go's wording of each syntax error, keyed by the prefix of Python's message.
 _GO_SYNTAX_ERRORS = {
     "Expecting value": "looking for beginning of value",
     "Expecting property": "looking for beginning of object key string",
@@ -56,35 +57,36 @@ _GO_SYNTAX_ERRORS = {
 
 
 class _FloatLiteral(str):
-    """A number with a point or an exponent, as it was written."""
+    """The source text of a JSON number with a decimal point or an exponent."""
 
 
 _raw_decode = json.JSONDecoder(parse_float=_FloatLiteral).raw_decode
 
 
 class JsonCodec:
-    """The ``messages.MessageCodec`` of the gateway."""
+    """The ``MessageCodec`` for the JSON gateway."""
 
     separator = b","
 
     def decode(self, kind: Descriptor, data: bytes) -> Message:
-        """Decodes a message. Text after the first value is ignored, and empty text is an empty message."""
+        """Decode the first JSON value in ``data``, ignoring the rest. Empty input is an empty message."""
+        # Estimate the number of values by counting commas and opening brackets.
         if len(data) > _MAX_VALUES and len(data) - len(data.translate(None, b",[{")) > _MAX_VALUES:
             raise ValueError("etcdserver: request is too large")
         try:
             try:
                 return self.from_document(kind, msgspec.json.decode(data))
             except ValueError:
-                # The slower reader knows where a value ends, and how a number was written.
+                # Fall back to the slower parser, which allows trailing text and preserves float literals.
                 return self.from_document(
                     kind, _parse_first_value(data.decode("utf-8", "replace").strip() or "{}")
                 )
         except RecursionError:
             raise ValueError("exceeded max depth") from None
 
-    def from_document(self, kind: Descriptor, document: Any) -> Message:
-        """Converts JSON that is already parsed to a message."""
-        return get_message_class(kind)(**_read_message(kind, document))
+    def from_document(self, descriptor: Descriptor, document: Any) -> Message:
+        """Convert already parsed JSON to a message."""
+        return get_message_class(descriptor)(**_read_message(descriptor, document))
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes:
         return msgspec.json.encode(_write_message(kind, fields))
@@ -92,22 +94,26 @@ class JsonCodec:
     def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
         yield b"{"
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
-        for at, (name, value) in enumerate(present):
+        for field_index, (name, value) in enumerate(present):
             field = kind.fields_by_name[name]
             write = _get_field_writers(kind)[name]
-            yield b'%b"%b":%b' % (b"," * bool(at), name.encode(), b"[" * field.is_repeated)
+            yield b'%b"%b":%b' % (
+                b"," if field_index else b"",
+                name.encode(),
+                b"[" if field.is_repeated else b"",
+            )
             if is_nested_response(field, value):
-                for index, each in enumerate(value if field.is_repeated else [value]):
-                    yield b"," * bool(index)
-                    yield from self.encode_chunks(field.message_type, each, make)
+                for index, response in enumerate(value if field.is_repeated else [value]):
+                    yield b"," if index else b""
+                    yield from self.encode_chunks(field.message_type, response, make)
             elif field.is_repeated:
                 repeated = LazyRepeatedField.from_values(value)
                 for index, part in enumerate(repeated.parts):
-                    yield b"," * bool(index)
+                    yield b"," if index else b""
                     yield make(partial(_encode_repeated_part, write, repeated, part))
             else:
                 yield msgspec.json.encode(write(value))
-            yield b"]" * field.is_repeated
+            yield b"]" if field.is_repeated else b""
         yield b"}"
 
     def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
@@ -117,16 +123,17 @@ class JsonCodec:
         self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
     ) -> list[Chunk]:
         head = b'%b,"%b":[' % (self.encode(kind, fields)[:-1], name.encode())
-        return [head, *[piece for each in elements for piece in (self.separator, each)][1:], b"]}"]
+        separated = [chunk for element in elements for chunk in (self.separator, element)]
+        return [head, *separated[1:], b"]}"]
 
 
 class JsonStreamSplitter:
-    """Divides a stream of bytes into JSON objects, without checking them."""
+    """Splits a byte stream into top-level JSON objects, without validating them."""
 
     _DELIMITER_RE = re.compile(rb'\\.?|["{}]', re.DOTALL)
 
     def __init__(self) -> None:
-        # This is the beginning of the next object.
+        # The bytes received so far of the next object.
         self.buffer = bytearray()
         self._scan_offset = self._depth = 0
         self._is_in_string = False
@@ -134,15 +141,15 @@ class JsonStreamSplitter:
     def feed(self, data: bytes) -> Iterator[bytes]:
         self.buffer += data
         while match := self._DELIMITER_RE.search(self.buffer, self._scan_offset):
-            sign = match[0]
+            delimiter = match[0]
             # The character that the backslash escapes hasn't arrived yet.
-            if sign == b"\\":
+            if delimiter == b"\\":
                 return
             self._scan_offset = match.end()
-            if sign == b'"':
+            if delimiter == b'"':
                 self._is_in_string = not self._is_in_string
             elif not self._is_in_string:
-                self._depth += 1 if sign == b"{" else -1
+                self._depth += 1 if delimiter == b"{" else -1
                 if self._depth <= 0:
                     yield bytes(self.buffer[: self._scan_offset])
                     del self.buffer[: self._scan_offset]
@@ -157,14 +164,14 @@ def _encode_repeated_part(write: Converter, repeated: LazyRepeatedField, part: A
     return msgspec.json.encode(write(repeated.convert(part)))[1:-1]
 
 
-def _write_message(kind: Descriptor, fields: Fields) -> dict[str, Any]:
-    writers = _get_field_writers(kind)
+def _write_message(descriptor: Descriptor, fields: Fields) -> dict[str, Any]:
+    writers = _get_field_writers(descriptor)
     return {name: writers[name](value) for name, value in fields.items() if value or type(value) is dict}
 
 
 @cache
-def _get_field_writers(kind: Descriptor) -> dict[str, Converter]:
-    return {field.name: _wrap_if_repeated(field, _make_field_writer(field)) for field in kind.fields}
+def _get_field_writers(descriptor: Descriptor) -> dict[str, Converter]:
+    return {field.name: _wrap_if_repeated(field, _make_field_writer(field)) for field in descriptor.fields}
 
 
 def _make_field_writer(field: Descriptor) -> Converter:
@@ -175,7 +182,7 @@ def _make_field_writer(field: Descriptor) -> Converter:
             # msgspec writes bytes in base64.
             return bytes
         case Field.TYPE_ENUM:
-            names = {each.number: each.name for each in field.enum_type.values}
+            names = {value.number: value.name for value in field.enum_type.values}
             return lambda number: names.get(number, number)
         case Field.TYPE_BOOL:
             return bool
@@ -186,48 +193,54 @@ def _make_field_writer(field: Descriptor) -> Converter:
 def _wrap_if_repeated(field: Descriptor, convert: Converter) -> Converter:
     if not field.is_repeated:
         return convert
-    return lambda values: [convert(each) for each in _expect_type(list, "[]json.RawMessage", values)]
+    return lambda values: [convert(value) for value in _expect_type(list, "[]json.RawMessage", values)]
 
 
 # -- reading -----------------------------------------------------------------------------------------------
 
 
 def _parse_first_value(text: str) -> Any:
+    """Parse the first JSON value in ``text``. A syntax error raises ValueError with Go's message."""
     try:
         return _raw_decode(text)[0]
     except json.JSONDecodeError as error:
         if error.pos >= len(text) or error.msg.startswith("Unterminated"):
             raise ValueError("unexpected EOF") from None
-        at = error.pos
-        where = next(
+        position = error.pos
+        context = next(
             (go for python, go in _GO_SYNTAX_ERRORS.items() if error.msg.startswith(python)),
             "in string literal",
         )
-        for word in ("null", "true", "false") if error.msg == "Expecting value" else ():
-            if same := max(size for size in range(len(word)) if text.startswith(word[:size], error.pos)):
-                at, where = at + same, f"in literal {word} (expecting {word[same]!r})"
+        if error.msg == "Expecting value":
+            # For a misspelled literal, Python points at its start, but Go at the first wrong character.
+            for word in ("null", "true", "false"):
+                matched = max(size for size in range(len(word)) if text.startswith(word[:size], error.pos))
+                if matched:
+                    position += matched
+                    context = f"in literal {word} (expecting {word[matched]!r})"
         raise ValueError(
-            f"invalid character {text[at]!r} {where}" if at < len(text) else "unexpected EOF"
+            f"invalid character {text[position]!r} {context}" if position < len(text) else "unexpected EOF"
         ) from None
 
 
-def _read_message(kind: Descriptor, given: Any) -> Fields:
-    if given is None:
+def _read_message(descriptor: Descriptor, document: Any) -> Fields:
+    if document is None:
         return {}
-    readers = _get_field_readers(kind)
+    readers = _get_field_readers(descriptor)
     fields = {}
-    for name, value in _expect_type(dict, "map[string]json.RawMessage", given).items():
+    for name, value in _expect_type(dict, "map[string]json.RawMessage", document).items():
         if value is not None and (reader := readers.get(name)):
-            fields[reader[0]] = reader[1](value)
+            field_name, convert = reader
+            fields[field_name] = convert(value)
     return fields
 
 
 @cache
-def _get_field_readers(kind: Descriptor) -> dict[str, tuple[str, Converter]]:
-    """Returns the readers of a message's fields, by both spellings: ``range_end`` and ``rangeEnd``."""
+def _get_field_readers(descriptor: Descriptor) -> dict[str, tuple[str, Converter]]:
+    """Map both spellings of each field (``range_end`` and ``rangeEnd``) to its name and its converter."""
     return {
         name: (field.name, _wrap_if_repeated(field, _make_field_reader(field)))
-        for field in kind.fields
+        for field in descriptor.fields
         for name in (field.name, field.json_name)
     }
 
@@ -248,14 +261,14 @@ def _make_field_reader(field: Descriptor) -> Converter:
             return partial(_read_number, _GO_INT_TYPES[field.type])
 
 
-def _expect_type(kind: type, go_type: str, value: Any) -> Any:
-    if type(value) is not kind:
+def _expect_type(expected_type: type, go_type: str, value: Any) -> Any:
+    if type(value) is not expected_type:
         raise _type_mismatch_error(_JSON_TYPE_NAMES.get(type(value), "number"), go_type)
     return value
 
 
-def _type_mismatch_error(found: str, go_type: str) -> ValueError:
-    return ValueError(f"json: cannot unmarshal {found[:100]} into Go value of type {go_type}")
+def _type_mismatch_error(json_type: str, go_type: str) -> ValueError:
+    return ValueError(f"json: cannot unmarshal {json_type[:100]} into Go value of type {go_type}")
 
 
 def _read_number(go_type: str, value: Any) -> int:
@@ -274,26 +287,29 @@ def _read_number(go_type: str, value: Any) -> int:
     return value
 
 
-def _to_int_if_exact(written: _FloatLiteral) -> int | _FloatLiteral:
-    """Returns the exact integer if the number is whole and has at most 20 digits, or else ``written``."""
+def _to_int_if_exact(literal: _FloatLiteral) -> int | _FloatLiteral:
+    """Return ``literal`` as an int if it is a whole number of at most 20 digits, otherwise unchanged."""
     with suppress(InvalidOperation):
-        number = Decimal(written)
+        number = Decimal(literal)
         if not number or (0 <= number.adjusted() < 20 and number == int(number)):
             return int(number) if number else 0
-    return written
+    return literal
 
 
-def _read_enum(kind: Descriptor, value: Any) -> int:
+def _read_enum(descriptor: Descriptor, value: Any) -> int:
     if type(value) is not str:
         return _read_number("protoreflect.EnumNumber", value)
-    if not value.isascii() or value not in list(kind.values_by_name):
-        raise ValueError(f"unknown value {json.dumps(json.dumps(value[:100]))} for enum {kind.full_name}")
-    return int(kind.values_by_name[value].number)
+    if not value.isascii() or value not in list(descriptor.values_by_name):
+        raise ValueError(
+            f"unknown value {json.dumps(json.dumps(value[:100]))} for enum {descriptor.full_name}"
+        )
+    return int(descriptor.values_by_name[value].number)
 
 
 def _read_bytes(value: Any) -> bytes:
+    """Decode a bytes field, given as base64 or as a list of byte values."""
     if type(value) is list:
-        return bytes(_read_number("uint8", each) for each in value)
+        return bytes(_read_number("uint8", byte) for byte in value)
     try:
         return binascii.a2b_base64(_expect_type(str, "[]uint8", value), strict_mode=True)
     except ValueError:
@@ -301,14 +317,16 @@ def _read_bytes(value: Any) -> bytes:
             raise
     if "\n" in value or "\r" in value:
         return _read_bytes(value.replace("\n", "").replace("\r", ""))
-    usual = value if "+" in value or "/" in value else value.replace("-", "+").replace("_", "/")
+    # Also accept the URL-safe alphabet and missing padding.
+    standard = value if "+" in value or "/" in value else value.replace("-", "+").replace("_", "/")
     with suppress(ValueError):
         return binascii.a2b_base64(
-            usual if "=" in usual else usual + "=" * (-len(usual) % 4), strict_mode=True
+            standard if "=" in standard else standard + "=" * (-len(standard) % 4), strict_mode=True
         )
-    at = len(value) - len(value.lstrip(_BASE64_ALPHABET))
-    if at == len(value):
-        at -= at % 4
-    elif value[at] == "=" and at % 4 >= 2:
-        at = min(len(value), at + 4 - at % 4)
-    raise ValueError(f"illegal base64 data at input byte {at}")
+    # The input is invalid. Find the position that Go would report.
+    position = len(value) - len(value.lstrip(_BASE64_ALPHABET))
+    if position == len(value):
+        position -= position % 4
+    elif value[position] == "=" and position % 4 >= 2:
+        position = min(len(value), position + 4 - position % 4)
+    raise ValueError(f"illegal base64 data at input byte {position}")

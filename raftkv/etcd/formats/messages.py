@@ -1,7 +1,7 @@
-"""The messages in ``proto/``, read from their compiled descriptors (decision 47).
+"""etcd's protobuf messages, the ``MessageCodec`` interface, and its protobuf implementation.
 
-A message that is read is a protobuf object. A message that is written is a dict of its fields, which is
-faster.
+The message types are loaded from the compiled descriptors in ``proto/`` (decision 47). Decoded messages are
+protobuf objects (``Message``). Messages to be encoded are plain dicts (``Fields``), which is faster.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from raftkv.state_machine.store.row import (
 Message = Any
 Descriptor = Any
 Fields = dict[str, Any]
-"""The fields of a message, in the order of their numbers. A field that is None is left out."""
+"""The fields of a message, ordered by field number. Fields that are None are omitted."""
 
 _SLICE_ITEMS = 200
 _SLICE_BYTES = 256 << 10
 
-# NB: not the default pool. A program with an embedded node may use a client of etcd, with the same names.
+# NB: not the default pool, because a program that embeds a node may also use an etcd client library, which
+# registers the same message names.
 POOL = descriptor_pool.DescriptorPool()
 DESCRIPTORS_PATH = Path(__file__).with_name("proto") / "descriptors.binpb"
 for _file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS_PATH.read_bytes()).file:
@@ -41,12 +42,12 @@ get_message_class = cache(message_factory.GetMessageClass)
 
 
 def find_message_class(name: str) -> Any:
-    """The class of a message, such as ``mvccpb.KeyValue``."""
+    """Return the class for a full message name, such as ``mvccpb.KeyValue``."""
     return get_message_class(POOL.FindMessageTypeByName(name))
 
 
 def make_key_value(key: bytes, item: Item) -> Fields:
-    """Returns the fields of a ``KeyValue``. ``key`` is in its stored form."""
+    """Return the fields of a ``KeyValue``. ``key`` is in its stored form."""
     value, created, modified, version, _, lease = item
     return {
         "key": key if key[0] else to_client_key(key),
@@ -59,7 +60,10 @@ def make_key_value(key: bytes, item: Item) -> Fields:
 
 
 def make_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
-    """Returns ``make_key_value`` for many rows, without making an ``Item``, which takes as long as encoding."""
+    """Convert many rows like ``make_key_value``.
+
+    Rows are unpacked directly, because creating an ``Item`` takes as long as encoding it.
+    """
     return [
         {
             "key": key if key[0] else to_client_key(key),
@@ -77,7 +81,7 @@ def make_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: 
 
 @dataclass(frozen=True, slots=True)
 class DeferredChunk:
-    """A piece of a large message that was only measured. It is encoded again when it is sent."""
+    """A chunk of a large message whose bytes were discarded to save memory. It is re-encoded when sent."""
 
     size_bytes: int
     encode: Callable[[], bytes]
@@ -91,12 +95,15 @@ class DeferredChunk:
 
 Chunk = bytes | DeferredChunk
 ChunkFactory = Callable[[Callable[[], bytes]], Chunk]
-"""Calls the function that encodes a piece, and decides whether to keep the bytes."""
+"""Calls a chunk's encoding function, and returns either the bytes or a ``DeferredChunk``."""
 
 
 @dataclass(frozen=True, slots=True)
 class LazyRepeatedField:
-    """A large repeated field. ``convert`` returns the elements of one of its ``parts``, at least one."""
+    """A large repeated field that is converted and encoded in batches.
+
+    ``convert`` turns one of the ``parts`` into a non-empty list of elements.
+    """
 
     parts: Iterable[Any]
     convert: Callable[[Any], list[Any]] = list
@@ -111,42 +118,48 @@ class LazyRepeatedField:
 
 
 class MessageCodec(Protocol):
-    """An encoding of messages."""
+    """A wire encoding for etcd's messages: protobuf or JSON."""
 
-    # This goes between the elements of a repeated field.
+    # The delimiter between the elements of a repeated field.
     separator: bytes
 
     def decode(self, kind: Descriptor, data: bytes) -> Message:
-        """Decodes a message. Raises ValueError."""
+        """Decode a message. Raises ValueError if ``data`` is invalid."""
         ...
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes: ...
 
     def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
-        """Encodes a large message in pieces. Each takes about a millisecond, and may be empty.
+        """Encode a large message in chunks. Each chunk takes about a millisecond, and may be empty.
 
-        A repeated field may be ``LazyRepeatedField``.
+        Repeated fields may be given as ``LazyRepeatedField``.
         """
         ...
 
     def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
-        """One element of the repeated field ``name``. Many messages can share it: see ``encode_with_elements``."""
+        """Encode one element of the repeated field ``name``.
+
+        The result can be reused in many messages through ``encode_with_elements``.
+        """
         ...
 
     def encode_with_elements(
         self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
     ) -> list[Chunk]:
-        """The pieces of a message with ``fields``, followed by the field ``name``. Neither may be empty."""
+        """Encode ``fields``, followed by the pre-encoded ``elements`` of the repeated field ``name``.
+
+        Neither ``fields`` nor ``elements`` may be empty.
+        """
         ...
 
 
 class ProtobufCodec:
-    """The ``MessageCodec`` of gRPC."""
+    """The ``MessageCodec`` for gRPC."""
 
     separator = b""
 
     def __init__(self) -> None:
-        # This is the header of the last response, and its encoding as the first field of a message.
+        # The last response header, and its encoding as the first field of a message.
         self._last_header: tuple[Fields | None, bytes] = None, b""
 
     def decode(self, kind: Descriptor, data: bytes) -> Message:
@@ -156,24 +169,24 @@ class ProtobufCodec:
             raise ValueError(f"grpc: error unmarshalling request: {error}") from None
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes:
-        """Encodes a message. All responses at one revision have the same header, which is encoded once."""
-        message_of = get_message_class(kind)
+        """Encode a message. The encoded header is cached, because all responses at a revision share it."""
+        message_class = get_message_class(kind)
         header = fields.get("header")
         if header is None:
-            encoded: bytes = message_of(**fields).SerializeToString()
+            encoded: bytes = message_class(**fields).SerializeToString()
             return encoded
-        last, encoded = self._last_header
-        if header != last:
-            encoded = message_of(header=header).SerializeToString()
+        cached_header, encoded = self._last_header
+        if header != cached_header:
+            encoded = message_class(header=header).SerializeToString()
             self._last_header = header.copy(), encoded
-        others = fields.copy()
-        del others["header"]
-        if others:
-            encoded += message_of(**others).SerializeToString()
+        other_fields = fields.copy()
+        del other_fields["header"]
+        if other_fields:
+            encoded += message_class(**other_fields).SerializeToString()
         return encoded
 
     def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
-        """Encodes each field as a message of its own: concatenated, they are one message with all fields."""
+        """Encode each field as a separate message. Protobuf merges concatenated messages into one."""
         for name, value in fields.items():
             field = kind.fields_by_name[name]
             if not is_nested_response(field, value):
@@ -184,15 +197,17 @@ class ProtobufCodec:
                 else:
                     yield self.encode(kind, {name: value})
                 continue
-            for each in value if field.is_repeated else [value]:
-                inner = []
-                for piece in self.encode_chunks(field.message_type, each, make):
-                    # NB: keep no empty pieces. Their number would double with each level.
-                    if piece:
-                        inner.append(piece)
+            for response in value if field.is_repeated else [value]:
+                # A nested message is prefixed with its length, so its chunks must be collected first.
+                # Meanwhile, empty chunks let the caller yield to the event loop.
+                nested_chunks = []
+                for chunk in self.encode_chunks(field.message_type, response, make):
+                    # NB: drop empty chunks, or their number would double with each nesting level.
+                    if chunk:
+                        nested_chunks.append(chunk)
                     yield b""
-                yield _encode_varint(field.number << 3 | 2) + _encode_varint(sum(map(len, inner)))
-                yield from inner
+                yield _encode_varint(field.number << 3 | 2) + _encode_varint(sum(map(len, nested_chunks)))
+                yield from nested_chunks
 
     def _encode_repeated_part(
         self, kind: Descriptor, name: str, repeated: LazyRepeatedField, part: Any
@@ -209,27 +224,27 @@ class ProtobufCodec:
 
 
 def is_nested_response(field: Descriptor, value: Any) -> bool:
-    """Whether a field has responses within a transaction, each of which may be large."""
+    """Return whether a field holds the responses within a transaction, each of which may be large."""
     return bool(value) and field.name.startswith("response")
 
 
 def split_into_batches(values: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[list[Any]]:
-    """Divides a repeated field into parts that are quickly encoded."""
-    part: list[Any] = []
+    """Split a repeated field into batches that are small enough to encode quickly."""
+    batch: list[Any] = []
     size_bytes = 0
     for value in values:
-        part.append(value)
+        batch.append(value)
         size_bytes += size_of(value)
-        if len(part) == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES:
-            yield part
-            part = []
+        if len(batch) == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES:
+            yield batch
+            batch = []
             size_bytes = 0
-    if part:
-        yield part
+    if batch:
+        yield batch
 
 
 def _element_size_bytes(value: Any) -> int:
-    """The bytes of a key, or of the key and value in a ``KeyValue``."""
+    """Return the size of a key, or the combined key and value size of a ``KeyValue``."""
     if type(value) is not dict:
         return len(value or b"")
     return len(value.get("key", b"")) + len(value.get("value", b""))

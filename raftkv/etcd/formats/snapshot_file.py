@@ -1,6 +1,7 @@
-"""The file of ``etcdctl snapshot save``: a bbolt database, followed by its SHA-256.
+"""Reading and writing etcd snapshot files, as created by ``etcdctl snapshot save``.
 
-The bucket ``key`` has every version of every key since the last compaction, by revision.
+A snapshot is a bbolt database followed by its SHA-256 digest. Its ``key`` bucket holds every version of every
+key since the last compaction, indexed by revision.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ KeyVersion = tuple[int, int, bytes, bytes | None]
 """A version of a key: (revision, sub-revision, key, row). The row is None if the key was deleted."""
 
 KEY_BUCKET = b"key"
+# A key in the ``key`` bucket: revision, "_", sub-revision. Tombstones have an additional "t" suffix.
 _REVISION = Struct(">QcQ")
 _DIGEST_BYTES = 32
 _COMPACT_REVISION_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
@@ -30,13 +32,13 @@ _Lease = find_message_class("mvccpb.StoredLease")
 
 
 class EtcdSnapshot:
-    """Reads a snapshot file from its bytes or ``mmap``. All methods raise ValueError if it is damaged."""
+    """Reads a snapshot from bytes or an ``mmap``. All methods raise ValueError if the file is corrupt."""
 
     def __init__(self, data: Any) -> None:
         self._reader = bolt.BoltReader(data)
         if KEY_BUCKET not in self._reader:
             raise ValueError("it isn't a snapshot of etcd")
-        # A file of whole pages was copied from a data directory, and has no checksum.
+        # A file that consists only of whole pages was copied from a data directory, and has no checksum.
         if len(data) % 512:
             with memoryview(data) as view:
                 if sha256(view[:-_DIGEST_BYTES]).digest() != data[-_DIGEST_BYTES:]:
@@ -48,75 +50,81 @@ class EtcdSnapshot:
         self.requires_credentials = dict(self._reader.iter_bucket(b"auth")).get(b"authEnabled") == b"\1"
         self.users = self._decode_bucket(b"authUsers", find_message_class("authpb.User"))
         self.roles = self._decode_bucket(b"authRoles", find_message_class("authpb.Role"))
-        self.leases = {each.ID: each.TTL for each in self._decode_bucket(b"lease", _Lease)}  # TTLs in seconds
-        # This is the number of versions.
+        # Maps each lease id to its TTL in seconds.
+        self.leases = {lease.ID: lease.TTL for lease in self._decode_bucket(b"lease", _Lease)}
         self.version_count = self._reader.count_keys(KEY_BUCKET)
 
-    def _decode_bucket(self, bucket: bytes, kind: Any) -> list[Message]:
-        return [_decode_message(kind, value) for _, value in self._reader.iter_bucket(bucket)]
+    def _decode_bucket(self, bucket: bytes, message_class: Any) -> list[Message]:
+        return [_decode_message(message_class, value) for _, value in self._reader.iter_bucket(bucket)]
 
     def iter_versions(self) -> Iterator[KeyVersion]:
-        for at, value in self._reader.iter_bucket(KEY_BUCKET):
-            if len(at) < _REVISION.size:
+        for revision_key, value in self._reader.iter_bucket(KEY_BUCKET):
+            if len(revision_key) < _REVISION.size:
                 raise ValueError("a revision is damaged")
-            revision, _, sub_revision = _REVISION.unpack_from(at)
+            revision, _, sub_revision = _REVISION.unpack_from(revision_key)
             # ``etcdutl snapshot restore --bump-revision`` leaves an empty record at the compacted revision.
             if not value and revision <= self.compact_revision:
                 continue
-            found = _decode_message(_KeyValue, value)
-            row = None if len(at) > _REVISION.size else key_value_to_row(found, sub_revision)
-            yield revision, sub_revision, found.key, row
+            key_value = _decode_message(_KeyValue, value)
+            is_tombstone = len(revision_key) > _REVISION.size
+            row = None if is_tombstone else key_value_to_row(key_value, sub_revision)
+            yield revision, sub_revision, key_value.key, row
 
 
-def _decode_message(kind: Any, data: bytes) -> Message:
+def _decode_message(message_class: Any, data: bytes) -> Message:
     try:
-        return kind.FromString(data)
+        return message_class.FromString(data)
     except DecodeError:
         raise ValueError("an entry is damaged") from None
 
 
-def key_value_to_row(found: Message, sub_revision: int) -> bytes:
-    """The store's row for a ``KeyValue``."""
-    return pack_row(
-        found.value, found.create_revision, found.mod_revision, found.version, None, found.lease, sub_revision
-    )
+def key_value_to_row(kv: Message, sub_revision: int) -> bytes:
+    """Convert a ``KeyValue`` message to a row of the store."""
+    return pack_row(kv.value, kv.create_revision, kv.mod_revision, kv.version, None, kv.lease, sub_revision)
 
 
 def encode_key_bucket(versions: Iterable[KeyVersion]) -> Iterator[bolt.KeyValuePair]:
-    """Yields versions as the bucket ``key`` has them.
+    """Encode key versions as entries of the ``key`` bucket.
 
     etcd's checksum is the CRC-32C of the bucket's name and these entries.
     """
     # Reuse the message: setting its fields takes half as long as creating another.
-    each = _KeyValue()
+    kv = _KeyValue()
     for revision, sub_revision, key, row in versions:
-        at = _REVISION.pack(revision, b"_", sub_revision)
+        revision_key = _REVISION.pack(revision, b"_", sub_revision)
         if row is None:
-            yield at + b"t", _KeyValue(key=key).SerializeToString()
+            yield revision_key + b"t", _KeyValue(key=key).SerializeToString()
             continue
         if len(row) > 512 or not (revision + sub_revision) % 256:
-            # Replace the message, because it keeps the memory of all values that it has had.
-            each = _KeyValue()
-        each.key = key
-        each.value, each.create_revision, each.mod_revision, each.version, _, each.lease = unpack_item(row)
-        yield at, each.SerializeToString()
+            # Replace the message regularly, because it never frees the memory of its earlier values.
+            kv = _KeyValue()
+        kv.key = key
+        kv.value, kv.create_revision, kv.mod_revision, kv.version, _, kv.lease = unpack_item(row)
+        yield revision_key, kv.SerializeToString()
 
 
 def make_snapshot_writer(
-    versions: Callable[[], Iterable[KeyVersion]], compacted: int, leases: list[tuple[int, int]]
+    get_versions: Callable[[], Iterable[KeyVersion]], compact_revision: int, leases: list[tuple[int, int]]
 ) -> bolt.BoltWriter:
-    """Returns a writer of the file without its checksum. ``leases`` are sorted (id, TTL in seconds)."""
-    meta = [(name, _REVISION.pack(compacted, b"_", 0)) for name in _COMPACT_REVISION_KEYS if compacted]
+    """Return a writer for a snapshot file, excluding the trailing checksum.
 
-    # In the order of their bytes, negative ids come last.
-    negative = bisect_left(leases, (0, 0))
+    ``leases`` is a sorted list of (id, TTL in seconds).
+    """
+    meta = [
+        (name, _REVISION.pack(compact_revision, b"_", 0))
+        for name in _COMPACT_REVISION_KEYS
+        if compact_revision
+    ]
 
-    def stored_leases() -> Iterator[bolt.KeyValuePair]:
-        for lease, ttl_s in leases[negative:] + leases[:negative]:
+    # Bucket keys are sorted as bytes, which puts negative ids last.
+    negative_count = bisect_left(leases, (0, 0))
+
+    def encode_leases() -> Iterator[bolt.KeyValuePair]:
+        for lease, ttl_s in leases[negative_count:] + leases[:negative_count]:
             yield pack(">q", lease), _Lease(ID=lease, TTL=ttl_s).SerializeToString()
 
     buckets: dict[bytes, Any] = dict.fromkeys(_OTHER_BUCKETS, list)
     return bolt.BoltWriter(
         buckets
-        | {KEY_BUCKET: lambda: encode_key_bucket(versions()), b"lease": stored_leases, b"meta": meta.copy}
+        | {KEY_BUCKET: lambda: encode_key_bucket(get_versions()), b"lease": encode_leases, b"meta": meta.copy}
     )

@@ -1,14 +1,14 @@
-"""Why an import can't continue. Errors of the raftkv cluster are ``RaftkvError`` instead."""
+"""Exceptions that abort an import from etcd. Failures of the raftkv cluster raise ``RaftkvError`` instead."""
 
 from __future__ import annotations
 
 
 class ImportFailed(Exception):
-    """The message says what is wrong with etcd or its data, and what to do."""
+    """An import can't continue. The message explains what is wrong with etcd or its data, and what to do."""
 
 
 class EtcdSourceError(ImportFailed):
-    """etcd has rejected a request with this gRPC ``code``, or hasn't responded if the code is 0."""
+    """A request to etcd failed. ``code`` is the gRPC status code, or 0 if etcd didn't respond."""
 
     def __init__(self, message: str, code: int = 0) -> None:
         super().__init__(message)

@@ -1,4 +1,4 @@
-"""A blocking gRPC call with one request, on a connection of its own (decision 71)."""
+"""A minimal blocking gRPC client. Each call sends one request over a new connection (decision 71)."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ try:
 except ImportError:
     raise NotInstalled(f"Reading a running etcd needs gRPC. {format_install_hint('etcd')}") from None
 
-# A call fails after this time without any data.
+# Socket timeout: a call fails if no data arrives for this long.
 _TIMEOUT_S = 10.0
 _WINDOW_BYTES = 4 << 20
 _READ_BYTES = 256 << 10
 
-# The prefix of a message says whether it is compressed, and its size.
+# Each gRPC message is prefixed with a compression flag (1 byte) and its length (4 bytes).
 _PREFIX_BYTES = 5
 
 
 def call_grpc(url: str, tls: TlsContextLoader, path: str, request: bytes, token: str) -> Iterator[bytes]:
-    """Makes a call, and yields the encoded responses as they arrive.
+    """Make a call, and yield the encoded responses as they arrive.
 
     Raises ``EtcdSourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
     ``ValueError`` if the server doesn't speak gRPC.
@@ -67,6 +67,7 @@ def _iter_http2_events(connection: socket.socket, http2: ngh2.Connection) -> Ite
 
 
 def _iter_responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
+    """Reassemble gRPC messages from HTTP/2 events, and check the call's final status."""
     pending = bytearray()
     for event in events:
         if isinstance(event, ngh2.DataReceived):

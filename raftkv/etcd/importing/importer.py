@@ -1,4 +1,8 @@
-"""Sends etcd's data to a cluster, in the parts that ``state_machine/engine/etcd/importing.py`` describes."""
+"""The client side of ``raftkv import``: copies etcd's keys, history, leases and accounts to a cluster.
+
+Keys, history and leases are sent as a sequence of numbered commands, called *parts*. See
+``state_machine/engine/etcd/importing.py`` for how the cluster applies them.
+"""
 
 from __future__ import annotations
 
@@ -42,33 +46,36 @@ from raftkv.state_machine.commands.etcd import (
 from raftkv.state_machine.store.lease import MIN_TTL_MS
 from raftkv.state_machine.store.row import to_stored_key
 
+# Maximum number of changes or leases per part.
 _PART_CHANGES = SHORT_WORK // 2
 
-# A part with only one revision may have this many changes.
+# The higher limit for a part that contains only one revision.
 _REVISION_CHANGES = SHORT_WORK
 _PART_BYTES = 1 << 20
 
-# A change has this size besides its key and row.
+# Overhead per change, in addition to its key and row.
 _CHANGE_BYTES = 20
 
-# Leases and compactions are checked at this interval, because no watch reports them.
+# Polling interval for leases and compactions, which watches don't report.
 _CHECK_INTERVAL_S = 1.0
 _POLL_S = 0.1
 
-# Catching up fails after this time without any progress.
+# The final catch-up fails if it makes no progress for this long.
 _CATCH_UP_TIMEOUT_S = 30.0
 _QUEUED_REVISIONS = 500
 
+# Carries one revision per item from the watch thread, or the exception that stopped the thread.
 ChangeQueue = queue.Queue[list[KeyVersion] | Exception]
 AdvanceProgress = Callable[[int], None]
 ShowProgress = Callable[[str, int | None], AbstractContextManager[AdvanceProgress]]
-"""Begins a long step, given its unit and its total, if known. ``AdvanceProgress`` gets each further amount."""
+"""Opens a progress display for a unit and an optional total. Its callback takes increments."""
 
 
 @contextmanager
 def open_snapshot(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
-    """Opens a snapshot file. Raises ``ImportFailed`` if it is damaged, even if that shows within
-    the block.
+    """Open a snapshot file.
+
+    Raises ``ImportFailed`` if the file is corrupt, even if that is only detected inside the ``with`` block.
     """
     try:
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
@@ -78,7 +85,7 @@ def open_snapshot(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
 
 
 def finish_pending_import(client: Client) -> int:
-    """Finish the import of another process. Returns the store's revision."""
+    """Finish an import that another process started, and return the store's revision."""
     return client.imports.send(encode(EtcdImport(ANY_IMPORT, 1, FinishImport()))).revision
 
 
@@ -89,15 +96,15 @@ class EtcdImporter:
     """
 
     def __init__(self, client: Client, progress: ShowProgress, notify: Callable[[str], None]) -> None:
-        """``say`` gets warnings and notes for the operator, as they arise."""
-        # Everything up to this revision of etcd is copied.
+        """Create an importer. ``notify`` receives warnings and status messages for the operator."""
+        # The etcd revision up to which all changes have been copied.
         self.revision = 1
         self.change_count = self.user_count = self.role_count = 0
         self.leases: dict[int, int] = {}  # TTLs in seconds
         self.requires_credentials = False
-        # This lists what wasn't imported, and why.
+        # A message for each item that wasn't imported, with the reason.
         self.skipped: list[str] = []
-        # These say where the copy is less protected than etcd.
+        # A message for each security feature that etcd uses and the target cluster doesn't.
         self.warnings: list[str] = []
         self._client = client
         self._progress = progress
@@ -108,9 +115,10 @@ class EtcdImporter:
 
     @contextmanager
     def download_snapshot(self, source: EtcdSource) -> Iterator[EtcdSnapshot]:
-        """Downloads and opens a snapshot of a running etcd.
+        """Download and open a snapshot of a running etcd.
 
-        Only a snapshot has the passwords, and the positions of old keys within their revisions.
+        Only a snapshot contains the password hashes and the sub-revisions of old keys (their order within a
+        revision).
         """
         with tempfile.TemporaryFile() as file:
             with self._progress("bytes downloaded", None) as advance:
@@ -121,8 +129,9 @@ class EtcdImporter:
                 yield snapshot
 
     def load_snapshot(self, snapshot: EtcdSnapshot, source: EtcdSource | None = None) -> None:
-        """Imports a snapshot. ``source`` is the etcd that it came from, or None if it came from a file."""
+        """Import a snapshot. ``source`` is the etcd that it came from, or None if it came from a file."""
         self._accounts_snapshot = snapshot
+        # Repeat until all data from any interrupted import has been removed.
         while self._send_part(BeginImport()):
             pass
         self._warn_if_less_protected(snapshot, source)
@@ -133,22 +142,24 @@ class EtcdImporter:
         self._send_part(FollowImport())
 
     def _warn_if_less_protected(self, snapshot: EtcdSnapshot, source: EtcdSource | None) -> None:
-        """Warns of lost protection before any key is copied, so that the operator can still stop
-        the import.
+        """Warn if the target cluster is less secure than etcd.
+
+        This runs before any key is copied, so that the operator can still abort the import.
         """
-        of_connections = () if source is None else (source.requires_certificates(), source.uses_tls)
-        etcd = SecuritySettings(snapshot.requires_credentials, *of_connections)
-        own = probe_security_settings(self._client)
-        self.warnings = find_security_downgrades(etcd, own)
+        tls_settings = () if source is None else (source.requires_certificates(), source.uses_tls)
+        etcd = SecuritySettings(snapshot.requires_credentials, *tls_settings)
+        target = probe_security_settings(self._client)
+        self.warnings = find_security_downgrades(etcd, target)
         for warning in self.warnings:
             self._notify(f"Warning: {warning}.")
-        if etcd.requires_credentials and not own.requires_credentials:
+        if etcd.requires_credentials and not target.requires_credentials:
             self._notify(
                 "Warning: etcd requires credentials, but raftkv doesn't until the import is finished. To "
                 "protect it meanwhile, start its nodes with --root-token-file.",
             )
 
     def finish(self) -> None:
+        """Finish the import, which makes the store writable, and then copy users and roles."""
         self._send_part(FinishImport())
         if self._accounts_snapshot.users or self._accounts_snapshot.roles:
             self._notify("Copying users and roles. If this is interrupted, run it again with --only-users.")
@@ -157,22 +168,24 @@ class EtcdImporter:
     # -- parts ---------------------------------------------------------------------------------------------
 
     def _send_part(self, part: ImportPart) -> bool:
-        """Sends a part of the import. Returns whether it must be sent again."""
+        """Send one part of the import, and return whether it must be sent again."""
         self._part_number += 1
         return self._client.imports.send(encode(EtcdImport(self._import_id, self._part_number, part))).more
 
     def _compact(self, revision: int) -> None:
         if revision > self._compact_revision:
             self._send_part(CompactImport(revision))
-            self._compact_revision, self.revision = revision, max(self.revision, revision)
+            self._compact_revision = revision
+            self.revision = max(self.revision, revision)
 
     def _sync_leases(self, leases: dict[int, int]) -> None:
+        """Send the leases that changed since the last call. ``MIN_TTL_MS`` marks a lease that is gone."""
         changed = [(lease, MIN_TTL_MS) for lease in self.leases if lease not in leases]
         changed += [
             (lease, max(1, ttl) * 1000) for lease, ttl in leases.items() if self.leases.get(lease) != ttl
         ]
-        for at in range(0, len(changed), _PART_CHANGES):
-            self._send_part(ImportLeases(changed[at : at + _PART_CHANGES]))
+        for start in range(0, len(changed), _PART_CHANGES):
+            self._send_part(ImportLeases(changed[start : start + _PART_CHANGES]))
         self.leases = leases
 
     def _import_versions(
@@ -186,21 +199,22 @@ class EtcdImporter:
 
     # -- following -----------------------------------------------------------------------------------------
 
-    def follow_changes(self, source: EtcdSource, switch: threading.Event) -> None:
-        """Copy changes until ``switch`` is set, and then those that etcd has made by then."""
+    def follow_changes(self, source: EtcdSource, cutover: threading.Event) -> None:
+        """Copy etcd's changes continuously until ``cutover`` is set, and then catch up one last time."""
         changes = ChangeQueue(_QUEUED_REVISIONS)
         failure = ""
         threading.Thread(target=_watch_source, args=(source, self.revision, changes), daemon=True).start()
-        while not switch.is_set():
+        while not cutover.is_set():
             until_s = time.monotonic() + _CHECK_INTERVAL_S
-            while time.monotonic() < until_s and not switch.is_set():
+            while time.monotonic() < until_s and not cutover.is_set():
                 self._import_queued_changes(changes)
+            previous_failure = failure
             try:
                 self._sync_compaction_and_leases(source)
-                before, failure = failure, ""
+                failure = ""
             except EtcdSourceError as error:
-                before, failure = failure, f"{error}. Retrying."
-            if failure != before:
+                failure = f"{error}. Retrying."
+            if failure != previous_failure:
                 self._notify(failure or "etcd responds again.")
         try:
             self._catch_up(source, changes)
@@ -215,12 +229,12 @@ class EtcdImporter:
             # The users and roles may have changed since the first snapshot.
             with self.download_snapshot(source) as snapshot:
                 self._accounts_snapshot = snapshot
-        last = source.fetch_revision()
-        progress_s = time.monotonic()
-        while self.revision < last:
+        target_revision = source.fetch_revision()
+        last_progress_s = time.monotonic()
+        while self.revision < target_revision:
             if self._import_queued_changes(changes):
-                progress_s = time.monotonic()
-            elif time.monotonic() > progress_s + _CATCH_UP_TIMEOUT_S:
+                last_progress_s = time.monotonic()
+            elif time.monotonic() > last_progress_s + _CATCH_UP_TIMEOUT_S:
                 raise EtcdSourceError("etcd doesn't send its latest changes")
         self._sync_compaction_and_leases(source)
         if source.fetch_revision() > self.revision:
@@ -231,41 +245,51 @@ class EtcdImporter:
         self._sync_leases(source.fetch_lease_ttls(self.leases))
 
     def _import_queued_changes(self, changes: ChangeQueue) -> bool:
-        """Copy the revisions that have arrived. Returns whether there were any."""
+        """Import a batch of queued revisions, and return whether there were any."""
         versions: list[KeyVersion] = []
         with suppress(queue.Empty):
             while len(versions) < _PART_CHANGES:
-                found = changes.get(block=not versions, timeout=_POLL_S)
-                if isinstance(found, Exception):
-                    raise found
-                versions += found
+                item = changes.get(block=not versions, timeout=_POLL_S)
+                if isinstance(item, Exception):
+                    raise item
+                versions += item
         self._import_versions(versions)
         return bool(versions)
 
-    # -- users and roles: they come last, because they may change in etcd until then ---------------------
+    # -- users and roles (copied last, because they can still change in etcd during the import) ------------
 
     def copy_accounts(self, snapshot: EtcdSnapshot, *, may_exist: bool) -> None:
-        """Copies users and roles. ``may_exist`` says that an earlier attempt has created some of them."""
+        """Copy users and roles. Set ``may_exist`` if an earlier attempt may have created some of them."""
         self._accounts_may_exist = may_exist
-        added = {"root"}
+        imported_roles = {"root"}
         for role in snapshot.roles:
             name = role.name.decode("utf-8", "replace")
             if self._apply_account_change(f"role {name}", "role/add", "NewRole", name=name):
                 self.role_count += 1
-                added.add(name)
-                for each in role.keyPermission:
-                    given = {"permType": each.permType, "key": each.key, "range_end": each.range_end}
+                imported_roles.add(name)
+                for permission in role.keyPermission:
+                    fields = {
+                        "permType": permission.permType,
+                        "key": permission.key,
+                        "range_end": permission.range_end,
+                    }
                     self._apply_account_change(
-                        f"a permission of {name}", "role/grant", "GrantedPermission", name=name, perm=given
+                        f"a permission of {name}", "role/grant", "GrantedPermission", name=name, perm=fields
                     )
         for user in snapshot.users:
             name = user.name.decode("utf-8", "replace")
-            stored = b64encode(user.password).decode()
-            password: dict[str, Any] = {"options": {"no_password": not stored}, "hashedPassword": stored}
-            if self._apply_account_change(f"user {name}", "user/add", "NewUser", name=name, **password):
+            password_hash = b64encode(user.password).decode()
+            password_fields: dict[str, Any] = {
+                "options": {"no_password": not password_hash},
+                "hashedPassword": password_hash,
+            }
+            if self._apply_account_change(
+                f"user {name}", "user/add", "NewUser", name=name, **password_fields
+            ):
                 self.user_count += 1
-                # NB: grant only imported roles. Another role of the same name may permit more.
-                for role in sorted(added.intersection(user.roles)):
+                # NB: grant only imported roles. An existing role with the same name may have more
+                # permissions.
+                for role in sorted(imported_roles.intersection(user.roles)):
                     self._apply_account_change(
                         f"role {role} of {name}", "user/grant", "GrantedRole", user=name, role=role
                     )
@@ -274,50 +298,58 @@ class EtcdImporter:
                 "that credentials are required", "enable", "Nothing"
             )
 
-    def _apply_account_change(self, what: str, path: str, kind: str, **fields: Any) -> bool:
-        body = JsonCodec().encode(find_message_class(f"etcdserverpb.{kind}").DESCRIPTOR, fields)
+    def _apply_account_change(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
+        """Send an auth request, and return whether it succeeded. Rejections are added to ``skipped``."""
+        body = JsonCodec().encode(find_message_class(f"etcdserverpb.{message_name}").DESCRIPTOR, fields)
         try:
             self._client.imports.change_account(path, body, may_exist=self._accounts_may_exist)
         except (BadRequest, Unreachable) as error:
-            self.skipped.append(f"{what}: {error}")
+            self.skipped.append(f"{description}: {error}")
             return False
         return True
 
 
 def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int, bytes, bytes | None]]]:
-    """Divides versions into the parts of an import. A revision is split only if it is larger than a part."""
+    """Group key versions into import parts. A revision is split only if it doesn't fit into one part."""
     part: list[tuple[int, bytes, bytes | None]] = []
 
-    # ``whole`` and ``whole_bytes`` measure the complete revisions in ``part``.
-    size_bytes = whole = whole_bytes = 0
+    # ``complete_count`` and ``complete_bytes`` measure the prefix of ``part`` that has complete revisions.
+    size_bytes = complete_count = complete_bytes = 0
     for revision, _, key, row in versions:
         if not key:
             raise ImportFailed(f"etcd's data is damaged: revision {revision} has an empty key")
         if part and part[-1][0] != revision:
-            whole = len(part)
-            whole_bytes = size_bytes
-        more_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
+            complete_count = len(part)
+            complete_bytes = size_bytes
+        change_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
         while part and (
-            len(part) >= (_PART_CHANGES if whole else _REVISION_CHANGES)
-            or size_bytes + more_bytes > _PART_BYTES
+            len(part) >= (_PART_CHANGES if complete_count else _REVISION_CHANGES)
+            or size_bytes + change_bytes > _PART_BYTES
         ):
-            yield part[: whole or None]
-            part, size_bytes = (part[whole:], size_bytes - whole_bytes) if whole else ([], 0)
-            whole = 0
+            if complete_count:
+                yield part[:complete_count]
+                part = part[complete_count:]
+                size_bytes -= complete_bytes
+            else:
+                yield part[:]
+                part = []
+                size_bytes = 0
+            complete_count = 0
         part.append((revision, to_stored_key(key), row))
-        size_bytes += more_bytes
+        size_bytes += change_bytes
     if part:
         yield part
 
 
-def _watch_source(source: EtcdSource, after: int, changes: ChangeQueue) -> None:
+def _watch_source(source: EtcdSource, after_revision: int, changes: ChangeQueue) -> None:
+    """Feed etcd's changes into the queue, reconnecting as needed. Runs in a daemon thread."""
     try:
         while True:
-            # The stream also fails after some seconds without a change.
+            # Errors are expected here, because the stream also times out after a few idle seconds.
             with suppress(EtcdSourceError):
-                for versions in source.watch_changes(after):
+                for versions in source.watch_changes(after_revision):
                     changes.put(versions)
-                    after = versions[0][0]
+                    after_revision = versions[0][0]
             time.sleep(_POLL_S)
     except Exception as error:
         changes.put(error)

@@ -1,4 +1,4 @@
-"""A running etcd that is being imported, read over gRPC. Nothing here changes it."""
+"""A read-only gRPC client for the running etcd cluster that is being imported."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from raftkv.etcd.importing.errors import EtcdSourceError, ImportFailed
 from raftkv.etcd.importing.grpc_call import call_grpc
 
 _CODEC = ProtobufCodec()
+# gRPC status codes.
 _OUT_OF_RANGE = 11
 _UNAUTHENTICATED = 16
+# The type of a watch event.
 _DELETE = 1
 
 
 class EtcdSource:
-    """Reads from a running etcd. Its methods raise ``EtcdSourceError``. ``user`` is "" if etcd needs none."""
+    """Reads from a running etcd. Failed calls raise ``EtcdSourceError``. Pass ``user=""`` for no login."""
 
     def __init__(self, urls: Sequence[str], tls: TlsSettings, user: str, password: str) -> None:
         self._urls = list(urls)
@@ -31,13 +33,13 @@ class EtcdSource:
         self._cluster_id = 0
 
     def fetch_revision(self, at: int = 0) -> int:
-        """Returns etcd's current revision. Fails if the revision ``at`` is given, and can't be read."""
+        """Return etcd's current revision. If ``at`` is given, fail unless that revision is readable."""
         return int(self._call_unary("KV.Range", key=b"\0", revision=at).header.revision)
 
     def find_compact_revision(self, low: int, high: int) -> int:
-        """Returns the revision of etcd's last compaction, within these bounds."""
+        """Find the revision of etcd's last compaction, by binary search between ``low`` and ``high``."""
 
-        def is_kept(revision: int) -> bool:
+        def is_readable(revision: int) -> bool:
             try:
                 return bool(self.fetch_revision(at=max(1, revision)))
             except EtcdSourceError as error:
@@ -45,15 +47,14 @@ class EtcdSource:
                     raise
                 return False
 
-        return low if is_kept(low) else low + bisect_left(range(low, high), True, key=is_kept)
+        return low if is_readable(low) else low + bisect_left(range(low, high), True, key=is_readable)
 
-    def fetch_lease_ttls(self, known: dict[int, int]) -> dict[int, int]:
-        """Returns the TTL of each lease, in seconds. TTLs in ``known``, an earlier result, aren't
-        read again.
-        """
+    def fetch_lease_ttls(self, cached: dict[int, int]) -> dict[int, int]:
+        """Return each lease's TTL in seconds. TTLs in ``cached``, an earlier result, aren't fetched again."""
         ttls = {
-            each.ID: known.get(each.ID) or self._call_unary("Lease.LeaseTimeToLive", ID=each.ID).grantedTTL
-            for each in self._call_unary("Lease.LeaseLeases").leases
+            lease.ID: cached.get(lease.ID)
+            or self._call_unary("Lease.LeaseTimeToLive", ID=lease.ID).grantedTTL
+            for lease in self._call_unary("Lease.LeaseLeases").leases
         }
         return {lease: ttl for lease, ttl in ttls.items() if ttl}
 
@@ -62,13 +63,13 @@ class EtcdSource:
         return self._urls[0].startswith("https:")
 
     def requires_certificates(self) -> bool:
-        """Returns whether the member that has just responded rejects a client without a certificate."""
+        """Return whether the member that last responded rejects clients without a certificate."""
         if not (self.uses_tls and self._tls_settings.cert):
             return False
         try:
             EtcdSource(self._urls[:1], TlsSettings(self._tls_settings.ca), "", "").fetch_revision()
         except EtcdSourceError as error:
-            # Without a certificate, etcd ends the handshake, and raftkv rejects the call.
+            # Without a certificate, etcd aborts the TLS handshake (code 0), while raftkv rejects the call.
             return error.code in (0, _UNAUTHENTICATED)
         return False
 
@@ -76,35 +77,39 @@ class EtcdSource:
         return bool(self._call_unary("Auth.UserList").users or self._call_unary("Auth.RoleList").roles)
 
     def stream_snapshot(self) -> Iterator[Message]:
-        # After this read, the member has all acknowledged writes.
+        # This linearizable read ensures that the member has applied all acknowledged writes.
         self.fetch_revision()
         return self._call_streaming("Maintenance.Snapshot", {})
 
-    def watch_changes(self, after: int) -> Iterator[list[KeyVersion]]:
-        """Yields the changes of each revision after ``after``. Raises ``ImportFailed`` if some are lost."""
-        # This call renews the token.
+    def watch_changes(self, after_revision: int) -> Iterator[list[KeyVersion]]:
+        """Yield the changes after ``after_revision``, one list per revision.
+
+        Raises ``ImportFailed`` if etcd has already compacted some of them.
+        """
+        # A unary call refreshes the auth token if necessary.
         self.fetch_revision()
-        # NB: not from ``after + 1``. If that is the revision of a compaction, etcd leaves out its deletions.
-        request = {"create_request": {"key": b"\0", "range_end": b"\0", "start_revision": after}}
+        # NB: don't start at ``after_revision + 1``. If etcd has compacted at exactly that revision, it omits
+        # the revision's deletions.
+        request = {"create_request": {"key": b"\0", "range_end": b"\0", "start_revision": after_revision}}
         for message in self._call_streaming("Watch.Watch", request):
             if message.compact_revision:
                 raise ImportFailed("etcd has compacted changes that weren't copied yet. Run the import again")
             if message.canceled:
                 raise EtcdSourceError(f"etcd has ended the watch: {message.cancel_reason}")
             for revision, events in groupby(message.events, key=lambda event: event.kv.mod_revision):
-                if revision > after:
+                if revision > after_revision:
                     yield [
                         (
                             revision,
-                            at,
-                            each.kv.key,
-                            None if each.type == _DELETE else key_value_to_row(each.kv, at),
+                            sub_revision,
+                            event.kv.key,
+                            None if event.type == _DELETE else key_value_to_row(event.kv, sub_revision),
                         )
-                        for at, each in enumerate(events)
+                        for sub_revision, event in enumerate(events)
                     ]
 
     def _call_unary(self, method: str, **request: Any) -> Message:
-        """Makes a call with one response. Tries each member, and authenticates again if necessary."""
+        """Make a unary call. After a failure, move on to the next member and authenticate again."""
         for tries_left in range(len(self._urls), -1, -1):
             try:
                 if self._credentials and not self._token:
