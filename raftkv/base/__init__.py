@@ -1,1 +1,1 @@
-"""Small modules that at least two packages need. None of them knows a running node."""
+"""Small utilities that are shared by at least two packages. None of them depends on a running node."""

@@ -1,6 +1,6 @@
-"""Addresses, host names and origins of web pages, as options give them.
+"""Parsing and validation of the addresses, host names and web origins in configuration options.
 
-An invalid value raises ``BadConfig`` with one line that names the option.
+An invalid value raises ``BadConfig`` with a one-line message that names the option.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ class Address:
     @property
     def is_anywhere(self) -> bool:
         """Whether this is a wildcard address, at which a node can listen but can't be reached."""
-        # NB: "0" and "::0" are spellings of wildcard addresses that the kernel takes, too.
+        # NB: the OS also accepts "0" and "::0" as wildcard addresses.
         return self.host in ("*", "0") or (_is_ip(self.host) and ip_address(self.host).is_unspecified)
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can connect to it."""
+        """Whether the host is a loopback address."""
         return self.host == "localhost" or (_is_ip(self.host) and ip_address(self.host).is_loopback)
 
     @property
@@ -57,7 +57,7 @@ class Address:
 
     @staticmethod
     def parse(text: str, what: str) -> Address:
-        """Read an address from text.
+        """Parse an address.
 
         Args:
             text: The address as ``HOST:PORT``. An IPv6 address needs brackets, as in ``[::1]:8001``.
@@ -91,7 +91,7 @@ def _split_on_commas(texts: Sequence[str]) -> list[str]:
 
 
 def parse_cluster(text: str) -> dict[NodeId, Address]:
-    """Parses ``n1=host:port,n2=host:port`` into a mapping that is sorted by id."""
+    """Parse ``n1=host:port,n2=host:port`` into a mapping sorted by node id."""
     members: dict[NodeId, Address] = {}
     for part in _split_on_commas([text]):
         name, equals, address = part.partition("=")
@@ -104,7 +104,7 @@ def parse_cluster(text: str) -> dict[NodeId, Address]:
 
 
 def parse_join_urls(texts: Sequence[str]) -> tuple[str, ...]:
-    """Returns the URLs of nodes, without trailing slashes. A text may have several, separated by commas."""
+    """Parse comma-separated lists of node URLs, removing trailing slashes and duplicates."""
     urls = [part.rstrip("/") for part in _split_on_commas(texts)]
     for url in urls:
         if not _URL.fullmatch(url):
@@ -113,7 +113,7 @@ def parse_join_urls(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def parse_allowlist(texts: Sequence[str]) -> tuple[str, ...]:
-    """Returns hosts or origins as browsers send them. A text may have several, separated by commas."""
+    """Parse comma-separated lists of hosts or origins, normalized to the form that browsers send."""
     parts = [part.lower().rstrip("/") for part in _split_on_commas(texts)]
     return tuple(
         dict.fromkeys(re.sub(r"^(http://.*):80$|^(https://.*):443$", r"\1\2", part) for part in parts)
@@ -121,7 +121,7 @@ def parse_allowlist(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def validate_allowlists(hosts: Sequence[str], origins: Sequence[str]) -> None:
-    """Raises ``BadConfig`` if a host or an origin is invalid. Both come from ``parse_allowlist``."""
+    """Raise ``BadConfig`` if a host or an origin is invalid. Both must come from ``parse_allowlist``."""
     for host in hosts:
         if _HOST_NAME.fullmatch(host) is None:
             raise BadConfig(f"--allow-host wants a name like kv.example.com, got {host!r}")

@@ -1,7 +1,7 @@
-"""Tells nodes from users: the certificates of both may be signed by the same CA.
+"""Distinguishes node certificates from user certificates, which may be signed by the same CA.
 
-A node's certificate names ``NODE_URI`` in its subject alternative names. Users' certificates don't, and a
-user is the certificate's common name. See docs/decisions.
+Only a node certificate has ``NODE_URI`` among its subject alternative names. In a user certificate, the
+common name is the user name. See docs/decisions.
 """
 
 from __future__ import annotations
@@ -20,6 +20,6 @@ def is_node_certificate(certificate: Certificate | None) -> bool:
 
 
 def get_common_name(certificate: Certificate | None) -> str:
-    """Returns the last common name of the subject, or "" if there is none."""
-    parts = [part for group in (certificate or {}).get("subject", ()) for part in group]
-    return next((str(value) for name, value in reversed(parts) if name == "commonName"), "")
+    """Return the subject's last common name, or "" if there is none."""
+    attributes = [attribute for group in (certificate or {}).get("subject", ()) for attribute in group]
+    return next((str(value) for name, value in reversed(attributes) if name == "commonName"), "")

@@ -1,6 +1,8 @@
-"""The cluster that a client uses: the first one that answered, or its successor after a restore or recovery.
+"""Cluster id pinning for clients, and the HTTP headers that identify clusters and groups.
 
-Its id is sent with each request, so that nodes of other clusters reject it (``api/http/origin_check.py``).
+A client pins the id of the first cluster that responds. It sends the id with every request, so that nodes of
+other clusters reject the request (``api/http/origin_check.py``). After a restore or recovery, the client
+switches to the successor cluster.
 """
 
 from __future__ import annotations
@@ -9,61 +11,71 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 CLUSTER_HEADER = "Raftkv-Cluster"
-# A node that belongs to another cluster answers with this status.
+# The HTTP status with which a node rejects a request for another cluster.
 WRONG_CLUSTER_STATUS = 421
 
 MEMBERS_HEADER = "Raftkv-Members"
-"""A header of each response: a checksum of the members' URLs. When it changes, clients read them again."""
+"""In every response: a checksum of the member URLs. When it changes, clients fetch the URLs again."""
 
 FORWARDED_HEADER = "Raftkv-Forwarded"
-"""A header of the requests that a node forwards to another group of the store: the address of the client. In
-the response to the client: the name of the group that has answered.
+"""Marks a request that a node forwards to another group of a sharded store.
+
+In the forwarded request, the value is the client's address. In the response to the client, it is the name of
+the group that responded.
 """
 
 SNAPSHOT_GROUP_HEADER = "Raftkv-Snapshot-Group"
-"""A header of a snapshot that has only one group of a sharded store: the name of that group."""
+"""In a snapshot response that covers only one group of a sharded store: the name of that group."""
 
-# The groups of a store use these headers among themselves (decision 38).
+# The following headers are used between the groups of a sharded store (decision 38).
 
-# Each request and response has the identity of its sender's group.
+# In requests and responses: the identity of the sending group.
 SENDER_HEADER = "Raftkv-Sender"
-# A request has the identity of the group that it is for.
+# In requests: the identity of the destination group.
 RECEIVER_HEADER = "Raftkv-Receiver"
-NODE_TOKEN_HEADER = "Raftkv-Node-Token"  # noqa: S105 - proves that a node forwards the request. It gives no rights
-# This header has the name in the client's certificate, which the forwarding node has verified.
+# Proves that the request was forwarded by a node. It grants no permissions.
+NODE_TOKEN_HEADER = "Raftkv-Node-Token"  # noqa: S105 - a header name, not a secret
+# The name in the client's certificate, as verified by the forwarding node.
 CERT_NAME_HEADER = "Raftkv-Certified"
-# This id is the same in each attempt of a request that waits.
+# Identifies a blocking request across all its attempts.
 REQUEST_ID_HEADER = "Raftkv-Request-Id"
-# In a part of a batch, this says what its idempotency key stands for.
+# In one group's part of a batch: describes the whole batch that the idempotency key belongs to.
 BATCH_HEADER = "Raftkv-Batch"
-# In a response, this says that the group doesn't serve the shard.
+# In responses: indicates that the group doesn't serve the shard.
 MOVED_HEADER = "raftkv-moved"
-# In a part of a list, this is ``GroupShardState.serving``, in hex.
+# In one group's part of a listing: ``GroupShardState.serving``, in hex.
 SERVED_SHARDS_HEADER = "Raftkv-Shards"
 
 
 class ClusterIdTracker:
+    """The cluster id that a client is pinned to."""
+
     def __init__(self) -> None:
-        # The id is "" until a node has answered.
+        # Empty until the first response.
         self.id = ""
-        # Called after a switch to a successor, in the task or thread that made it. Used as an ordered set.
+        # Ordered set of callbacks that run after a switch to a successor, in the task or thread that
+        # switched.
         self.switch_listeners: dict[Callable[[], object], None] = {}
 
     def pin_or_verify(self, cluster_id: str) -> bool:
-        """Notes the ``cluster_id`` of an answer, which may be "". Returns False if it is another cluster."""
+        """Pin a response's ``cluster_id`` if no id is pinned yet. Return False if the two ids differ.
+
+        An empty ``cluster_id`` is always accepted.
+        """
         self.id = self.id or cluster_id
         return cluster_id in ("", self.id)
 
-    def try_switch_to_successor(self, asked_for: str, refusal: Mapping[str, Any]) -> bool:
-        """Handles a node's rejection, ``refusal``, of a request for the cluster ``asked_for``.
+    def try_switch_to_successor(self, requested_id: str, rejection: Mapping[str, Any]) -> bool:
+        """Handle a "wrong cluster" rejection of a request for ``requested_id``. Return whether to retry.
 
-        Returns whether to retry, which is so if the node's cluster was created from the known cluster's
+        A retry is allowed if the rejecting cluster is a successor: it was created from the pinned cluster's
         data, or has replaced it on the same nodes.
         """
-        cluster_id = refusal.get("cluster_id")
-        previous = refusal.get("previous_cluster_ids")
-        if isinstance(cluster_id, str) and isinstance(previous, list) and self.id in previous:
+        cluster_id = rejection.get("cluster_id")
+        previous_ids = rejection.get("previous_cluster_ids")
+        if isinstance(cluster_id, str) and isinstance(previous_ids, list) and self.id in previous_ids:
             self.id = cluster_id
             for listener in self.switch_listeners.copy():
                 listener()
-        return cluster_id == self.id != asked_for
+        # This also holds if a concurrent request has already made the switch.
+        return cluster_id == self.id != requested_id

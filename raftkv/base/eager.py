@@ -1,6 +1,6 @@
-"""Starts a coroutine at once, and creates a task only if the coroutine has to wait.
+"""Eager execution: start a coroutine immediately, and create a task only if it suspends.
 
-From Python 3.12 on, asyncio's eager tasks do much the same.
+This is similar to the eager tasks that asyncio has had since Python 3.12.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ from collections.abc import Coroutine, Generator
 from typing import Any
 
 
-def start_eagerly(work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-    """Run ``work`` until it first waits. Returns a task for the rest, or None if ``work`` has ended.
+def start_eagerly(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+    """Run ``coroutine`` until it first suspends. Return a task for the rest, or None if it has finished.
 
-    Raises whatever ``work`` raises before it waits. NB: until then, ``work`` has no task of its own, so it
-    must not use ``asyncio.timeout``.
+    Exceptions raised before the first suspension propagate to the caller. NB: until then, the coroutine has
+    no task of its own, so it must not use ``asyncio.timeout``.
     """
     try:
-        awaited = work.send(None)
+        awaited = coroutine.send(None)
     except StopIteration:
         return None
-    return asyncio.get_running_loop().create_task(_StartedCoroutine(work, awaited))
+    return asyncio.get_running_loop().create_task(_StartedCoroutine(coroutine, awaited))
 
 
 class _StartedCoroutine(Coroutine[Any, Any, None]):
-    """A coroutine whose first step has already run. It repeats the result of that step for its task."""
+    """Wraps a coroutine whose first step has already run, and replays that step's result to the task."""
 
-    def __init__(self, work: Coroutine[Any, Any, None], awaited: asyncio.Future[Any] | None) -> None:
-        """``awaited`` is what ``work`` waits for. None stands for the next pass of the event loop."""
-        self._coroutine = work
+    def __init__(self, coroutine: Coroutine[Any, Any, None], awaited: asyncio.Future[Any] | None) -> None:
+        """Wrap ``coroutine``, which is suspended on ``awaited``. None means the next loop iteration."""
+        self._coroutine = coroutine
         self._awaited = awaited
 
     def send(self, value: None) -> Any:

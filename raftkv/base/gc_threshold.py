@@ -1,4 +1,4 @@
-"""How often a command's process collects garbage."""
+"""Garbage collector tuning for CLI commands."""
 
 import gc
 
@@ -7,11 +7,14 @@ _DEFAULT_THRESHOLDS = gc.get_threshold()
 
 
 def raise_gc_threshold() -> None:
-    """Most commands take a tenth of a second. Searching their modules for garbage would add 15 %."""
+    """Make garbage collections rare, to speed up short commands.
+
+    Most commands take a tenth of a second, and scanning their imported modules for garbage would add 15 %.
+    """
     gc.set_threshold(_RAISED_THRESHOLD)
 
 
 def restore_gc_threshold() -> None:
-    """Undo ``raise_gc_threshold``, in a command that runs for long. It would pile up 10 MiB of garbage."""
+    """Undo ``raise_gc_threshold`` for a long-running command, which would accumulate 10 MiB of garbage."""
     if gc.get_threshold()[0] == _RAISED_THRESHOLD:
         gc.set_threshold(*_DEFAULT_THRESHOLDS)

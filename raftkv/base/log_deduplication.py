@@ -1,8 +1,11 @@
-"""Decides which warnings are repeats, and counts them. It knows no clock: ``logs.py`` ends each interval.
+"""Suppression and counting of repeated log warnings.
 
-- Warnings are alike if they differ only in numbers, such as a duration. Another peer or reason is news.
-- Of warnings that are alike, the first few of an interval are logged, and one more line sums up the rest.
-- As long as they continue, each further interval has only that line.
+- Warnings are the same *variant* if they differ only in numeric fields, such as a duration. A different peer
+  or reason is a new variant.
+- The first few warnings of each variant in an interval are logged, followed by one summary of the rest.
+- While a variant keeps repeating, later intervals log only the summary.
+
+This module has no clock: ``logs.py`` ends each interval by calling ``flush_summaries``.
 """
 
 from __future__ import annotations
@@ -13,11 +16,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-# In an interval, this many warnings that are alike are logged.
+# Number of warnings that are logged per variant and interval.
 _MAX_SIMILAR_WARNINGS = 3
 
-# In an interval, a text may have this many kinds of details. Further kinds count as one, because details
-# such as a client's address have no limit.
+# Maximum number of variants per message and interval. Further variants are merged into one, because fields
+# such as a client address have unbounded cardinality.
 _MAX_VARIANTS = 20
 
 
@@ -29,7 +32,7 @@ class LogMessage(NamedTuple):
 
 @dataclass(slots=True)
 class SuppressionSummary:
-    """Warnings that weren't logged. ``fields`` are those of the last one."""
+    """The number of suppressed warnings of one variant, with the ``fields`` of the most recent."""
 
     message: LogMessage
     fields: Mapping[str, Any]
@@ -38,22 +41,22 @@ class SuppressionSummary:
 
 @dataclass(slots=True)
 class _SuppressionState:
-    # This many more are logged in this interval.
+    # How many more warnings may be logged in this interval.
     remaining_quota: int
     summary: SuppressionSummary | None = None
 
 
 class LogDeduplicator:
-    """Thread-safe."""
+    """Decides which warnings to log in the current interval, and counts the others. Thread-safe."""
 
     def __init__(self) -> None:
-        # A finalizer may log while its thread holds the lock.
+        # Reentrant, because a finalizer may log while its thread holds the lock.
         self._lock = threading.RLock()
         self._variants: dict[tuple[LogMessage, tuple[str, ...]], _SuppressionState] = {}
         self._variant_counts = Counter[LogMessage]()
 
     def should_log(self, message: LogMessage, fields: Mapping[str, Any]) -> bool:
-        """Whether to log this warning. Otherwise it is counted."""
+        """Return whether to log this warning. If not, count it for the summary."""
         details = tuple(str(value) for value in fields.values() if not isinstance(value, int | float))
         with self._lock:
             key = message, details
@@ -62,18 +65,18 @@ class LogDeduplicator:
             if key not in self._variants:
                 self._variants[key] = _SuppressionState(_MAX_SIMILAR_WARNINGS)
                 self._variant_counts[message] += 1
-            kind = self._variants[key]
-            if kind.remaining_quota:
-                kind.remaining_quota -= 1
+            state = self._variants[key]
+            if state.remaining_quota:
+                state.remaining_quota -= 1
                 return True
-            count = kind.summary.count if kind.summary else 0
-            kind.summary = SuppressionSummary(message, fields, count + 1)
+            count = state.summary.count if state.summary else 0
+            state.summary = SuppressionSummary(message, fields, count + 1)
             return False
 
     def flush_summaries(self) -> list[SuppressionSummary]:
-        """Return what wasn't logged in this interval, and begin the next one."""
+        """Return the summaries of this interval's suppressed warnings, and start the next interval."""
         with self._lock:
-            summaries = {key: kind.summary for key, kind in self._variants.items() if kind.summary}
+            summaries = {key: state.summary for key, state in self._variants.items() if state.summary}
             self._variants = {key: _SuppressionState(remaining_quota=0) for key in summaries}
             self._variant_counts = Counter(message for message, _ in summaries)
         return list(summaries.values())

@@ -1,8 +1,8 @@
-"""Histograms and counters of a node, for ``/metrics``. The callers measure the time.
+"""A node's histograms and counters, exported at ``/metrics``. Callers do their own timing.
 
-A histogram is like one of Prometheus' client library, but takes a tenth of the time per observation, because
-it is used on the hot path. Most values are observed once per batch, turn or fsync. Only requests that aren't
-answered together are observed one by one.
+``Histogram`` is used on the hot path. It works like the histogram of the Prometheus client library, but an
+observation takes a tenth of the time. Most values are observed once per batch, turn or fsync. Only requests
+whose responses aren't batched are observed individually.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Histogram:
     __slots__ = ("bounds", "counts", "sum")
 
     def __init__(self, bounds: Iterable[float]) -> None:
-        """``bounds`` must be in ascending order."""
+        """Create an empty histogram. ``bounds`` must be in ascending order."""
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(self.bounds) + 1)
         self.sum = 0.0
@@ -55,49 +55,50 @@ class Histogram:
 
 
 def new_latency_histogram() -> Histogram:
-    """A histogram of durations, from a tenth of a millisecond to five seconds."""
+    """Create a histogram for durations from 0.1 ms to 5 s."""
     return Histogram(_LATENCY_BUCKETS_S)
 
 
 def new_batch_size_histogram() -> Histogram:
-    """A histogram of numbers of commands."""
+    """Create a histogram for the number of commands per batch."""
     return Histogram(_BATCH_SIZE_BUCKETS)
 
 
 @dataclass(slots=True)
 class NodeMetrics:
-    """All histograms and counters of one node since its start."""
+    """All histograms and counters of one node, since startup."""
 
     requests: defaultdict[tuple[str, str], Histogram] = field(
         default_factory=lambda: defaultdict(new_latency_histogram)
     )
-    """Time to answer a request, by method and route, including the waiting time of long polls and lock
-    requests. Plain reads that are answered together get the same time: from the arrival of the first to the
-    last response.
+    """Request latency by method and route, including the wait time of long polls and lock requests.
+
+    Plain reads that are served as a batch all record the same latency: from the first arrival to the last
+    response.
     """
     errors: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     """Error responses, by code."""
     websockets: int = 0
-    """WebSockets that are open now."""
+    """Currently open WebSockets."""
     websocket_calls: int = 0
-    """Calls that were answered over a WebSocket, without those that had to use REST."""
+    """Calls served over a WebSocket, excluding calls that had to fall back to REST."""
     etcd_calls: defaultdict[tuple[str, str, str], int] = field(default_factory=lambda: defaultdict(int))
-    """Finished calls of etcd's API, by gRPC's path, type and code."""
+    """Completed etcd API calls, by gRPC path, call type and status code."""
     etcd_failed_writes: int = 0
     """Writes through etcd's API that weren't committed in time."""
     batch_size: Histogram = field(default_factory=new_batch_size_histogram)
-    """Commands per batch of this node's clients."""
+    """Commands per batch created on this node."""
     commit: Histogram = field(default_factory=new_latency_histogram)
-    """Time from creating a batch until it is applied on this node, which is when its clients are answered."""
+    """Time from creating a batch until it is applied locally, which is when its clients get responses."""
     apply: Histogram = field(default_factory=new_latency_histogram)
     """Time to apply the committed entries of a turn."""
     turn: Histogram = field(default_factory=new_latency_histogram)
     """Duration of a turn, during which the event loop does nothing else."""
     fsync: Histogram = field(default_factory=new_latency_histogram)
     loop_lag: Histogram = field(default_factory=new_latency_histogram)
-    """Delay of a timer of the event loop."""
+    """How late an event loop timer fires."""
     loop_stalls: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=100))
-    """The start and the end, by ``perf_counter``, of the latest long delays of such a timer."""
+    """The (start, end) of the most recent long event loop delays, as ``perf_counter`` values."""
     gc_pause: Histogram = field(default_factory=new_latency_histogram)
     """Duration of garbage collections, which stop everything else."""
     elections: int = 0
@@ -105,5 +106,5 @@ class NodeMetrics:
     leader_changes: int = 0
     """Leader changes that this node observed."""
     task_failures: dict[str, int] = field(default_factory=dict)
-    """Failures of background tasks, by the name of the task."""
+    """Background task failures, by task name."""
     events: RecentEventLog = field(default_factory=RecentEventLog)

@@ -1,13 +1,13 @@
-"""A second form of a request's path, which has its keys and names in the query.
+"""Named paths: a proxy-safe form of REST paths, with keys and names moved to the query string.
 
-Proxies merge slashes, resolve dots and decode escapes in a path, but leave the query alone. So these two
-requests mean the same, but only the second one arrives through any proxy::
+Proxies merge slashes, resolve dot segments and decode escapes in a path, but leave the query alone. These two
+requests are equivalent, but only the second survives every proxy::
 
     DELETE /v1/kv//config/db
     DELETE /v1/named/kv/-?name=/config/db
 
-Each ``-`` stands for the next ``name``. If a proxy has dropped the query, a node rejects the path. So the
-request never reaches another key. Paths here are percent-encoded.
+Each ``-`` is a placeholder for the next ``name`` parameter. If a proxy drops the query, the node rejects the
+request, so it never affects the wrong key. All paths in this module are percent-encoded.
 """
 
 from __future__ import annotations
@@ -21,24 +21,25 @@ NAME_PARAM = "name"
 _KV_PREFIX = "/v1/kv/"
 _PLACEHOLDER = "-"
 
-# Proxies at most decode the ":" and "@" of such a segment, which changes nothing. Some drop a final dot.
+# In a proxy-safe segment, proxies at most decode ":" and "@", which is harmless. The segment must not end
+# with a dot, because some proxies strip it.
 _UNRESERVED_CHARS = "[A-Za-z0-9_.~-]*"
 _SEGMENT = rf"{_UNRESERVED_CHARS}(?:%(?:3A|40){_UNRESERVED_CHARS})*(?<=[^./])"
 _PROXY_SAFE_SEGMENT = re.compile(_SEGMENT)
 
-# This matches a path that needs no named form, with or without a query.
+# Matches a path, with or without a query, that doesn't need the named form.
 is_proxy_safe = re.compile(rf"(?:/{_SEGMENT})+(?:\?|\Z)|(?!{API_PREFIX})").match
 
 
 def _split_path(path: str) -> list[str]:
-    """Split a path that begins with ``API_PREFIX`` into what follows that. A key is one segment."""
+    """Return the path segments after ``API_PREFIX``. A key is one segment, even if it contains slashes."""
     if path.startswith(_KV_PREFIX):
         return ["kv", path.removeprefix(_KV_PREFIX)]
     return path.removeprefix(API_PREFIX).split("/")
 
 
 def move_names_to_query(target: str) -> str:
-    """Return the named form of ``target``, which is a path that isn't stable, and perhaps a query."""
+    """Return the named form of ``target``, a path that isn't proxy-safe with an optional query."""
     path, _, query = target.partition("?")
     segments = []
     parameters = []
@@ -54,18 +55,18 @@ def move_names_to_query(target: str) -> str:
 
 
 def resolve_named_path(path: str, query: str) -> str | None:
-    """Return the path that a named one stands for, or None unless ``query`` has a name for each ``-``."""
+    """Convert a named path to a regular path. Return None unless ``query`` has one name per ``-``."""
     segments = path.removeprefix(NAMED_PREFIX).split("/")
-    places = [at for at, segment in enumerate(segments) if segment == _PLACEHOLDER]
+    placeholder_indexes = [index for index, segment in enumerate(segments) if segment == _PLACEHOLDER]
     names = [part.partition("=")[2] for part in query.split("&") if _is_name_param(part)]
-    if not names or len(names) != len(places):
+    if not names or len(names) != len(placeholder_indexes):
         return None
 
-    # An invalid escape stays as it is, so that the node rejects it as in any path.
+    # Invalid escapes are preserved, so that the node rejects them as it would in a regular path.
     is_key = segments[0] == "kv"
-    for at, name in zip(places, names, strict=True):
+    for index, name in zip(placeholder_indexes, names, strict=True):
         encoded = quote(name.replace("+", " "), safe="%", errors="surrogateescape")
-        segments[at] = encoded.replace("%2F", "/") if is_key else encoded
+        segments[index] = encoded.replace("%2F", "/") if is_key else encoded
     return API_PREFIX + "/".join(segments)
 
 

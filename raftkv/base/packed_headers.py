@@ -1,7 +1,7 @@
-"""Packs all ``Raftkv-`` headers of a response into one, for clients that ask for it (decision 1).
+"""Packing of a response's ``Raftkv-`` headers into one header, for clients that opt in (decision 1).
 
-``Raftkv-Revision: 7`` and ``Raftkv-Node: n1`` become ``Raftkv-Packed: revision=7 node=n1``. None of the
-values has a space: they are numbers, ids and names.
+``Raftkv-Revision: 7`` and ``Raftkv-Node: n1`` become ``Raftkv-Packed: revision=7 node=n1``. The values are
+numbers, ids and names, so they never contain spaces.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ PACKED_HEADER = "Raftkv-Packed"
 
 PREFER_HEADER = "Prefer"
 PACKED_PREFERENCE = "raftkv-packed"
-"""The header and value that ask for packed headers (RFC 7240). A node or a proxy may ignore them."""
+"""The ``Prefer`` value (RFC 7240) that requests packed headers. A node or proxy may ignore it."""
 
 SOCKET_OFFER_HEADER = "Raftkv-Socket"
-"""This header is only sent packed. It says that the node accepts calls over a WebSocket."""
+"""Announces that the node accepts calls over a WebSocket. Only sent in packed form."""
 
 _PREFIX = "raftkv-"
 _PACKED_HEADER_LOWER = PACKED_HEADER.lower()
@@ -23,33 +23,33 @@ _CACHE_HEADERS = frozenset({"cache-control", "etag", "vary"})
 
 
 def prefers_packed_headers(lines: Iterable[str]) -> bool:
-    """Whether these lines of the header ``Prefer`` ask for packed headers."""
+    """Return whether these ``Prefer`` header lines request packed headers."""
     return PACKED_PREFERENCE in map(str.strip, ",".join(lines).lower().split(","))
 
 
 def pack_headers(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[str, str]]:
-    """Returns the headers to send instead of ``headers``, in the response to a request with ``method``."""
-    kept = []
+    """Return the packed form of a response's ``headers``. ``method`` is the request's HTTP method."""
+    result = []
     pairs = []
     for name, value in headers:
         lower = name.lower()
         if lower.startswith(_PREFIX):
             pairs.append(f"{lower.removeprefix(_PREFIX)}={value}")
         elif lower not in _CACHE_HEADERS:
-            kept.append((name, value))
-    kept.append((PACKED_HEADER, " ".join(pairs)))
+            result.append((name, value))
+    result.append((PACKED_HEADER, " ".join(pairs)))
 
-    # A cache must not give this response to another client. Responses to other methods are only cached if
-    # they ask for it.
+    # A cache must not serve this response to another client. Responses to other methods aren't cached by
+    # default.
     if method in ("GET", "HEAD"):
-        kept.append(("Cache-Control", "no-store"))
-    return kept
+        result.append(("Cache-Control", "no-store"))
+    return result
 
 
 def unpack_headers(headers: Mapping[str, str]) -> dict[str, str]:
-    """Returns ``headers``, with any packed headers unpacked. All names are in lower case."""
-    found = dict(headers)
-    for pair in found.pop(_PACKED_HEADER_LOWER, "").split():
+    """Return a copy of ``headers`` with the packed header expanded. All names are in lower case."""
+    unpacked = dict(headers)
+    for pair in unpacked.pop(_PACKED_HEADER_LOWER, "").split():
         name, _, value = pair.partition("=")
-        found[_PREFIX + name] = value
-    return found
+        unpacked[_PREFIX + name] = value
+    return unpacked

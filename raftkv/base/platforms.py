@@ -1,4 +1,4 @@
-"""Clients run wherever Python does. Nodes, their data directories and supervised commands need Unix."""
+"""Platform checks. Clients run anywhere, but nodes, data directories and supervised commands need Unix."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from raftkv.errors import NotInstalled
 
 
-def require_unix(what: str) -> None:
-    """Raise ``NotInstalled`` unless Python has the modules of Unix. ``what`` begins the message."""
+def require_unix(feature: str) -> None:
+    """Raise ``NotInstalled`` if Python's Unix modules are missing. The message starts with ``feature``."""
     if find_spec("fcntl") is None:
-        raise NotInstalled(f"{what} needs Linux or macOS. On Windows, use WSL or Docker.")
+        raise NotInstalled(f"{feature} needs Linux or macOS. On Windows, use WSL or Docker.")

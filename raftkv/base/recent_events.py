@@ -1,4 +1,4 @@
-"""What has happened to a node lately, for the dashboard: elections, leaders and links."""
+"""An in-memory log of a node's recent elections, leader changes and link changes, for the dashboard."""
 
 from __future__ import annotations
 
@@ -35,18 +35,19 @@ class RecentEventLog:
         )
 
     def record_link_changes(self, connected: Collection[str]) -> None:
-        """Adds an event for each link that has changed.
+        """Add an event for each peer that has connected or disconnected since the last call.
 
-        ``connected`` has the peers that are connected now.
+        ``connected`` contains the currently connected peers.
         """
         for peer in sorted({*connected} ^ {*self._connected_peers}):
             self.add("link_up" if peer in connected else "link_down", peer=peer)
         self._connected_peers = connected
 
     def get_recent(self, within_s: float) -> dict[str, Any]:
-        """Returns the recent events, oldest first, and this node's clocks, because nodes' clocks differ.
+        """Return the events of the last ``within_s`` seconds, oldest first, and this node's current time.
 
-        ``clock_ms`` and an event's ``at_ms`` are monotonic. ``wall_ms`` is Unix time, for display only.
+        The time is included because clocks differ between nodes. ``clock_ms`` and an event's ``at_ms`` are
+        monotonic. ``wall_ms`` is Unix time, for display only.
         """
         now_ms = round(asyncio.get_running_loop().time() * 1000)
         events = [event for event in self._events if now_ms - event["at_ms"] <= within_s * 1000]

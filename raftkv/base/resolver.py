@@ -1,10 +1,10 @@
-"""DNS lookups for aiohttp that tolerate slow and silent name servers.
+"""A DNS resolver for aiohttp that tolerates slow and unresponsive name servers.
 
-``getaddrinfo`` can't be cancelled. In an event loop's small thread pool, abandoned lookups would delay all
-other names, and the exit of the process. So:
+``getaddrinfo`` can't be cancelled. In the event loop's small thread pool, abandoned lookups would delay all
+other lookups, as well as process exit. Therefore:
 
-- Each lookup has its own daemon thread. An event loop runs at most one per host and port, which all its
-  connections share.
+- Each lookup runs in its own daemon thread. An event loop has at most one lookup in flight per host and port,
+  shared by all its connections.
 - A lookup outlives a caller that times out, and its result is cached for the caller's retry.
 - The cache is only used while a new lookup is slow, because a restarted container may have a new address.
 """
@@ -63,7 +63,7 @@ def start_lookup(host: str, port: int, *, family: int = 0, flags: int = 0) -> as
 
 
 class _CacheEntry:
-    """The running lookup of one host and port, and the result of the previous lookup."""
+    """The in-flight lookup for one host and port, and the result of the previous lookup."""
 
     def __init__(self, host: str, port: int, family: int) -> None:
         self._host = host
@@ -93,8 +93,8 @@ class _CacheEntry:
         loop = asyncio.get_running_loop()
         self._lookup = start_lookup(self._host, self._port, family=self._family, flags=_FLAGS)
         self._slow_at_s = loop.time() + SLOW_LOOKUP_S
-        warning = loop.call_at(self._slow_at_s, self._warn_slow_lookup)
-        self._lookup.add_done_callback(lambda _: warning.cancel())
+        warning_timer = loop.call_at(self._slow_at_s, self._warn_slow_lookup)
+        self._lookup.add_done_callback(lambda _: warning_timer.cancel())
         self._lookup.add_done_callback(self._store_result)
         return self._lookup
 

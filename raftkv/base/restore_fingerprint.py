@@ -1,4 +1,7 @@
-"""Tells from a cluster's id whether ``raftkv serve --restore-from`` has created it, with given options."""
+"""The fingerprint of the restore options of ``raftkv serve --restore-from``.
+
+A restored cluster's id starts with the fingerprint, which shows that this restore has already been done.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,10 @@ import hashlib
 
 
 def compute_restore_fingerprint(
-    source: str, moment: str = "", name: str = "", group: str = "", bump_revision: int | None = None
+    source: str, point_in_time: str = "", name: str = "", group: str = "", bump_revision: int | None = None
 ) -> str:
-    """Return the 8 hexadecimal digits with which the id of that cluster begins."""
-    # NB: if a release changed the result, clusters that still have the options would be restored again.
-    options = (source.rstrip("/"), moment or "latest", name, group, str(bump_revision))
+    """Return the 8 hex digits that start the id of a cluster restored with these options."""
+    # NB: the result must be stable across releases. Otherwise, clusters that still have these options set
+    # would be restored again.
+    options = (source.rstrip("/"), point_in_time or "latest", name, group, str(bump_revision))
     return hashlib.sha256("\n".join(options).encode(errors="replace")).hexdigest()[:8]

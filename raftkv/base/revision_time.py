@@ -1,4 +1,7 @@
-"""A restored cluster's first revision is a timestamp. Nodes encode it, and clients decode it."""
+"""Conversion between Unix time and revisions.
+
+A restored cluster's first revision is a timestamp. Nodes encode it, and clients decode it.
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,10 @@
-"""Secrets that a node loads again when their files change, without a restart.
+"""Hot reloading of secrets, such as certificates and tokens, when their files change.
 
-Rules:
-
-- Files are compared by their content, so their times and the way they are replaced don't matter.
-- A change counts once the files have stopped changing. So a file that is half written isn't loaded.
-- If the new files can't be used, the node logs why, keeps what it has, and tries again. They may become
-  usable without another change: a certificate may not be valid yet.
-- A pipe can only be read once. It is loaded at the start, and isn't compared.
+- Files are compared by content, so neither their timestamps nor the way they are replaced matter.
+- A change is loaded only once the files have stopped changing, so that a partly written file is ignored.
+- If the new files are unusable, the node logs the reason, keeps the current secret, and retries. The files
+  may become usable without changing, for example if a certificate isn't valid yet.
+- A pipe can only be read once, so it is loaded at startup and excluded from the comparison.
 """
 
 from __future__ import annotations
@@ -28,36 +26,36 @@ _POLL_INTERVAL_S = 0.5
 
 
 class ReloadableSecret(ABC, Generic[T]):
-    """A secret that is loaded from files, and reloaded when they change. ``current`` is the latest."""
+    """A secret that is loaded from files, and reloaded when they change. ``current`` is the active value."""
 
-    def __init__(self, what: str, paths: Sequence[Path]) -> None:
-        """Loads the files, or raises ``ValueError``. ``what`` names them in the log."""
-        self._description = what
+    def __init__(self, description: str, paths: Sequence[Path]) -> None:
+        """Load the files, or raise ``ValueError``. ``description`` names them in log messages."""
+        self._description = description
         self._paths = paths
         self._loaded_contents = self._polled_contents = self._read_files()
-        # This is the last failure that was logged.
+        # The last logged error, so that retries don't log it again.
         self._last_error = ""
         self._reload_requested = asyncio.Event()
         self.current = self._load()
 
     @abstractmethod
     def _load(self) -> T:
-        """Loads the files, possibly in a thread. Raises ``ValueError`` with a reason in one line."""
+        """Load the files, or raise ``ValueError`` with a one-line reason. May run in a worker thread."""
 
     @abstractmethod
     def _activate(self, loaded: T) -> None:
-        """Makes ``loaded`` the ``current`` secret, and logs that."""
+        """Make ``loaded`` the ``current`` secret, and log the change."""
 
     def _should_defer_activation(self, loaded: T) -> bool:
-        """Whether it is too early to use ``loaded``."""
+        """Return whether it is too early to use ``loaded``."""
         return False
 
     def request_reload(self) -> None:
-        """Makes ``watch_files`` load the files now, whether they have changed or not (SIGHUP)."""
+        """Make ``watch_files`` reload the files now, even if they haven't changed (for SIGHUP)."""
         self._reload_requested.set()
 
     async def watch_files(self) -> None:
-        """Reloads the files whenever they change, until cancelled."""
+        """Reload the files whenever they change, until cancelled."""
         while True:
             await self.reload_if_changed()
             with suppress(TimeoutError):
@@ -65,14 +63,14 @@ class ReloadableSecret(ABC, Generic[T]):
                     await self._reload_requested.wait()
 
     async def reload_if_changed(self) -> None:
-        """Reloads the files if they have changed, and have stayed the same since the previous call."""
-        is_asked = self._reload_requested.is_set()
+        """Reload the files on request, or if they have changed and been stable since the previous call."""
+        is_forced = self._reload_requested.is_set()
         self._reload_requested.clear()
-        before, self._polled_contents = self._polled_contents, await asyncio.to_thread(self._read_files)
-        if self._polled_contents != before or is_asked:
+        previous, self._polled_contents = self._polled_contents, await asyncio.to_thread(self._read_files)
+        if self._polled_contents != previous or is_forced:
             self._last_error = ""
-        if not is_asked and (
-            self._polled_contents == self._loaded_contents or self._polled_contents != before
+        if not is_forced and (
+            self._polled_contents == self._loaded_contents or self._polled_contents != previous
         ):
             return
         try:
@@ -84,8 +82,9 @@ class ReloadableSecret(ABC, Generic[T]):
                 )
             self._last_error = str(error)
             return
-        is_at_rest = await asyncio.to_thread(self._read_files) == self._polled_contents
-        if is_at_rest and (is_asked or not self._should_defer_activation(loaded)):
+        # The files may have changed again while they were being loaded.
+        is_stable = await asyncio.to_thread(self._read_files) == self._polled_contents
+        if is_stable and (is_forced or not self._should_defer_activation(loaded)):
             self._loaded_contents = self._polled_contents
             self._activate(loaded)
 

@@ -1,6 +1,7 @@
-"""The content types with which ``raftkv sync`` tells ``raftkv.settings`` what a file meant by a value.
+"""Content types that preserve the type that a setting had in its source file.
 
-A key with any other content type, or none, is untyped: the field that reads it decides what it means.
+``raftkv sync`` stores them with the values, and ``raftkv.settings`` reads them. A key with any other content
+type, or none, is untyped, and is interpreted by the settings field that reads it.
 """
 
 from __future__ import annotations
@@ -12,25 +13,25 @@ from datetime import date, datetime, time
 from typing import Any, NamedTuple
 
 LITERAL_TYPE = "text/x-sync-literal"
-"""JSON, a decimal number in any spelling, a date or a time."""
+"""JSON, a decimal number in any notation, a date or a time."""
 
 TEXT_TYPE = "text/x-sync-text"
-"""Text that could be taken for a list or a mapping in JSON."""
+"""Text that could be mistaken for a JSON list or mapping."""
 
 BYTES_TYPE = "application/x-sync-bytes"
-"""Bytes that could be taken for text."""
+"""Bytes that could be mistaken for text."""
 
 SETTING_TYPES = (LITERAL_TYPE, TEXT_TYPE, BYTES_TYPE)
 
 
 class StoredSetting(NamedTuple):
-    """A value as it is stored."""
+    """A setting's raw value and content type, as stored in raftkv."""
 
     value: bytes
     content_type: str | None = None
 
     def parse_value(self) -> Any:
-        """Return what the file meant. Raises ``ValueError`` if it is untyped, or doesn't fit its type."""
+        """Parse the value by its content type. Raises ``ValueError`` if it is untyped or malformed."""
         if self.content_type == BYTES_TYPE:
             return self.value
         if self.content_type == TEXT_TYPE:
@@ -50,6 +51,6 @@ class StoredSetting(NamedTuple):
 
 
 def _parse_yaml_timestamp(text: str) -> datetime:
-    """Parse a timestamp of YAML, which allows single digits and more spaces than ISO 8601."""
+    """Parse a YAML timestamp, which allows single digits and more spaces than ISO 8601."""
     padded = re.sub(r"(?<![\d.])\d(?!\d)", r"0\g<0>", " ".join(text.split()))
     return datetime.fromisoformat(re.sub(r" (?=[-+Z])|\.(?!\d)", "", padded))

@@ -1,4 +1,4 @@
-"""The parameters of a user's function."""
+"""Signature inspection for user-supplied functions."""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
-"""The messages of the WebSocket at ``/v1/socket``, which carries REST requests as calls (decision 130).
+"""The WebSocket protocol at ``/v1/socket``, which multiplexes REST requests as *calls* (decision 130).
 
-All messages are binary, in msgpack. The node begins with a ``ServerHello``. Each message of the client is a list of
-calls. A number in that list cancels the call with that number, as closing its connection cancels a request.
-Each further message of the node is a list of answers, in any order. Every call gets exactly one answer.
+All messages are binary msgpack:
+
+- The node first sends a ``ServerHello``.
+- Each client message is a list of ``CallRequest`` items and integers. An integer cancels the call with that
+  number, just as closing the connection cancels an HTTP request.
+- Each later node message is a list of ``CallResponse`` items, in any order. Every call gets exactly one
+  response.
 """
 
 from __future__ import annotations
@@ -17,28 +21,28 @@ MAX_MESSAGE_BYTES = 64 << 10
 """A client's message must be smaller than this."""
 
 STATUS_USE_REST = 0
-"""The status of a call that the node hasn't executed, because it must be sent as a request."""
+"""The status of a call that wasn't executed, because it must be sent as a regular HTTP request."""
 
 STATUS_CANCELLED = 499
-"""The status of a call whose wait was cancelled."""
+"""The status of a call that was cancelled while waiting."""
 
-# These are the values that HTTP carries unchanged. A call's headers may be forwarded to another group.
+# Restricted to values that HTTP carries unchanged, because a call may be forwarded to another group.
 _HeaderValue = Annotated[str, Meta(pattern=r"\A(?! )[ -~]*(?<! )\Z", max_length=16 << 10)]
 
 
 class ServerHello(Struct):
-    """The node's first message. At most ``max_calls`` calls of this socket may be without an answer.
+    """The node's first message. ``max_calls`` limits the calls in flight on this socket.
 
-    A message may list twice as many calls and numbers.
+    One client message may contain twice that many calls and cancellations.
     """
 
     max_calls: Annotated[int, Meta(ge=1)]
 
 
 class CallRequest(Struct, array_like=True, gc=False):
-    """A request. ``target`` is its percent-encoded path and query.
+    """A REST request. ``target`` is its percent-encoded path and query.
 
-    Its credentials are those of the request that has opened the socket.
+    The call uses the credentials of the request that opened the socket.
     """
 
     number: int

@@ -1,11 +1,12 @@
-"""A standard error stream that never blocks, for processes that must outlast the reader of their log.
+"""A non-blocking stderr, for processes that must keep running if their log reader stalls or exits.
 
-- A thread writes the lines. The descriptor stays blocking, because other processes may share it.
-- If too many lines wait, the oldest are dropped, and a line in their place says how many. So the last words
-  before an exit are kept.
-- An exit waits for the reader, but only briefly. Later lines, such as those of other exit handlers, are
-  written directly, because the thread may not run any more.
-- A regular file has no reader to wait for. It is written directly, so that a crash loses no line.
+- A background thread writes the lines. The file descriptor stays in blocking mode, because other processes
+  may share it.
+- If the buffer overflows, the oldest lines are replaced by a line that reports how many were dropped. This
+  preserves the final messages before an exit.
+- At exit, the process waits briefly for the reader. Later output, for example from other exit handlers, is
+  written directly, because the thread may no longer run.
+- A regular file can't be blocked by a reader. It is written directly, so that a crash loses no lines.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftkv.base.text import format_count
 
 _MAX_BUFFERED_BYTES = 1 << 20
 
-# An exit waits this long for all lines, and then as long again for the last few.
+# At exit, wait this long for the whole buffer, and then as long again for its last few lines.
 _EXIT_WAIT_S = 1.0
 _EXIT_TAIL_LINES = 10
 
@@ -36,9 +37,9 @@ def _format_dropped_warning(lines: int) -> str:
 
 
 def install_nonblocking_stderr(describe_dropped: Callable[[int], str] = _format_dropped_warning) -> None:
-    """Replace ``sys.stderr`` for the rest of this process, unless the program has replaced it already.
+    """Replace ``sys.stderr`` for the rest of the process, unless the program has already replaced it.
 
-    ``describe_dropped`` returns the line that stands for a number of dropped lines, without its newline.
+    ``describe_dropped`` formats the notice about a number of dropped lines, without a trailing newline.
     """
     stream = sys.__stderr__
     if stream is None or sys.stderr is not stream or stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
@@ -49,7 +50,7 @@ def install_nonblocking_stderr(describe_dropped: Callable[[int], str] = _format_
 
 
 class BackgroundLineWriter(io.RawIOBase):
-    """Writes to a descriptor in a thread. What one call of ``write`` passes is kept or dropped as a whole."""
+    """Writes to a file descriptor from a thread. Each ``write`` is either kept or dropped as a whole."""
 
     name = "<stderr>"
 
@@ -59,12 +60,12 @@ class BackgroundLineWriter(io.RawIOBase):
         self._buffer: deque[bytes] = deque()
         self._buffered_bytes = 0
 
-        # This many lines are missing before those that wait.
+        # Number of lines dropped from the front of the buffer.
         self._dropped_lines = 0
         self._is_writing = False
         self._is_finished = False
 
-        # Whether the exit has waited for the reader in vain.
+        # Whether waiting for the reader at exit has timed out.
         self._has_timed_out = False
         self._condition = threading.Condition()
         self._thread = threading.Thread(target=self._write_loop, name="raftkv-stderr", daemon=True)
@@ -90,15 +91,15 @@ class BackgroundLineWriter(io.RawIOBase):
                 self._drop_oldest()
             self._condition.notify_all()
 
-            # The thread starts only now, when a node has set the size of its stacks. If the process is short
-            # of threads, the next line tries again.
+            # Start the thread lazily, after the node has set the thread stack size. If no thread can be
+            # created, the next write tries again.
             if self._thread.ident is None:
                 with suppress(RuntimeError):
                     self._thread.start()
         return len(lines)
 
     def flush_at_exit(self) -> None:
-        """Wait until all lines are written, or the last few if the reader is slow, or give up."""
+        """Wait briefly for the buffer to drain. If the reader is slow, try to write just the last lines."""
         with self._condition:
             if not self._condition.wait_for(self._is_idle, _EXIT_WAIT_S):
                 while len(self._buffer) > _EXIT_TAIL_LINES:
@@ -107,11 +108,11 @@ class BackgroundLineWriter(io.RawIOBase):
             self._is_finished = True
 
     def _write_directly(self, data: bytes) -> None:
-        """Write without the thread, and give up for good if the reader makes it wait too long."""
+        """Write from the calling thread. After one timeout, all further output is discarded."""
         with suppress(OSError):
             while data and not self._has_timed_out:
                 if select.select([], [self._fd], [], _EXIT_WAIT_S)[1]:
-                    # A pipe that is writable takes this much without blocking.
+                    # A writable pipe accepts ``PIPE_BUF`` bytes without blocking.
                     data = data[os.write(self._fd, data[: select.PIPE_BUF]) :]
                 else:
                     self._has_timed_out = True
@@ -128,8 +129,7 @@ class BackgroundLineWriter(io.RawIOBase):
         self._dropped_lines += self._pop_oldest().count(b"\n")
 
     def _write_loop(self) -> None:
-        # This many lines are missing that no line has reported yet.
-        missing = 0
+        unreported_drops = 0
         while True:
             with self._condition:
                 self._is_writing = False
@@ -137,16 +137,16 @@ class BackgroundLineWriter(io.RawIOBase):
                 self._condition.wait_for(lambda: self._buffer)
                 self._is_writing = True
                 lines = self._pop_oldest()
-                missing += self._dropped_lines
+                unreported_drops += self._dropped_lines
                 self._dropped_lines = 0
             try:
-                if missing:
-                    self._write_all(f"{self._describe_dropped(missing)}\n".encode())
-                    missing = 0
+                if unreported_drops:
+                    self._write_all(f"{self._describe_dropped(unreported_drops)}\n".encode())
+                    unreported_drops = 0
                 self._write_all(lines)
             except OSError:
-                # The reader is gone. A named pipe may get another one.
-                missing += lines.count(b"\n")
+                # The reader is gone. Keep going, because a named pipe may get a new reader.
+                unreported_drops += lines.count(b"\n")
 
     def _write_all(self, data: bytes) -> None:
         while data:

@@ -1,4 +1,4 @@
-"""Numbers in messages for people."""
+"""Human-readable formatting of counts, sizes, durations and ranges."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def format_count(number: int, noun: str, plural: str = "") -> str:
-    """Returns text such as "1 key" or "2,000 keys". Pass ``plural`` if it isn't the noun with an s."""
+    """Return text such as "1 key" or "2,000 keys". Pass ``plural`` if the plural is irregular."""
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
@@ -19,7 +19,10 @@ def format_size(size_bytes: float) -> str:
 
 
 def format_over_limit(size_bytes: int, limit_bytes: int) -> str:
-    """Return text such as "1 byte over the limit of 4.0 KiB". Two rounded sizes might look equal."""
+    """Return text such as "1 byte over the limit of 4.0 KiB".
+
+    The excess is shown instead of the size, because the rounded size and limit might look equal.
+    """
     return f"{format_size(size_bytes - limit_bytes)} over the limit of {format_size(limit_bytes)}"
 
 
@@ -32,7 +35,7 @@ def format_duration(duration_ms: float) -> str:
 
 
 def format_exact_duration(duration_ms: float) -> str:
-    """Return a duration as one would type it, such as 50ms or 7d. Nothing is rounded."""
+    """Return an unrounded duration such as "50ms" or "7d", as a user would type it."""
     for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
         if duration_ms >= unit_ms and duration_ms % unit_ms == 0:
             return f"{duration_ms / unit_ms:.15g}{unit}"
@@ -48,9 +51,9 @@ def format_duration_in_words(duration_ms: int) -> str:
 
 
 def format_rough_age(age_ms: float) -> str:
-    """Returns an age such as "45s", "90m", "30h" or "7d".
+    """Return an age such as "45s", "90m", "30h" or "7d".
 
-    The age is rounded down, so that it is never too early when it is used as a moment.
+    The age is rounded down, so that using it as a point in time never goes too far back.
     """
     for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000)):
         if age_ms >= 2 * unit_ms:
@@ -59,11 +62,12 @@ def format_rough_age(age_ms: float) -> str:
 
 
 def format_ranges(numbers: Sequence[int]) -> str:
-    """Formats ascending numbers as ranges, such as "0-3, 7"."""
-    found: list[list[int]] = []
+    """Format ascending numbers as ranges, such as "0-3, 7"."""
+    # Each range is [first] or [first, last].
+    ranges: list[list[int]] = []
     for number in numbers:
-        if found and found[-1][-1] == number - 1:
-            found[-1][1:] = [number]
+        if ranges and ranges[-1][-1] == number - 1:
+            ranges[-1][1:] = [number]
         else:
-            found.append([number])
-    return ", ".join("-".join(map(str, each)) for each in found)
+            ranges.append([number])
+    return ", ".join("-".join(map(str, bounds)) for bounds in ranges)

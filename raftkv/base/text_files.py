@@ -1,10 +1,10 @@
-"""Text files as programs on Windows save them: with a byte order mark, and often in UTF-16."""
+"""Decoding of text files that Windows programs have saved with a byte order mark (BOM), often in UTF-16."""
 
 from __future__ import annotations
 
 import codecs
 
-# NB: the order matters, because the mark of UTF-32 begins like the mark of UTF-16.
+# NB: the order matters, because the UTF-32-LE BOM starts with the UTF-16-LE BOM.
 _ENCODINGS = {
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -15,8 +15,8 @@ _ENCODINGS = {
 
 
 def decode_text(data: bytes) -> str:
-    """Decode a file as its byte order mark says, or else as UTF-8. Raises ``UnicodeDecodeError``."""
-    for mark, encoding in _ENCODINGS.items():
-        if data.startswith(mark):
-            return data[len(mark) :].decode(encoding)
+    """Decode ``data`` according to its BOM, or as UTF-8 if it has none. Raises ``UnicodeDecodeError``."""
+    for bom, encoding in _ENCODINGS.items():
+        if data.startswith(bom):
+            return data[len(bom) :].decode(encoding)
     return data.decode("utf-8")

@@ -1,4 +1,4 @@
-"""Blocking calls that run at the same time."""
+"""Running blocking calls concurrently in daemon threads."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def run_in_daemon_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-    """Calls ``work`` in a thread that, unlike an executor's, doesn't delay the exit after Ctrl-C."""
+def run_in_daemon_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    """Call ``function`` in a daemon thread which, unlike an executor's, doesn't delay exit after Ctrl-C."""
     future = Future[T]()
 
     def run() -> None:
         try:
-            future.set_result(work(*args, **kwargs))
+            future.set_result(function(*args, **kwargs))
         except BaseException as error:
             future.set_exception(error)
 

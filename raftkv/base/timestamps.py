@@ -1,5 +1,7 @@
-"""Moments in the past, in the forms that Python, REST and the command line all accept: a date and time
-(``2026-12-27 09:00``, ``2026-12-27T09:00:00Z``), or an age (``10m``, ``2d``).
+"""Parsing and formatting of points in time, shared by the Python API, the REST API and the command line.
+
+A point in time is given as a date and time (``2026-12-27 09:00``, ``2026-12-27T09:00:00Z``), or as an age
+(``10m``, ``2d``).
 """
 
 from __future__ import annotations
@@ -9,18 +11,18 @@ from datetime import UTC, datetime, time, timedelta, tzinfo
 
 from raftkv.base.durations import DURATION_PATTERN, to_seconds
 
-# The text of a moment that a node has pinned begins with this. See ``database/history/point_in_time.py``.
+# The prefix of a point in time that a node has pinned. See ``database/history/point_in_time.py``.
 PINNED_PREFIX = "m-"
 _AGE = re.compile(DURATION_PATTERN)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _TIME_OF_DAY = re.compile(r"[0-9]{1,2}:[0-9]{2}")
 
 TIME_FORMATS_HELP = "an age (10m), a time of today (09:20), or a date and time (2026-12-27T09:20)"
-"""The forms of a moment, apart from a revision, for help texts and error messages."""
+"""The formats of a point in time, other than a revision, for help texts and error messages."""
 
 
 def parse_age(text: str) -> timedelta | None:
-    """Parses an age, which is a duration with a unit, or returns None if the text isn't one.
+    """Parse an age, which is a duration with an explicit unit. Return None if ``text`` isn't an age.
 
     Raises ``ValueError`` if the age is too large.
     """
@@ -30,30 +32,32 @@ def parse_age(text: str) -> timedelta | None:
 
 
 def parse_time_or_age(text: str, zone: tzinfo | None = None) -> datetime:
-    """Parses a moment, and returns it in UTC.
+    """Parse a point in time, and return it in UTC.
 
-    A time without a zone is in ``zone``, or by default in this machine's zone. An age counts from now, by
-    this machine's clock. Raises ``ValueError``, also for a bare number, which may be a revision.
+    A time without a time zone is interpreted in ``zone``, which defaults to the local zone. An age is
+    relative to the local clock. Raises ``ValueError`` for invalid input, including a bare number, which could
+    be a revision.
 
-    A time of today, such as ``09:20``, is only accepted without ``zone``: a node knows no client's day.
+    A time of day, such as ``09:20``, refers to today. It is accepted only if ``zone`` is None, because a node
+    doesn't know the client's current date.
     """
     text = text.strip()
     try:
         if (age := parse_age(text)) is not None:
             return datetime.now(UTC) - age
         if zone is None and _TIME_OF_DAY.match(text):
-            clock = time.fromisoformat(_zero_pad_hour(text))
-            return datetime.combine(datetime.now(clock.tzinfo).date(), clock).astimezone(UTC)
+            time_of_day = time.fromisoformat(_zero_pad_hour(text))
+            return datetime.combine(datetime.now(time_of_day.tzinfo).date(), time_of_day).astimezone(UTC)
         if _DATE.match(text):
-            moment = datetime.fromisoformat(text)
-            return moment.replace(tzinfo=moment.tzinfo or zone).astimezone(UTC)
+            parsed = datetime.fromisoformat(text)
+            return parsed.replace(tzinfo=parsed.tzinfo or zone).astimezone(UTC)
     except (ValueError, OverflowError, OSError):
         pass
     raise ValueError(f"{text!r} is not a moment: give {TIME_FORMATS_HELP}")
 
 
 def reject_future_time_of_day(text: str) -> None:
-    """Raises ``ValueError`` if ``text`` is a time of today that is still to come."""
+    """Raise ``ValueError`` if ``text`` is a time of day that hasn't been reached yet today."""
     if _TIME_OF_DAY.match(text.strip()) and parse_time_or_age(text) > (now := datetime.now(UTC).astimezone()):
         yesterday = f"{now - timedelta(days=1):%Y-%m-%d} {_zero_pad_hour(text.strip())}"
         raise ValueError(
@@ -63,11 +67,11 @@ def reject_future_time_of_day(text: str) -> None:
 
 
 def _zero_pad_hour(time_of_day: str) -> str:
-    """Returns a time such as ``9:20`` with two digits for the hour, as ISO 8601 requires."""
+    """Pad the hour in a time such as ``9:20`` to two digits, as ISO 8601 requires."""
     return time_of_day if time_of_day[2] == ":" else f"0{time_of_day}"
 
 
 def format_rfc3339(wall_ms: int) -> str:
-    """Formats milliseconds since 1970 as in RFC 3339: ``2026-12-27T09:00:00.000Z``."""
-    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=wall_ms)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    """Format a Unix time in milliseconds as RFC 3339: ``2026-12-27T09:00:00.000Z``."""
+    timestamp = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=wall_ms)
+    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")

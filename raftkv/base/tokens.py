@@ -1,4 +1,4 @@
-"""The form of access tokens, and the files that hold them."""
+"""Syntax validation of access tokens, and reading of token files."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 from raftkv.base.text_files import decode_text
 
-# This minimum matters for root tokens, which operators choose. ``openssl rand -hex 32`` prints 64.
+# The minimum matters for root tokens, which operators choose. ``openssl rand -hex 32`` gives 64 characters.
 MIN_TOKEN_CHARS = 20
 MAX_TOKEN_CHARS = 1024
-# These are the tokens that RFC 6750 allows in a header.
+# The bearer token syntax of RFC 6750.
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 
 
 def read_tokens(path: str | Path) -> tuple[str, ...]:
-    """Reads at least one token from a file, one per line. Raises ``ValueError`` with a reason."""
+    """Read a file with one token per line. Raises ``ValueError`` if it is unreadable, empty or invalid."""
     try:
         text = decode_text(Path(path).read_bytes())
     except (OSError, UnicodeDecodeError) as error:
@@ -27,10 +27,10 @@ def read_tokens(path: str | Path) -> tuple[str, ...]:
     return tokens
 
 
-def check_token(text: str, what: str = "the token") -> None:
-    """Raises ``ValueError`` unless ``text`` can be sent in a header. The message omits the token."""
+def check_token(text: str, label: str = "the token") -> None:
+    """Raise ``ValueError`` unless ``text`` is a well-formed token. The message never includes the token."""
     if not MIN_TOKEN_CHARS <= len(text) <= MAX_TOKEN_CHARS or _TOKEN.fullmatch(text) is None:
         raise ValueError(
-            f"{what} must have {MIN_TOKEN_CHARS} to {MAX_TOKEN_CHARS} characters of A-Z a-z 0-9 . _ ~ + / - "
+            f"{label} must have {MIN_TOKEN_CHARS} to {MAX_TOKEN_CHARS} characters of A-Z a-z 0-9 . _ ~ + / - "
             "(openssl rand -hex 32 makes one)"
         )
