@@ -1,13 +1,14 @@
 """The Python clients: ``AsyncClient`` on aiohttp, and the blocking ``Client`` on urllib3.
 
-Both run the same coroutines, which do no I/O themselves:
+Both clients run the same coroutines, which delegate all I/O to a runtime and a transport:
 
-- ``requests`` builds requests, ``results`` reads responses, and ``encoding`` has the formats of both.
-- ``runtime`` lets coroutines wait and work in the background: on an event loop, or with threads.
-- ``http`` chooses the node for each request, retries, and sends it through a transport.
-- ``async_client`` has ``AsyncClient``. ``calls`` and ``recipes`` have its groups of calls and their results.
-- ``sync`` has their blocking versions. ``base_client`` has what both clients offer without a request.
-- ``forks`` says what happens to a client when its process forks.
+- ``requests`` builds requests, ``results`` parses responses, and ``encoding`` defines their wire formats.
+- ``runtime`` provides waiting and background tasks, on either an event loop or threads.
+- ``http`` chooses the node for each request, sends the request through a transport, and retries it.
+- ``async_client`` defines ``AsyncClient``. ``calls`` and ``recipes`` implement its API groups (such as
+  ``client.users``) and the objects that it returns (such as locks and queues).
+- ``sync`` contains their blocking wrappers, and ``base_client`` the base class of both clients.
+- ``forks`` keeps clients usable after the process forks.
 
-This package must not know the server. ``Client`` must import neither asyncio nor aiohttp.
+This package must not import the server. ``Client`` must import neither asyncio nor aiohttp.
 """

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 
 class AtomicCounter:
-    """A small, non-negative counter that never blocks. Starting at 1, it picks one winner of a race.
+    """A small, non-negative, lock-free counter.
 
-    It is a list's length, because ``append`` and ``pop`` are atomic and ``+= 1`` isn't. A lock won't do:
+    A counter that starts at 1 decides a race: only the first ``try_decrement`` succeeds. The value is stored
+    as a list's length, because ``append`` and ``pop`` are atomic and ``+= 1`` isn't. A lock would be unsafe:
 
     - A signal handler or finalizer can run while its thread holds the lock. It would deadlock or, with a
       reentrant lock, interleave with the update.

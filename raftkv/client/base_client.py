@@ -1,4 +1,4 @@
-"""What ``Client`` and ``AsyncClient`` share: their settings, their state, and ``stop``."""
+"""``BaseClient``: the settings, connection state and ``stop`` method shared by both clients."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from raftkv.errors import RaftkvError
 
 
 class BaseClient:
-    """The base of both clients: everything that they offer without sending a request."""
+    """Base class of ``Client`` and ``AsyncClient``, with the methods and properties that send no requests."""
 
-    def __init__(self, caller: RequestExecutor, life: ClientLifecycle) -> None:
-        self._executor = caller
-        self._lifecycle = life
+    def __init__(self, executor: RequestExecutor, lifecycle: ClientLifecycle) -> None:
+        self._executor = executor
+        self._lifecycle = lifecycle
 
     def stop(self) -> None:
-        """Begin an orderly stop of this client's workers, schedules, campaigns and other endless loops.
+        """Start a graceful shutdown of this client's workers, schedules, campaigns and other loops.
 
-        They take no new work, finish their current work within their grace period, release what they hold,
-        and return without an error. Those that start later return at once. Single calls still work.
+        They accept no new work, finish their current work within their grace period, release their resources,
+        and return without an error. Loops started later return immediately. Individual calls still work.
 
-        This returns at once, so any thread or signal handler may call it.
+        This method doesn't block, so any thread or signal handler may call it.
         """
         self._lifecycle.stop()
 
@@ -43,7 +43,7 @@ class BaseClient:
         return self._executor.new_retry_state(what)
 
     def _get_lease_group(self, lease: int) -> str:
-        """Returns a name for the group of nodes that has the lease, as far as this client knows it."""
+        """Identify the group that owns the lease, as far as this client knows, by its first endpoint."""
         return self._executor.discovery.endpoints_for(Request("GET", f"/v1/leases/{lease}")).all[0]
 
     def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
@@ -51,7 +51,7 @@ class BaseClient:
 
     @property
     def stopping(self) -> bool:
-        """Whether an orderly stop has begun. A long function can then return early."""
+        """Whether a graceful shutdown has started. Long-running functions can check this to return early."""
         return self._lifecycle.is_stopping
 
     @property
@@ -61,7 +61,7 @@ class BaseClient:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """All known endpoints, the given ones first."""
+        """All known endpoints, starting with the configured ones."""
         return self._executor.endpoints.all
 
     @property
@@ -71,19 +71,19 @@ class BaseClient:
 
     @property
     def state(self) -> ConnectionState:
-        """Whether the cluster answers, according to the latest calls, including those in the background."""
+        """The cluster's availability, based on the latest calls, including background calls."""
         return self._executor.availability.state
 
     @property
     def background_errors(self) -> dict[str, RaftkvError]:
-        """What keeps trying after an error, such as a view or a worker, each with its latest error.
+        """The latest error of each background operation that is retrying, such as a view or a worker.
 
-        The keys are descriptions for people, such as ``"the watch of 'config/'"``. A view or a worker may be
-        listed under the name of the watch that it uses. The dict is empty if everything works.
+        The keys are human-readable descriptions, such as ``"the watch of 'config/'"``. A view or a worker may
+        be listed under the name of the watch that it uses. The dict is empty if everything works.
         """
         return {
-            each.description: error
-            for each, error in self._executor.availability.background_errors.copy().items()
+            retry_state.description: error
+            for retry_state, error in self._executor.availability.background_errors.copy().items()
         }
 
     @property
@@ -97,17 +97,17 @@ class BaseClient:
     ) -> Callable[[ConnectionState], object]:
         """Call a function whenever ``state`` changes.
 
-        It is called in the thread or task that has noticed the change, which may be the one that renews a
-        lease. So it must return quickly. Its exceptions are logged.
+        The listener runs in the thread or task that detected the change. It must return quickly, because it
+        could otherwise delay a lease renewal. Its exceptions are logged.
 
         Args:
-            listener: A function that gets the new state.
+            listener: Called with the new state.
 
         Returns:
             ``listener``, so that this can be a decorator.
 
         Raises:
-            TypeError: It is a coroutine function.
+            TypeError: ``listener`` is a coroutine function.
         """
         if inspect.iscoroutinefunction(listener):
             raise TypeError("a listener can't be a coroutine function: let it create a task instead")
@@ -115,19 +115,20 @@ class BaseClient:
         return listener
 
     def with_endpoints(self, endpoints: str | Sequence[str]) -> Self:
-        """Create a client with the same settings and credentials for other nodes, even of another cluster.
+        """Create a client with the same settings and credentials for other nodes, even in another cluster.
 
         Args:
             endpoints: The URLs of one or more nodes.
 
         Returns:
-            A new client, which must be closed on its own.
+            A new client, which must be closed separately.
 
         Raises:
             ValueError: An endpoint isn't a URL.
         """
-        client = self.__reduce__()[0](endpoints=endpoints)
-        # The credentials are shared, because they remember the former tokens of a replaced file.
+        create_client, _ = self.__reduce__()
+        client = create_client(endpoints=endpoints)
+        # Share the credentials object, because it remembers the earlier tokens from a rotated token file.
         client._executor.sender.credentials = self._executor.credentials
         return client
 
@@ -135,17 +136,17 @@ class BaseClient:
         return f"{type(self).__name__}({','.join(self.endpoints)!r})"
 
     def __reduce__(self) -> tuple[Callable[..., Self], tuple[()]]:
-        """A pickled or copied client is a new client with the same settings."""
-        caller = self._executor
+        """Pickle or copy only the settings, so that the result is a new, independent client."""
+        executor = self._executor
         settings: dict[str, Any] = {
-            "endpoints": caller.endpoints.configured,
-            "timeout": caller.timeout_s,
-            "idempotent": caller.idempotent,
-            "learn": caller.discovery.enabled,
-            "websocket": caller.sockets.enabled,
-            "ca": caller.tls.ca,
-            "cert": caller.tls.cert,
-            "key": caller.tls.key,
-            **caller.credentials.init_kwargs,
+            "endpoints": executor.endpoints.configured,
+            "timeout": executor.timeout_s,
+            "idempotent": executor.idempotent,
+            "learn": executor.discovery.enabled,
+            "websocket": executor.sockets.enabled,
+            "ca": executor.tls.ca,
+            "cert": executor.tls.cert,
+            "key": executor.tls.key,
+            **executor.credentials.init_kwargs,
         }
         return partial(type(self), **settings), ()

@@ -1,4 +1,8 @@
-"""Closes an ``AsyncClient`` in order: first its workers, then their releases, and then its connections."""
+"""The shutdown sequence of an ``AsyncClient``.
+
+Closing first stops the client's activities (long-running loops such as workers: see ``recipes.lifecycle``),
+then waits for pending cleanups such as lock releases, and finally closes the connections.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +16,24 @@ _FINALIZER_PASSES = 3
 
 
 class ClientCloser:
-    """Closes and reopens one client. Closing goes on even if the task that has begun it is cancelled."""
+    """Closes and reopens one client. A close continues even if the task that started it is cancelled."""
 
-    def __init__(self, caller: RequestExecutor, life: ClientLifecycle) -> None:
-        self._executor = caller
-        self._lifecycle = life
+    def __init__(self, executor: RequestExecutor, lifecycle: ClientLifecycle) -> None:
+        self._executor = executor
+        self._lifecycle = lifecycle
         self._close_task: Task[None] | None = None
         self.is_closed = False
 
     async def wait_if_closing(self) -> None:
-        """Waits if the client is still closing, for example because the task that closed it was cancelled."""
+        """Wait for any close that is still in progress, for example after its caller was cancelled."""
         runtime = self._executor.runtime
-        closing = self._close_task
-        if closing is not None and runtime.owns_task(closing) and not self._lifecycle.is_within_activity:
-            await wait_for_task(runtime, closing)
+        close_task = self._close_task
+        if (
+            close_task is not None
+            and runtime.owns_task(close_task)
+            and not self._lifecycle.is_within_activity
+        ):
+            await wait_for_task(runtime, close_task)
 
     def reopen(self) -> None:
         self.is_closed = False
@@ -33,13 +41,17 @@ class ClientCloser:
         self._lifecycle.reset()
 
     async def close_on_exit(self) -> None:
-        """Closes the client at the end of ``async with``, without waiting for this task's own activities."""
+        """Close the client on exit from ``async with``, without waiting for the current task's activities."""
         self._lifecycle.stop()
         runtime = self._executor.runtime
         await runtime.shield(self._close(runtime.current_task()))
 
     async def close(self) -> None:
-        """Closes the client. An activity can't wait for its own end, so it leaves that to a new task."""
+        """Close the client.
+
+        If the caller is an activity, the close runs in a background task, because an activity can't wait for
+        itself to finish.
+        """
         runtime = self._executor.runtime
         try:
             await self._stop_loops()
@@ -52,16 +64,18 @@ class ClientCloser:
     async def _stop_loops(self) -> None:
         self._lifecycle.stop()
 
-        # The event loop needs a few passes to finalize the generator of a loop that was left with "break".
-        for _ in range(_FINALIZER_PASSES if self._lifecycle.is_running else 0):
-            await self._executor.runtime.sleep(0)
+        if self._lifecycle.is_running:
+            # If the user left an ``async for`` with ``break``, the event loop needs a few iterations to
+            # finalize the abandoned generator.
+            for _ in range(_FINALIZER_PASSES):
+                await self._executor.runtime.sleep(0)
 
-    async def _close(self, task: object) -> None:
-        """Closes the client after the activities of other tasks than ``task``, and after all releases."""
+    async def _close(self, calling_task: object) -> None:
+        """Wait for the activities not run by ``calling_task`` and for all cleanups, then disconnect."""
         self._close_task = cast("Task[None]", self._executor.runtime.current_task())
         try:
             await self._stop_loops()
-            await self._lifecycle.wait_for_activities(task)
+            await self._lifecycle.wait_for_activities(calling_task)
             await self._executor.runtime.wait_for_cleanups()
         finally:
             self.is_closed = True

@@ -1,5 +1,7 @@
-"""The errors that clients raise: the server's classes (``raftkv.errors``), found by their ``code``, and some
-that only clients have. ``outcome`` says whether the request was applied.
+"""Client-only exceptions, and the conversion of error responses to exceptions.
+
+A node's error response is mapped by its ``code`` to a class from ``raftkv.errors``. Every error's ``outcome``
+says whether the request was applied.
 """
 
 from __future__ import annotations
@@ -19,9 +21,10 @@ UNKNOWN_OUTCOME_MESSAGE = "The write may have happened, or may still happen"
 """Part of the error message if the outcome is unknown."""
 
 INVALID_REQUEST_STATUSES = frozenset({400, 413, 414, 431})
-"""With these statuses, a server says that a request is malformed or too large."""
+"""HTTP statuses for a malformed or oversized request."""
 
-# By their definitions (RFC 9110 and 6585), these statuses turn a request away before it is passed on.
+# By definition (RFC 9110 and 6585), these statuses mean that the request was rejected without being
+# forwarded.
 _NOT_FORWARDED_STATUSES = INVALID_REQUEST_STATUSES | {401, 407, 408, 429}
 
 
@@ -33,25 +36,25 @@ class Unreachable(RaftkvError):
 
 
 class StaleConnection(Unreachable):
-    """A connection that had been idle was closed without a response, so the node is probably fine."""
+    """A reused idle connection was closed without a response. The node itself is probably healthy."""
 
 
 class InvalidResponse(RaftkvError):
-    """The response isn't from a raftkv node, or from a version that this client doesn't know."""
+    """The response isn't from a raftkv node, or is from a version that this client doesn't support."""
 
     code = "bad_answer"
     title = "Not a response of a raftkv node"
 
 
 class LockLost(LeaseLost):
-    """A lock or a leadership isn't held, or no longer. Another client may hold it by now."""
+    """A lock or leadership was lost, or was never acquired. Another client may hold it by now."""
 
     code = "lock_lost"
     title = "The lock is lost"
 
 
 class DuplicateJob(RaftkvError):
-    """A job wasn't added, because a job with its id waits or runs. Nothing was changed."""
+    """A job with the same id is already waiting or running. Nothing was changed."""
 
     status = 409
     code = "duplicate_job"
@@ -59,7 +62,7 @@ class DuplicateJob(RaftkvError):
 
 
 class BarrierBroken(RaftkvError):
-    """A party of a barrier has died, failed or run out of time, so no one has passed the round."""
+    """A party of the barrier died, failed or timed out, so no party passed this round."""
 
     status = 409
     code = "barrier_broken"
@@ -67,7 +70,7 @@ class BarrierBroken(RaftkvError):
 
 
 class RateLimited(RaftkvError):
-    """A rate limiter had no permit in time.
+    """The rate limiter didn't grant a permit in time.
 
     Its ``retry_after_ms`` says when the next permit is due.
     """
@@ -89,34 +92,35 @@ class ResultsNotKept(RaftkvError):
 
 
 def parse_problem_details(document: Mapping[str, Any], status: int, sender: str) -> RaftkvError:
-    """Returns the error that a problem document (RFC 9457) describes. The document may be incomplete."""
+    """Convert a problem details document (RFC 9457), which may be incomplete, to an exception."""
     code = str(document.get("code", ""))
-    made = _error_classes_by_code().get(code, RaftkvError)
+    error_class = _error_classes_by_code().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
-    fallback = f"{sender} answered with HTTP status {status}"
+    fallback_detail = f"{sender} answered with HTTP status {status}"
     leader = document.get("leader")
     retry_after_ms = document.get("retry_after_ms")
     # Some responses have no outcome, such as those of health checks and of etcd's API.
-    default = Outcome.UNKNOWN if status >= 500 else Outcome.NOT_APPLIED
-    outcome = document.get("outcome", default)
-    error = made(
-        # The end of a range of keys often has a null byte, which would make a log file binary.
-        str(detail or fallback).replace("\0", r"\x00"),
+    default_outcome = Outcome.UNKNOWN if status >= 500 else Outcome.NOT_APPLIED
+    outcome = document.get("outcome", default_outcome)
+    error = error_class(
+        # The end of a key range often contains a NUL byte, which would make tools treat a log file as binary.
+        str(detail or fallback_detail).replace("\0", r"\x00"),
         outcome=Outcome(outcome) if outcome in tuple(Outcome) else Outcome.UNKNOWN,
         leader=leader if isinstance(leader, str) else None,
         retry_after_ms=retry_after_ms if isinstance(retry_after_ms, int) else None,
         extra={name: value for name, value in document.items() if name not in _STANDARD_FIELDS},
     )
-    if made is RaftkvError:
-        error.status, error.code = status, code or "bad_answer"
+    if error_class is RaftkvError:
+        error.status = status
+        error.code = code or "bad_answer"
     return error
 
 
 def make_non_node_error(endpoint: str, status: int) -> InvalidResponse:
-    """Returns the error for a response that isn't from a node.
+    """Build the error for a response that isn't from a raftkv node, with advice based on its status.
 
-    A proxy may have passed the request on, and then replaced the node's response or asked another server. So
-    even after a 403 or a 404, the outcome is unknown.
+    The outcome is unknown even after a 403 or 404, because a proxy may have forwarded the request to a node,
+    and then replaced the node's response or tried another server.
     """
     advice = (
         "That may not be a raftkv node: check that the URL leads to the client port of a raftkv node, and "
@@ -142,29 +146,32 @@ def make_non_node_error(endpoint: str, status: int) -> InvalidResponse:
     return error
 
 
-def make_wrong_cluster_error(endpoint: str, known: str, error: RaftkvError) -> RaftkvError:
-    """Returns the error for a request that reached a node outside of the cluster ``known``."""
-    theirs = error.extra.get("cluster_id", "another")
+def make_wrong_cluster_error(endpoint: str, expected_id: str, error: RaftkvError) -> RaftkvError:
+    """Build the error for a request that reached a node outside the cluster ``expected_id``."""
+    actual_id = error.extra.get("cluster_id", "another")
     return WrongCluster(
-        f"{endpoint} belongs to cluster {theirs}, but this client works with cluster {known}. If that was "
+        f"{endpoint} belongs to cluster {actual_id}, but this client works with cluster {expected_id}. If that was "
         "created anew or restored again on purpose, make a new client; otherwise correct the endpoints",
         extra=error.extra,
     )
 
 
 def _error_classes_by_code() -> dict[str, type[RaftkvError]]:
-    found: dict[str, type[RaftkvError]] = {}
-    waiting = RaftkvError.__subclasses__()
-    while waiting:
-        each = waiting.pop()
-        found.setdefault(each.code, each)
-        waiting += each.__subclasses__()
-    return found
+    """Map error codes to ``RaftkvError`` subclasses. An inherited code maps to the class that defines it."""
+    classes: dict[str, type[RaftkvError]] = {}
+    unvisited = RaftkvError.__subclasses__()
+    while unvisited:
+        error_class = unvisited.pop()
+        classes.setdefault(error_class.code, error_class)
+        unvisited += error_class.__subclasses__()
+    return classes
 
 
 def is_outage(error: RaftkvError) -> bool:
-    """Whether the same request may succeed later: the cluster is unavailable or overloaded, or another server
-    has answered.
+    """Return whether the same request may succeed later.
+
+    That is the case if the cluster is unavailable or overloaded, or if the response wasn't from a raftkv
+    node.
     """
     return error.status >= TooManyRequests.status or isinstance(error, InvalidResponse)
 

@@ -1,8 +1,10 @@
-"""Keeps forks and the work of the clients' threads apart. ``forks`` has the gate of this process.
+"""``ForkGate`` delays a fork until the clients' background threads are idle.
 
-A fork copies the locks that other threads hold, and nothing ever releases those copies: if a callback is just
-writing to a stream, the child hangs at its first output. So a fork waits until the clients' threads are idle,
-and they stay idle until it is done.
+A forked child inherits the locks that other threads hold, and nothing ever releases them. For example, if a
+callback is writing to a stream during the fork, the child hangs on its first output. A fork therefore waits
+until the clients' threads are idle, and they stay idle until it completes.
+
+The process-wide gate is in ``forks``.
 """
 
 from __future__ import annotations
@@ -21,10 +23,11 @@ _POLL_S = 0.001
 
 
 class ForkGate:
-    """Forks wait for busy threads, and idle threads wait for forks.
+    """Mutual exclusion between forks and busy background threads.
 
     Both sides poll instead of using a lock, because gevent may replace the lock classes at any time. Each
-    announces itself before it looks for the other. So at least one of them sees the other.
+    side registers itself before checking for the other, so in a race at least one side sees the other and
+    waits.
     """
 
     def __init__(self) -> None:
@@ -33,50 +36,52 @@ class ForkGate:
 
     @contextmanager
     def block_forks(self) -> Iterator[None]:
-        """Marks a background thread as busy. Forks wait for the block, except during ``call_allowing_forks``."""
-        thread = threading.get_native_id()
-        self._mark_busy(thread)
+        """Mark this thread as busy, so that forks wait for the block, except in ``call_allowing_forks``."""
+        thread_id = threading.get_native_id()
+        self._mark_busy(thread_id)
         try:
             yield
         finally:
-            self._busy_threads.discard(thread)
+            self._busy_threads.discard(thread_id)
 
     def call_allowing_forks(self, wait: Callable[..., object], *arguments: object) -> None:
-        """Calls a function in which this thread only waits. Forks don't wait for it."""
-        thread = threading.get_native_id()
-        was_busy = thread in self._busy_threads
-        self._busy_threads.discard(thread)
+        """Call ``wait`` with this thread marked as idle. The function must do nothing but wait."""
+        thread_id = threading.get_native_id()
+        was_busy = thread_id in self._busy_threads
+        self._busy_threads.discard(thread_id)
         try:
             wait(*arguments)
         finally:
             if was_busy:
-                self._mark_busy(thread)
+                self._mark_busy(thread_id)
 
-    def _mark_busy(self, thread: int) -> None:
-        self._busy_threads.add(thread)
+    def _mark_busy(self, thread_id: int) -> None:
+        """Mark the thread as busy, waiting until no fork is in progress."""
+        self._busy_threads.add(thread_id)
         while self._active_forks.value:
-            self._busy_threads.discard(thread)
+            self._busy_threads.discard(thread_id)
             _sleep_briefly()
-            self._busy_threads.add(thread)
+            self._busy_threads.add(thread_id)
 
     def begin_fork(self) -> None:
-        """Waits until all other threads are idle, and keeps them idle until ``end_fork``."""
+        """Wait a limited time for all other threads to become idle, and keep them idle until ``end_fork``."""
         self._active_forks.increment()
         deadline = time.monotonic() + _MAX_FORK_DELAY_S
         while self._busy_threads - {threading.get_native_id()} and time.monotonic() < deadline:
             _sleep_briefly()
 
     def end_fork(self) -> None:
-        """Lets the threads of the parent process go on."""
-        # The counter is 0 if another thread has imported the client during the fork.
+        """Let the parent process's threads resume."""
+        # The counter is already 0 if another thread imported the client during the fork, because
+        # ``begin_fork`` didn't run.
         self._active_forks.try_decrement()
 
     def reset(self) -> None:
-        """Forgets the parent's threads and forks, in a child process."""
+        """Discard the state inherited from the parent. Called in the child process."""
         self._busy_threads.clear()
         self._active_forks.reset()
 
 
 def _sleep_briefly() -> None:
-    """Sleeps briefly, without switching to another greenlet."""
+    """Sleep for one poll interval, without switching to another greenlet."""
     get_unpatched("time", "sleep")(_POLL_S)

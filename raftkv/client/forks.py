@@ -1,21 +1,24 @@
-"""Clients in forked processes: ``os.fork``, multiprocessing, gunicorn --preload, Celery, uWSGI.
+"""Fork safety for the clients: ``os.fork``, multiprocessing, gunicorn --preload, Celery and uWSGI.
 
-A fork copies a client, but not its threads, and both processes share its sockets. This is what happens:
+A forked child inherits a client without its threads, and shares its sockets with the parent. A fork is
+handled in these steps:
 
 1. Before the fork, ``ForkGate`` waits until the clients' threads are idle, and keeps them idle.
-2. In the parent, the gate opens again. Nothing else changes there.
-3. In the child, ``reset_if_forked`` calls the ``after_fork`` method of each registered object. These forget the
-   parent's threads and state, and ``detach_inherited_sockets`` the shared sockets. Later calls open new connections.
-4. Then it calls the registered functions, one of which restarts the views.
+2. In the parent, the threads resume. Nothing else changes there.
+3. In the child, ``reset_if_forked`` calls ``after_fork`` on each registered ``ForkListener``. The listeners
+   discard the parent's threads and state, and pass shared sockets to ``detach_inherited_sockets``. Later
+   calls open new connections.
+4. ``reset_if_forked`` then runs the ``call_after_fork`` callbacks, one of which restarts the views.
 
-A program in C, such as uWSGI, can fork without Python's hooks. So each use of a client or a view begins with
-``reset_if_forked``, too. A copy from a memory snapshot even keeps its process id: see ``http/idempotency.py``.
+A C program such as uWSGI can fork without running Python's fork hooks, so every use of a client or view also
+starts with ``reset_if_forked``. That check can't detect a process cloned from a memory snapshot, which keeps
+its process id: see ``http/idempotency.py``.
 """
 
 from __future__ import annotations
 
-# ``logging`` must register its fork handlers before this module does. Then a fork takes the lock of
-# ``logging`` only after the threads have become idle.
+# ``logging`` must register its fork handlers before this module does, so that a fork acquires the ``logging``
+# lock only after the threads have become idle.
 import logging  # noqa: F401
 import os
 import socket
@@ -29,95 +32,103 @@ from raftkv.client.fork_gate import ForkGate
 from raftkv.client.native import create_native_lock
 
 SNAPSHOT_PAUSE_S = 1.0
-"""A process that has paused for this long may have been copied from a memory snapshot in the meantime.
+"""A process that was inactive for this long may have been cloned from a memory snapshot in the meantime.
 
-Measure it by the wall clock, because the monotonic clock may stand still while a process is saved.
+Measure the pause with the wall clock, because the monotonic clock may not advance while the process is saved.
 """
 
 
 class ForkListener(Protocol):
+    """An object whose state must be reset in a forked child."""
+
     def after_fork(self) -> None:
-        """Called in the child process, before any thread uses a client there."""
+        """Discard inherited state. Called in the child, before any thread uses a client there."""
         ...
 
 
 class _ForkRegistry:
-    """What a child process must reset, and whether it has done so."""
+    """The listeners and callbacks to run in a forked child, and whether they have run."""
 
     def __init__(self) -> None:
         self.listeners: WeakSet[ForkListener] = WeakSet()
         self.callbacks: list[Callable[[], object]] = []
 
-        # The state of all clients belongs to this process. In a child, it is the parent until the reset ends.
+        # The process that owns all client state. In a child, this remains the parent until the reset
+        # completes.
         self.owner_pid = os.getpid()
         self._reset_begun_by_pid = self.owner_pid
 
-        # Each process has its own lock, because an inherited one may be held for good.
+        # One lock per process, because a lock inherited through a fork may never be released.
         self._locks_by_pid: dict[int, AbstractContextManager[object]] = {}
 
     def reset_once(self, pid: int) -> None:
-        """Makes the child process ``pid`` the owner. Its other threads wait here until that is done."""
+        """Reset all client state in the child process ``pid``. Concurrent callers wait for the reset."""
         with self._locks_by_pid.setdefault(pid, create_native_lock()):
-            # Another thread may have been first, or the reset itself may be using a client.
+            # Another thread may have done the reset, or this may be a reentrant call from the reset itself.
             if self._reset_begun_by_pid == pid:
                 return
             self._reset_begun_by_pid = pid
             _gate.reset()
-            for each in list(self.listeners):
-                each.after_fork()
-            for function in self.callbacks:
-                function()
-            # NB: This comes last, so that other threads wait for the lock until now.
+            for listener in list(self.listeners):
+                listener.after_fork()
+            for callback in self.callbacks:
+                callback()
+            # Set this last, so that other threads in ``reset_if_forked`` wait for the lock until the reset is
+            # complete.
             self.owner_pid = pid
 
 
 _state = _ForkRegistry()
 _gate = ForkGate()
 
-# With these two, the clients' threads say when a fork must wait for them.
+# Background threads use these to mark when a fork must wait for them.
 block_forks = _gate.block_forks
 call_allowing_forks = _gate.call_allowing_forks
 
 
-def register_fork_listener(thing: ForkListener) -> None:
-    """Call ``thing.after_fork()`` in each forked child process, as long as ``thing`` exists."""
-    # An object of the child must not be taken for an inherited one later.
+def register_fork_listener(listener: ForkListener) -> None:
+    """Call ``listener.after_fork()`` in each forked child. The listener is held by a weak reference."""
+    # Run any pending reset first, or it would later mistake this new object for an inherited one.
     reset_if_forked()
-    _state.listeners.add(thing)
+    _state.listeners.add(listener)
 
 
-def call_after_fork(function: Callable[[], object]) -> None:
-    """Call ``function`` in each forked child process: after all ``after_fork`` methods, and after the
-    functions that were added earlier. It may start threads, but must not wait for them.
+def call_after_fork(callback: Callable[[], object]) -> None:
+    """Register ``callback`` to run in each forked child.
+
+    Callbacks run in registration order, after all ``after_fork`` methods. They may start threads, but must
+    not wait for them.
     """
-    _state.callbacks.append(function)
+    _state.callbacks.append(callback)
 
 
 def reset_if_forked() -> None:
-    """Makes all clients forget their parent's state, if this process is a child that hasn't done so yet."""
+    """Discard all inherited client state, if this process is a forked child that hasn't done so yet."""
     if (pid := os.getpid()) != _state.owner_pid:
         _state.reset_once(pid)
 
 
 def is_uwsgi_master() -> bool:
-    """Whether this is the master process of uWSGI, in which a client avoids threads of its own.
+    """Return whether this is uWSGI's master process, in which clients avoid starting threads.
 
-    Workers of uWSGI 2.0.31 have hung at their start, without a message.
+    Otherwise, workers of uWSGI 2.0.31 have been seen to hang silently at startup.
     """
-    master = getattr(sys.modules.get("uwsgi"), "masterpid", None)
-    return master is not None and master() == os.getpid()
+    get_master_pid = getattr(sys.modules.get("uwsgi"), "masterpid", None)
+    return get_master_pid is not None and get_master_pid() == os.getpid()
 
 
-def detach_inherited_sockets(files: Iterable[int]) -> None:
-    """Replace file descriptors that are shared with the parent process by those of a dead connection. Closing
-    them isn't enough: the event loop still knows their numbers, which could soon belong to other files.
+def detach_inherited_sockets(fds: Iterable[int]) -> None:
+    """Redirect file descriptors shared with the parent process to a disconnected socket.
+
+    Closing them isn't enough, because the event loop still refers to their numbers, which could be reused for
+    other files.
     """
-    dead, other = socket.socketpair()
-    other.close()
-    with dead:
-        for file in files:
-            if file >= 0:
-                os.dup2(dead.fileno(), file, inheritable=False)
+    disconnected, peer = socket.socketpair()
+    peer.close()
+    with disconnected:
+        for fd in fds:
+            if fd >= 0:
+                os.dup2(disconnected.fileno(), fd, inheritable=False)
 
 
 # Windows has no forks.

@@ -1,4 +1,4 @@
-"""Ties the lifetime of one object to that of another."""
+"""``retain`` keeps one object alive until another is garbage collected."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import weakref
 from collections.abc import Callable
 
 
-def retain(kept: object, *, as_long_as: object) -> Callable[[], object]:
-    """Keeps ``kept`` alive until ``as_long_as`` is collected. Returns a function that lets it go earlier.
+def retain(target: object, *, as_long_as: object) -> Callable[[], object]:
+    """Keep ``target`` alive until ``as_long_as`` is collected. Returns a function that releases it early.
 
-    Unlike an attribute, this keeps it out of the other object's garbage cycles, whose members are finalized
-    in any order. ``kept`` must not refer to the other object, or neither is ever collected.
+    Storing ``target`` in an attribute would let it be collected with a reference cycle of ``as_long_as``,
+    whose objects are finalized in arbitrary order. ``target`` must not refer to ``as_long_as``, or neither is
+    ever collected.
     """
-    # A finalizer holds its arguments until it is called. ``id`` is just a function without an effect.
-    finalizer = weakref.finalize(as_long_as, id, kept)
+    # A finalizer holds strong references to its arguments until it runs. ``id`` serves as a no-op callback.
+    finalizer = weakref.finalize(as_long_as, id, target)
     finalizer.atexit = False
     return finalizer

@@ -1,4 +1,4 @@
-"""The log of both clients. It has no handler, so by default Python prints its warnings and errors.
+"""The logger shared by both clients. It has no handler, so by default Python prints warnings and errors.
 
 Messages may name endpoints, prefixes and locks, but never values or credentials.
 """

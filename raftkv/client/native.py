@@ -1,4 +1,4 @@
-"""Threads and locks of the operating system, also in a program in which gevent has replaced them."""
+"""Access to native OS threads and locks, even if gevent has monkey-patched the standard library."""
 
 from __future__ import annotations
 
@@ -9,21 +9,22 @@ from typing import Any
 
 
 def get_gevent_monkey() -> Any:
-    """Returns the module ``gevent.monkey`` if the program has imported it, and otherwise None."""
+    """Return the ``gevent.monkey`` module, or None if the program hasn't imported it."""
     return sys.modules.get("gevent.monkey")
 
 
 def get_unpatched(module: str, name: str) -> Any:
-    """Returns an attribute of a module of the standard library, as it was before gevent patched it."""
+    """Return the original attribute of a standard library module, bypassing gevent's patches."""
     if (monkey := get_gevent_monkey()) is None:
         return getattr(importlib.import_module(module), name)
     return monkey.get_original(module, name)
 
 
 def create_native_lock() -> AbstractContextManager[object]:
-    """Returns a reentrant lock of the operating system, for short blocks that never wait.
+    """Create a native reentrant lock, for short critical sections that never block.
 
-    With a lock of gevent, a waiter in another thread sleeps on until the last holder yields, or even longer.
+    A gevent lock is unsuitable, because a waiter in another thread keeps sleeping until the last holder
+    yields, or even longer.
     """
     lock: AbstractContextManager[object] = get_unpatched("_thread", "RLock")()
     return lock

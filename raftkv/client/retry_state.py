@@ -1,13 +1,15 @@
-"""The one rule for the errors of everything that lasts: views, watches, workers, schedules, campaigns,
-registrations, members of partitions, and waits for a lock.
+"""Retry policy for long-running operations, such as watches, workers and schedules.
 
-- Until it has started, a refusal is raised. It is probably a mistake, which the program should see at once.
-- Once it has started, it outlasts every error that someone can take back. That includes outages, expired
-  tokens, changed roles, lowered limits, and the answers of a misconfigured proxy.
-- Only an error that says that the request itself is wrong ends it, and only if there is a caller to tell.
-- It is never silent: the error is logged, and is in the client's ``background_errors`` until it has passed.
+Views, election campaigns, service registrations, partition members and lock waits follow the same policy:
 
-Leases aren't extended by any of this. One that can't be renewed is lost at its TTL.
+- During startup, a rejected request raises, because it usually means a mistake that should surface early.
+- After startup, errors that are transient or that an operator can fix are retried with backoff. Examples are
+  outages, expired tokens, changed roles, lowered limits and responses from a misconfigured proxy.
+- Only a permanent error, such as an invalid request, ends a started operation, and only if there is a caller
+  to raise it to.
+- Retried errors are logged, and stay in the client's ``background_errors`` until the operation recovers.
+
+Retrying never extends a lease: a lease that can't be renewed is lost when its TTL expires.
 """
 
 from __future__ import annotations
@@ -32,67 +34,75 @@ from raftkv.errors import (
     WrongCluster,
 )
 
-# These are the first and the longest pause. A refusal gets longer ones, because a person must correct it.
+# Initial and maximum backoff. Rejections back off for longer, because a person has to fix their cause.
 _TRANSIENT_BACKOFF_S = (0.2, 2.0)
 _REJECTION_BACKOFF_S = (0.5, 5.0)
 
 
 class RetryState:
-    """The errors of one thing that lasts. At the end of its ``with`` block, it leaves ``current``.
+    """The failure count and backoff state of one long-running operation.
+
+    Use it as a context manager, so that its error is removed from ``background_errors`` when it ends.
 
     Attributes:
-        what: Its name in the log, such as "the view 'config/'".
-        has_started: Whether the cluster has once accepted all that it needs.
-        waits_at_start: Whether it outlasts temporary errors even before it has started.
-        deadline: The time after which it makes no further attempt.
+        description: The operation's name in log messages, such as "the view 'config/'".
+        has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
+        retries_at_startup: Whether transient errors are also retried during startup.
+        deadline: The time after which no further attempt is made.
     """
 
-    def __init__(self, what: str, now: Callable[[], float], current: dict[RetryState, RaftkvError]) -> None:
-        """``current`` is shared by all that belong to one client, and has their latest errors."""
-        self.description = what
-        self.has_started = self.retries_at_startup = False
+    def __init__(
+        self, description: str, now: Callable[[], float], background_errors: dict[RetryState, RaftkvError]
+    ) -> None:
+        """``background_errors`` is shared within a client, and maps each operation to its latest error."""
+        self.description = description
+        self.has_started = False
+        self.retries_at_startup = False
         self.deadline = inf
         self._now = now
-        self._background_errors = current
+        self._background_errors = background_errors
         self._failures = 0
-        # The errors with these codes were logged since the last success.
+        # The error codes logged since the last success, so that each code is logged only once.
         self._logged_codes: set[str] = set()
 
     @property
     def is_healthy(self) -> bool:
-        """Whether it has started, and has had no error since its last success."""
+        """Whether the operation has started, and hasn't failed since its last success."""
         return self.has_started and not self._failures
 
     def record_success(self) -> None:
-        """Records that it works, for the first time or again."""
+        """Mark the operation as started, and reset its backoff."""
         self.has_started = True
         if self._failures:
             logger.info("The errors of %s have passed", self.description)
             self.clear()
 
     def backoff_or_raise(self, error: RaftkvError) -> float:
-        """Returns the pause before the next attempt, in seconds. Raises ``error`` if there is to be none."""
-        may_pass = (
-            not is_permanent(error) if self.has_started else self.retries_at_startup and is_transient(error)
-        )
-        left_s = self.deadline - self._now()
-        if not may_pass or left_s <= 0:
+        """Record the failure and return the backoff in seconds, or raise ``error`` if no retry is allowed."""
+        if self.has_started:
+            is_retryable = not is_permanent(error)
+        else:
+            is_retryable = self.retries_at_startup and is_transient(error)
+        remaining_s = self.deadline - self._now()
+        if not is_retryable or remaining_s <= 0:
             raise error
-        return min(left_s, self.record_failure(error))
+        return min(remaining_s, self.record_failure(error))
 
     def record_failure(self, error: RaftkvError) -> float:
-        """Like ``backoff_or_raise``, for a task in the background: it has no caller to tell, so it never gives up."""
+        """Record and log the failure, and return the backoff in seconds.
+
+        Background tasks call this instead of ``backoff_or_raise``, because they have no caller to raise to.
+        """
         self._background_errors[self] = error
         self._failures += 1
         if error.code not in self._logged_codes:
             self._logged_codes.add(error.code)
             logger.warning("Trying again for %s, after an error: %s", self.description, error)
-        return compute_backoff_s(
-            self._failures, *(_TRANSIENT_BACKOFF_S if is_transient(error) else _REJECTION_BACKOFF_S)
-        )
+        initial_s, max_s = _TRANSIENT_BACKOFF_S if is_transient(error) else _REJECTION_BACKOFF_S
+        return compute_backoff_s(self._failures, initial_s, max_s)
 
     def clear(self) -> None:
-        """Forgets the errors."""
+        """Reset the backoff, and remove the operation from ``background_errors``."""
         self._background_errors.pop(self, None)
         self._failures = 0
         self._logged_codes.clear()
@@ -105,20 +115,20 @@ class RetryState:
 
 
 def is_transient(error: RaftkvError) -> bool:
-    """Whether the error passes by itself, or with a new lease or new data.
+    """Return whether the error can be resolved by waiting, getting a new lease or reloading data.
 
-    A proxy's 502 does, but its 403 or 404 is a refusal.
+    For example, a proxy's 502 is transient, but its 403 or 404 counts as a rejection.
     """
-    ended = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
-    return isinstance(error, ended) or error.status >= TooManyRequests.status
+    recoverable_types = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
+    return isinstance(error, recoverable_types) or error.status >= TooManyRequests.status
 
 
 def is_permanent(error: RaftkvError) -> bool:
-    """Whether the program must act: its request is wrong, its wait is over, or its cluster was replaced."""
+    """Return whether retrying is futile: the request is invalid, its wait expired or the cluster changed."""
     return isinstance(error, BadRequest | CrossShard | FutureRevision | LockHeld | WrongCluster)
 
 
 def compute_backoff_s(failures: int, initial_s: float = 1.0, max_s: float = 60.0) -> float:
-    """Returns the delay after consecutive failures. It doubles from ``first_s``, with up to 25% of jitter."""
+    """Return the delay after consecutive failures: exponential backoff with up to 25% jitter."""
     jitter = random.uniform(0.75, 1.0)  # noqa: S311
     return min(max_s, initial_s * 2.0 ** min(failures - 1, 64)) * jitter

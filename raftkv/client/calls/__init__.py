@@ -1,1 +1,1 @@
-"""The calls of the clients, one module for each part of the API."""
+"""Client methods and result types, with one module for each area of the API."""

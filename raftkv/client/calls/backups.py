@@ -1,4 +1,4 @@
-"""Downloads of the snapshots and log entries of which ``raftkv backup`` makes its files."""
+"""Client API for downloading snapshots and log entries, used by ``raftkv backup``."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from raftkv.base.durations import Duration
 from raftkv.client.http.executor import ApiNamespace, StreamingDownload
 from raftkv.client.requests import Consistency, Request, build_query
 
-# During a download, a node may send nothing for this long.
+# A download fails if the node sends no data for this long.
 _STALL_TIMEOUT_S = 30.0
 
 
 class AsyncSnapshotDownload:
-    """A snapshot that is still arriving. Read it to its end, and close it.
+    """A streaming snapshot download. Read it to the end, then close it.
 
     Attributes:
-        endpoint: The node that sends it.
-        cluster_id: The cluster of that node.
+        endpoint: The sending node.
+        cluster_id: That node's cluster id.
         group: In a sharded store, the only group that the snapshot contains. Otherwise None.
         keys: The number of keys that the node has announced, or None.
     """
@@ -28,32 +28,32 @@ class AsyncSnapshotDownload:
         headers = self._response.headers
         self.cluster_id = headers.get(CLUSTER_HEADER.lower(), "")
         self.group = headers.get(SNAPSHOT_GROUP_HEADER.lower())
-        keys = headers.get("raftkv-keys", "")
-        self.keys = int(keys) if keys.isdecimal() else None
+        key_count = headers.get("raftkv-keys", "")
+        self.keys = int(key_count) if key_count.isdecimal() else None
 
     async def read(self, size_bytes: int) -> bytes:
         """Read the next bytes.
 
         Args:
-            size_bytes: How many to read.
+            size_bytes: The number of bytes to read.
 
         Returns:
             That many bytes, or fewer at the end.
 
         Raises:
-            Unreachable: The connection broke, or was silent for 30 seconds. The snapshot is incomplete.
+            Unreachable: The connection broke, or stalled for 30 seconds. The snapshot is incomplete.
         """
-        pieces = [self._buffer]
-        left_bytes = size_bytes - len(self._buffer)
-        while left_bytes > 0 and (piece := await anext(self._response.chunks, None)) is not None:
-            pieces.append(piece)
-            left_bytes -= len(piece)
-        data = b"".join(pieces)
+        chunks = [self._buffer]
+        remaining_bytes = size_bytes - len(self._buffer)
+        while remaining_bytes > 0 and (chunk := await anext(self._response.chunks, None)) is not None:
+            chunks.append(chunk)
+            remaining_bytes -= len(chunk)
+        data = b"".join(chunks)
         self._buffer = data[size_bytes:]
         return data[:size_bytes]
 
     async def close(self) -> None:
-        """Close the connection. This may be repeated."""
+        """Close the connection. This is idempotent."""
         self._response.close()
 
 
@@ -73,19 +73,19 @@ class LogExcerpt:
 
 
 class AsyncSnapshots(ApiNamespace):
-    """``client.snapshots``: downloads of snapshots and of the log. They need the permission ``admin``."""
+    """``client.snapshots``: snapshot and log downloads, which require the ``admin`` permission."""
 
     async def download(
         self, *, consistency: Consistency | None = None, timeout: Duration | None = None
     ) -> AsyncSnapshotDownload:
-        """Begin to download a snapshot of one cluster, which may be only one group of a sharded store.
+        """Start downloading a snapshot. In a sharded store, it covers only one group.
 
         Args:
             consistency: ``linearizable`` (the default), or ``stale`` for a node's data without a quorum.
-            timeout: The time limit in seconds until the first bytes arrive. None means the client's.
+            timeout: The time limit in seconds until the first bytes arrive. Defaults to the client's timeout.
 
         Returns:
-            The download from the first node that begins to send.
+            The download from the first node that sends data.
 
         Raises:
             NoQuorum: The cluster had no leader in time.
@@ -101,7 +101,7 @@ class AsyncSnapshots(ApiNamespace):
 
         Args:
             after: The index of the last entry that you have.
-            timeout: The time limit in seconds. None means the client's.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
             Up to 4 MiB of entries, or a single larger one. There may be none.
@@ -110,5 +110,5 @@ class AsyncSnapshots(ApiNamespace):
             RevisionCompacted: The node that responded no longer has these entries.
             NoQuorum: The cluster had no leader in time.
         """
-        reply = await self._executor.call(Request("GET", "/v1/log", build_query(after=after)), timeout)
-        return LogExcerpt(reply.body, reply.endpoint, reply.headers.get(CLUSTER_HEADER.lower(), ""))
+        response = await self._executor.call(Request("GET", "/v1/log", build_query(after=after)), timeout)
+        return LogExcerpt(response.body, response.endpoint, response.headers.get(CLUSTER_HEADER.lower(), ""))

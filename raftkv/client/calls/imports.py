@@ -1,4 +1,4 @@
-"""The requests of ``raftkv import``. Their formats may change: use that command, not these calls."""
+"""Client API behind ``raftkv import``. The request formats are unstable, so use that command instead."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ class ImportProgress(Result):
 
 
 class AsyncImportApi(ApiNamespace):
-    """``client.imports``: the steps of an import from etcd. They need the permission ``admin``."""
+    """``client.imports``: low-level calls for importing from etcd. They require the ``admin`` permission."""
 
     async def send(self, part: bytes, *, timeout: Duration | None = None) -> ImportProgress:
         """Apply one part of an import. Parts are numbered, so a retry is applied only once.
 
         Args:
             part: The part in MessagePack.
-            timeout: The time limit in seconds. None means the client's.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
             The store's revision, and whether the part is complete.
@@ -47,13 +47,13 @@ class AsyncImportApi(ApiNamespace):
         return parse_dataclass(ImportProgress, await self._executor.call_json(request, timeout))
 
     async def requires_credentials(self, *, timeout: Duration | None = None) -> bool:
-        """Ask whether the cluster requires credentials, as a client of etcd would.
+        """Check through etcd's API whether the cluster requires credentials.
 
         Args:
-            timeout: The time limit in seconds. None means the client's.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
-            Whether the node that responds requires them.
+            Whether the responding node requires credentials.
 
         Raises:
             Unreachable: No node responded in time.
@@ -67,24 +67,25 @@ class AsyncImportApi(ApiNamespace):
         """Add a user, role or permission through etcd's API, which also accepts hashed passwords.
 
         Args:
-            method: The method of etcd's ``Auth`` service, as its JSON gateway names it: ``user/add``.
+            method: The JSON gateway path of a method in etcd's ``Auth`` service, such as ``user/add``.
             body: The request in JSON.
-            may_exist: Whether it counts as a success that the user or role exists already.
-            timeout: The time limit in seconds. None means the client's.
+            may_exist: Whether to succeed if the user or role already exists.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Raises:
-            BadRequest: The cluster has rejected the change.
-            Unreachable: No node has made the change or rejected it.
+            BadRequest: The cluster rejected the change.
+            Unreachable: No node confirmed or rejected the change.
         """
         try:
             await self._executor.call(
                 Request("POST", f"/v3/auth/{method}", body=body, accepts_timeout=False), timeout
             )
         except RaftkvError as error:
-            failure = str(error.extra.get("message", error.detail))
+            message = str(error.extra.get("message", error.detail))
 
-            # If the outcome is unknown, an earlier attempt may have added it.
-            if (may_exist or error.outcome is Outcome.UNKNOWN) and failure.endswith("already exists"):
+            # With an unknown outcome, an earlier attempt of this call may have created the user or role.
+            if (may_exist or error.outcome is Outcome.UNKNOWN) and message.endswith("already exists"):
                 return
             is_rejected = "message" in error.extra and error.status != NoQuorum.status
-            raise (BadRequest if is_rejected else Unreachable)(failure, outcome=error.outcome) from error
+            error_type = BadRequest if is_rejected else Unreachable
+            raise error_type(message, outcome=error.outcome) from error

@@ -1,4 +1,4 @@
-"""Leases that are renewed in the background."""
+"""Kept leases: leases that the client renews in the background, and monitors for loss."""
 
 from __future__ import annotations
 
@@ -29,14 +29,13 @@ from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
 
 T = TypeVar("T")
 
-# A lease is renewed this many times per TTL.
 _RENEWALS_PER_TTL = 3
 _MIN_RETRY_DELAY_S = 0.05
 _CLUSTER_SWITCHED = "the cluster was restored from a backup or recovered"
 
 
 class LeaseClient(Protocol):
-    """The methods of the client that a kept lease needs."""
+    """The client interface that ``AsyncKeptLease`` depends on."""
 
     @property
     def _known_cluster(self) -> ClusterIdTracker: ...
@@ -59,28 +58,27 @@ class LeaseClient(Protocol):
 class AsyncKeptLease(BackgroundService):
     """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
-    It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
-    was *sent*. That is never later than the cluster ends it, however slow the network is. A suspend of
-    the machine counts toward the TTL. The lease is also lost as soon as the client switches to a restored or
-    recovered cluster.
+    The lease is lost when the cluster reports it gone, or one TTL after the last confirmed renewal was
+    *sent*. That is never later than its expiry in the cluster, however slow the network is. System suspend
+    counts toward the TTL. The lease is also lost as soon as the client switches to a restored or recovered
+    cluster.
 
-    A call into C code that doesn't release the interpreter lock stops the renewals, so the TTL must be longer
-    than any such call.
+    A call into C code that holds the GIL blocks renewals, so the TTL must be longer than any such call.
     """
 
     def __init__(
         self,
         runtime: Runtime,
-        calls: LeaseClient,
+        client: LeaseClient,
         ttl: Duration,
         key: Key | None = None,
         *,
         survives_outages: bool = False,
-        # ``why_give_up`` is called before each renewal. It returns a reason to give up, or "" to renew.
+        # Called before each renewal. Returns a reason to abandon the lease, or "" to renew it.
         get_abandon_reason: Callable[[], str] = lambda: "",
     ) -> None:
         super().__init__(runtime)
-        self._client = calls
+        self._client = client
         self._key = key
         self._survives_outages = survives_outages
         self._get_abandon_reason = get_abandon_reason
@@ -88,15 +86,16 @@ class AsyncKeptLease(BackgroundService):
         self._lease: int | None = None
         # The id of the cluster that granted the lease.
         self._cluster_id = ""
-        # This is when the grant or the last confirmed renewal was sent.
+        # The send time of the grant or of the last confirmed renewal.
         self._renewed_at: Instant | None = None
         self._has_ended = False
         self._changed = Notifier(self._runtime)
         self._loss_reason = ""
-        # If the previous renewal was refused, that explains a loss better than the end of the time does.
+        # The previous renewal's error, if it was rejected. It explains a loss better than the final timeout.
         self._last_rejection: RaftkvError | None = None
+        # The fencing tokens passed to ``track_lock``.
         self._tracked_tokens: frozenset[int] = frozenset()
-        # Called with the response to each renewal that was sent after it was set.
+        # Called with each renewal response, except for a renewal already in flight when the callback is set.
         self._on_renewal: Callable[[LeaseInfo], Awaitable[None]] | None = None
 
     @property
@@ -113,19 +112,19 @@ class AsyncKeptLease(BackgroundService):
 
     @property
     def valid_until(self) -> float:
-        """The ``time.monotonic()`` until which the lease certainly lives, or ``-inf`` if it is lost."""
+        """The ``time.monotonic()`` until which the lease is guaranteed valid; ``-inf`` if it is lost."""
         if self._lease is None or self._has_ended or self._has_switched_cluster:
             return float("-inf")
         return float("inf") if self._survives_outages else self.renewed_until
 
     @property
     def renewed_until(self) -> float:
-        """The ``time.monotonic()`` at which the last confirmed renewal ends, even if the lease is lost."""
+        """The ``time.monotonic()`` at which the last confirmed renewal expires, even if the lease is lost."""
         return 0.0 if self._renewed_at is None else self._renewed_at.monotonic_s + self.ttl_s
 
     @property
     def why_lost(self) -> str:
-        """If the lease is lost, a text that says when and why."""
+        """When and why the lease was lost. Only meaningful if ``lost`` is true."""
         if not self._loss_reason and self._has_switched_cluster:
             return _CLUSTER_SWITCHED
         return self._loss_reason or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
@@ -135,7 +134,7 @@ class AsyncKeptLease(BackgroundService):
         return bool(self._cluster_id) and self._client._known_cluster.id not in ("", self._cluster_id)
 
     def check(self) -> None:
-        """Make sure that the lease is still alive. This sends no request.
+        """Check that the lease is still valid, without sending a request.
 
         Raises:
             LeaseLost: The lease has ended, or may have ended.
@@ -146,7 +145,7 @@ class AsyncKeptLease(BackgroundService):
     def track_lock(self, fencing_token: int) -> None:
         """Treat the lease as lost once a renewal shows that a lock or leadership was released, by anyone.
 
-        The lease is then no longer renewed. This sends no request, and has no effect with nodes of 0.3.0.
+        Renewal then stops. This method sends no request, and has no effect with 0.3.0 nodes.
 
         Args:
             fencing_token: The token that ``locks.acquire`` or ``elections.acquire`` returned for this lease.
@@ -160,25 +159,27 @@ class AsyncKeptLease(BackgroundService):
             timeout: How long to wait, in seconds. None means no limit.
 
         Returns:
-            True if it is lost or revoked, and False if it still lives after that time.
+            True if the lease was lost or revoked, or False if the wait timed out.
         """
         timeout_s = to_timeout_s(timeout)
         if self._task is None or self._runtime.owns_task(self._task):
             return await self._changed.wait_until(lambda: self._has_ended, timeout_s)
 
-        # The event loop that renewed the lease has ended, so the lease just runs out.
-        left_s = max(0.0, self.renewed_until - time.monotonic())
-        await suspend_aware_sleep(self._runtime, left_s if timeout_s is None else min(left_s, timeout_s))
-        return timeout_s is None or left_s <= timeout_s
+        # The event loop that renewed the lease has exited, so just wait for the lease to expire.
+        remaining_s = max(0.0, self.renewed_until - time.monotonic())
+        await suspend_aware_sleep(
+            self._runtime, remaining_s if timeout_s is None else min(remaining_s, timeout_s)
+        )
+        return timeout_s is None or remaining_s <= timeout_s
 
     async def start(self, *, timeout: Duration | None = None) -> None:
-        """Get the lease and start to renew it, as the beginning of its block does.
+        """Obtain the lease and start renewing it. Entering the context manager also does this.
 
         Args:
-            timeout: The time limit in seconds. None means the client's.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Raises:
-            RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
+            RaftkvError: The lease wasn't granted. See the client's ``grant`` for the reasons.
         """
         if self._has_ended:
             # After a cluster switch, the previous lease's renewal may still be scheduled.
@@ -186,38 +187,39 @@ class AsyncKeptLease(BackgroundService):
         self._has_ended = False
         self._tracked_tokens = frozenset()
 
-        # If the client switches clusters during the request, either one may have granted the lease.
+        # Retry if the client switches clusters mid-request, because either cluster may have granted the
+        # lease.
         cluster = self._client._known_cluster
         while True:
             cluster_id = cluster.id
-            lease, sent = await self._grant(timeout)
+            lease, sent_at = await self._grant(timeout)
             if cluster_id in ("", cluster.id):
                 break
         self._lease = lease
         self._cluster_id = cluster_id or cluster.id
 
-        # A slow grant leaves little of the TTL, so renew at once. This happens if one node hung, and another
-        # granted the lease later.
-        if sent.age_s > self.ttl_s / 2:
+        # A slow grant uses up much of the TTL, so renew immediately. This happens if one node hung and
+        # another granted the lease later.
+        if sent_at.age_s > self.ttl_s / 2:
             now = Instant()
             with suppress(RaftkvError):
                 await self._client.keep_alive(self._lease, timeout=timeout or self.ttl_s)
-                sent = now
-        self._renewed_at = sent
+                sent_at = now
+        self._renewed_at = sent_at
         self._start_renewals(self._lease)
 
     async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
-        """Get a new lease. Returns its id, and the time at which the request was sent."""
-        sent = Instant()
-        granted = await self._client.grant(self.ttl_s, key=self._key, timeout=timeout)
-        self.ttl_s = granted.ttl_s
-        return granted.lease, sent
+        """Request a new lease, and return its id and the time at which the request was sent."""
+        sent_at = Instant()
+        lease_info = await self._client.grant(self.ttl_s, key=self._key, timeout=timeout)
+        self.ttl_s = lease_info.ttl_s
+        return lease_info.lease, sent_at
 
     async def _revoke(self, lease: int, timeout: Duration) -> None:
         await self._client.revoke(lease, timeout=timeout)
 
     async def stop(self, *, timeout: Duration | None = None) -> None:
-        """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL.
+        """Stop renewing the lease and revoke it. If no node responds, it expires after its TTL.
 
         Args:
             timeout: The time limit in seconds. None means the TTL.
@@ -226,13 +228,13 @@ class AsyncKeptLease(BackgroundService):
             await self.end(self.ttl_s if timeout is None else timeout)
 
     async def end(self, timeout: Duration) -> None:
-        """Stop the renewals and revoke the lease, and report if that fails.
+        """Stop renewing the lease and revoke it. Unlike ``stop``, raise on failure.
 
         Args:
-            timeout: The time limit in seconds. During an orderly stop, it is three seconds at most.
+            timeout: The time limit in seconds, capped at three seconds during graceful shutdown.
 
         Raises:
-            RaftkvError: The lease may not be revoked. In that case, it ends after its TTL.
+            RaftkvError: The revocation may have failed, in which case the lease expires after its TTL.
         """
         await self._runtime.shield(self._stop_and_revoke(timeout))
 
@@ -254,101 +256,111 @@ class AsyncKeptLease(BackgroundService):
         if self._has_ended:
             return
         self._loss_reason = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
-        purpose = "" if self._key is None else f" for {self._key!r}"
-        logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, purpose, reason)
+        key_suffix = "" if self._key is None else f" for {self._key!r}"
+        logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, key_suffix, reason)
         self._mark_ended()
 
     def _start_renewals(self, lease: int) -> None:
-        setbacks = self._client._new_retry_state(f"the renewal of lease {lease}")
-        renew = partial(self._renew, lease, setbacks)
+        """Start the periodic renewal task, and listen for cluster switches while it runs."""
+        retry_state = self._client._new_retry_state(f"the renewal of lease {lease}")
+        renew = partial(self._renew, lease, retry_state)
         self._last_rejection = None
         task = self._runtime.spawn_periodic(renew, self._next_renewal_delay())
         self._task = task
         listeners = self._client._known_cluster.switch_listeners
 
-        def check_cluster() -> None:
+        def check_cluster_switch() -> None:
             # Waiters in another event loop or in the parent process can't be woken from here.
             if self._has_switched_cluster and self._runtime.owns_task(task):
                 self._mark_lost(_CLUSTER_SWITCHED)
 
         def clean_up(_: object) -> None:
-            listeners.pop(check_cluster, None)
-            setbacks.clear()
+            listeners.pop(check_cluster_switch, None)
+            retry_state.clear()
 
-        listeners[check_cluster] = None
+        listeners[check_cluster_switch] = None
         task.add_done_callback(clean_up)
-        check_cluster()
+        check_cluster_switch()
 
     def _next_renewal_delay(self, delay_s: float | None = None) -> StepDelay:
-        """Returns the pause before the next renewal. Without ``delay_s``, that is the regular one."""
+        """Return the delay before the next renewal: ``delay_s`` if given, otherwise the regular interval.
+
+        The delay never extends past ``valid_until``.
+        """
         now = time.monotonic()
         if delay_s is None:
-            # NB: times count from the request, not from its response. Otherwise the delays of two renewals
-            # would add up.
+            # The interval starts when the last renewal was sent, not when its response arrived. Otherwise the
+            # latencies of two renewals would add up.
             delay_s = self.renewed_until - self.ttl_s + self.ttl_s / _RENEWALS_PER_TTL - now
-        left_s = self.valid_until - now
+        remaining_s = self.valid_until - now
 
-        # A renewal only waits behind those with a similar TTL, which leave a silent node just as early.
-        lane = self._client._get_lease_group(self.id), int(self.ttl_s).bit_length()
-        return StepDelay(max(0.0, min(delay_s, left_s)), left_s, lane)
+        # A renewal queues only behind renewals for the same group with a similar TTL (the same power of two),
+        # because those fail over from an unresponsive node equally fast.
+        pool_key = self._client._get_lease_group(self.id), int(self.ttl_s).bit_length()
+        return StepDelay(max(0.0, min(delay_s, remaining_s)), remaining_s, pool_key)
 
-    async def _renew(self, lease: int, setbacks: RetryState) -> StepDelay | None:
-        """Tries one renewal. Returns the pause before the next one, or None if the lease is lost."""
-        reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._get_abandon_reason()
-        if not reason:
-            sent = Instant()
+    async def _renew(self, lease: int, retry_state: RetryState) -> StepDelay | None:
+        """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
+        loss_reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._get_abandon_reason()
+        if not loss_reason:
+            sent_at = Instant()
 
-            # Read these first: the response may lack an entry that is created while the renewal is in flight.
+            # Capture these before sending, because the response may lack a lock or service entry that is
+            # created while the renewal is in flight.
             tracked_tokens = self._tracked_tokens
             on_renewal = self._on_renewal
             try:
                 renewal = await self._renew_once(lease)
             except NoSuchLease:
-                reason = "the lease has expired or was revoked, or an earlier backup was restored"
+                loss_reason = "the lease has expired or was revoked, or an earlier backup was restored"
             except RaftkvError as error:
                 if not self.lost:
-                    return self._handle_renewal_error(error, setbacks)
+                    return self._handle_renewal_error(error, retry_state)
                 cause = self._last_rejection or error
-                reason = f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}"
+                loss_reason = f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}"
             except RuntimeError as error:
                 # The client was closed.
-                reason = f"the lease can't be renewed: {error}"
+                loss_reason = f"the lease can't be renewed: {error}"
             else:
                 if self._has_switched_cluster:
-                    reason = _CLUSTER_SWITCHED
+                    loss_reason = _CLUSTER_SWITCHED
                 elif renewal.fencing_tokens is not None and tracked_tokens.difference(renewal.fencing_tokens):
-                    reason = "its entry was removed by a forced release or resignation"
+                    loss_reason = "its entry was removed by a forced release or resignation"
                 else:
-                    setbacks.record_success()
-                    self._renewed_at, self._last_rejection = sent, None
+                    retry_state.record_success()
+                    self._renewed_at, self._last_rejection = sent_at, None
                     if on_renewal is not None:
                         await on_renewal(renewal)
                     return self._next_renewal_delay()
-        self._mark_lost(reason)
+        self._mark_lost(loss_reason)
         return None
 
-    def _handle_renewal_error(self, error: RaftkvError, setbacks: RetryState) -> StepDelay:
+    def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepDelay:
         self._last_rejection = None if is_transient(error) else error
         if self._last_rejection is None:
             return self._next_renewal_delay(_MIN_RETRY_DELAY_S)
 
-        # A refusal gets a longer pause, because a person must correct it.
-        setbacks.record_failure(error)
+        # Back off for longer after a rejection, because a person has to fix its cause.
+        retry_state.record_failure(error)
         return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / 10))
 
     async def _renew_once(self, lease: int) -> LeaseInfo:
-        left_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
-        if left_s > 0:
-            # Without a suspend, the call's own timeout comes first, whose error says more.
+        remaining_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
+        if remaining_s > 0:
+            # The outer timeout only matters after a system suspend. It is slightly longer, so that the call
+            # normally times out first, with a more informative error.
             with suppress(TimeoutError):
-                async with suspend_aware_timeout(self._runtime, left_s + SUSPEND_CHECK_INTERVAL_S):
-                    return await self._client.keep_alive(lease, timeout=left_s)
+                async with suspend_aware_timeout(self._runtime, remaining_s + SUSPEND_CHECK_INTERVAL_S):
+                    return await self._client.keep_alive(lease, timeout=remaining_s)
         raise Unreachable("no renewal was answered in time")
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
-        """Raises ``LeaseLost`` if the lease was lost in the block, unless the block raised another error."""
+        """Stop the lease. Raise ``LeaseLost`` if it was lost, unless the block raised another error."""
         was_lost = self.lost
         await self.stop()
         if was_lost and error is None:
@@ -356,21 +368,21 @@ class AsyncKeptLease(BackgroundService):
 
 
 async def run_unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
-    """Run ``call`` in this task, and return its result. Returns None as soon as ``lease`` is lost."""
+    """Run ``call`` in this task and return its result, or abort it and return None if ``lease`` is lost."""
     with suppress(TimeoutError):
         async with lease._runtime.timeout(None) as timeout:
             with lease._changed.subscribe(lambda: expire_now(timeout)):
                 if not lease._has_ended:
                     result = await call()
 
-                    # The response may be old, so the lease is checked again.
+                    # Check again, because the lease may have expired while the response was in transit.
                     return None if lease.lost else result
     return None
 
 
 @asynccontextmanager
 async def start_with_rollback(lease: AsyncKeptLease, timeout: Duration | None = None) -> AsyncIterator[None]:
-    """Start ``lease``, for a block that attaches something to it. It is stopped only if the block fails."""
+    """Start ``lease`` for a block that attaches something to it, and stop it only if the block raises."""
     await lease.start(timeout=timeout)
     try:
         yield

@@ -1,4 +1,7 @@
-"""Probes of single nodes, for monitoring. Each is one attempt at one node, and a failure is a result."""
+"""Client API for monitoring individual nodes.
+
+A probe is a single request to one node, without retries. Failures are returned instead of raised.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,14 @@ from raftkv.errors import RaftkvError
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The response of one node, or the reason why there is none.
+    """The result of probing one node: its response, or the failure reason.
 
     Attributes:
-        endpoint: The node that was asked.
-        report: What the node says about itself. None if the probe has failed.
-        reason: Why the probe has failed, such as "connection refused" or "no quorum". "" if it hasn't.
-        rejection: The error, if the node has rejected the request, for example without credentials.
-        has_tls_failed: Whether something listens there, but no TLS connection could be made.
+        endpoint: The probed node.
+        report: The node's JSON response, or None if the probe failed.
+        reason: Why the probe failed, such as "connection refused" or "no quorum". Empty on success.
+        rejection: The error if the node rejected the request, for example for missing credentials.
+        has_tls_failed: Whether the endpoint is listening, but the TLS handshake failed.
     """
 
     endpoint: str
@@ -36,19 +39,19 @@ class Probe:
 
     @property
     def ok(self) -> bool:
-        """Whether the probe has succeeded."""
+        """Whether the probe succeeded."""
         return self.report is not None
 
 
 class AsyncNodes(ApiNamespace):
-    """``client.nodes``: the state of the nodes."""
+    """``client.nodes``: node monitoring."""
 
     async def status(self, endpoint: str, *, timeout: Duration | None = None) -> Probe:
-        """Ask one node for its status.
+        """Fetch the status of one node.
 
         Args:
-            endpoint: The node's client URL. It gets the client's credentials.
-            timeout: The time limit in seconds. None means the client's.
+            endpoint: The node's client URL. The client's credentials are sent to it.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
             A probe whose ``report`` has the fields of ``NodeStatus``.
@@ -62,9 +65,9 @@ class AsyncNodes(ApiNamespace):
         """Check whether one node is running.
 
         Args:
-            endpoint: The node's client URL. It gets the client's credentials.
-            ready: Whether it must also be able to serve requests, for which it needs a quorum.
-            timeout: The time limit in seconds. None means the client's.
+            endpoint: The node's client URL. The client's credentials are sent to it.
+            ready: Whether the node must also be able to serve requests, which requires a quorum.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
             A probe that is ``ok`` if the node is running, or ready.
@@ -78,48 +81,49 @@ class AsyncNodes(ApiNamespace):
         """List the nodes that can be probed.
 
         Args:
-            timeout: The time limit in seconds. None means the client's.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
-            The given endpoints, followed by the client URLs that the members advertise, if a node responds.
-            If an endpoint has TLS, members without it are left out, so that they get no credentials.
+            The configured endpoints, followed by the members' advertised client URLs if a node responds.
+            If any endpoint uses TLS, members without TLS are omitted to protect the credentials.
         """
-        known = EndpointPool(self._executor.endpoints.configured)
+        pool = EndpointPool(self._executor.endpoints.configured)
         with suppress(RaftkvError, ValueError, KeyError, TypeError):
             request = Request("GET", "/v1/cluster", accepts_timeout=False)
             members = (await self._executor.call_json(request, timeout))["members"]
-            known.set_discovered([parse_endpoint(member["url"]) for member in members if member["url"]])
-        return known.all
+            pool.set_discovered([parse_endpoint(member["url"]) for member in members if member["url"]])
+        return pool.all
 
     async def activity(self, *, timeout: Duration | None = None) -> Document:
-        """Ask who makes the load, and which requests were slow. It needs the permission ``admin``.
+        """Report the sources of load, and slow requests. This requires the ``admin`` permission.
 
         Args:
-            timeout: The time limit in seconds. None means the client's.
+            timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
-            The document of ``GET /v1/activity``, for all nodes of all groups. Its ``warnings`` name the nodes
-            that are missing from it.
+            The response of ``GET /v1/activity``, covering all nodes of all groups. Its ``warnings`` list any
+            missing nodes.
         """
-        found: Document = await self._executor.call_json(Request("GET", "/v1/activity"), timeout)
-        return found
+        document: Document = await self._executor.call_json(Request("GET", "/v1/activity"), timeout)
+        return document
 
     async def _probe(self, endpoint: str, path: str, timeout: Duration | None) -> Probe:
         timeout_s = self._executor.timeout_s if timeout is None else positive_timeout_s(timeout)
 
-        # A request that isn't repeatable gets a connection of its own, which a probe needs.
+        # A probe needs a fresh connection, and non-repeatable requests always get one.
         request = Request("GET", path, repeatable=False)
         try:
-            reply = await self._executor.sender.send_once(request, parse_endpoint(endpoint), timeout_s)
+            response = await self._executor.sender.send_once(request, parse_endpoint(endpoint), timeout_s)
         except (RequestNotSent, NoResponse) as failure:
             return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsHandshakeFailed))
-        if 400 <= reply.status < 500:
-            error = parse_error(reply)
+        if 400 <= response.status < 500:
+            error = parse_error(response)
             return Probe(endpoint, None, error.detail, error)
-        report = parse_json_object(reply.body)
-        if reply.status == 200:
+        report = parse_json_object(response.body)
+        if response.status == 200:
             return Probe(endpoint, report, "not a raftkv node" if report is None else "")
 
-        # The status says why the node isn't ready. In a problem document, it is a number instead.
+        # The "status" field explains why the node isn't ready, except in a problem document (an error
+        # response), where it is the HTTP status code.
         state = (report or {}).get("status")
-        return Probe(endpoint, None, state if isinstance(state, str) else f"answered {reply.status}")
+        return Probe(endpoint, None, state if isinstance(state, str) else f"answered {response.status}")

@@ -1,4 +1,9 @@
-"""Watches: every change of a key, a prefix or a range, in order and exactly once, even if nodes fail."""
+"""Client-side watches: streams of changes to a key, prefix or range.
+
+Changes are delivered in order and exactly once, even if nodes fail. They pass through a chain of generators:
+``stream_events`` yields groups of server-sent events, ``_decode_groups`` parses each group into the changes
+of one revision, and ``_iter_events`` flattens the groups into single changes.
+"""
 
 from __future__ import annotations
 
@@ -18,65 +23,67 @@ from raftkv.client.runtime.interface import Task, wait_for_task
 
 T = TypeVar("T")
 
-# Such a function repeats a step for the user's loop, until the client's ``stop``.
+# Turns a function that fetches the next item into an iterator that ends when the client's ``stop`` is called.
 IteratorFactory = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
 
 PUT = "put"
 DELETE = "delete"
 
-# A large revision is handled in steps of this size, so that the client keeps renewing its leases.
+# Yield to other tasks after this many events, so that a large revision doesn't block lease renewals.
 _EVENTS_PER_YIELD = 500
 
 
 class AsyncWatch:
     """An endless stream of changes. Get one from ``AsyncClient.watch``, and read it with ``async for``.
 
-    Without ``from_revision``, it starts with its ``async with`` block, or else with the first read. To end
-    it, leave the block or call ``aclose``. The client's ``stop`` ends its loop, and SIGTERM doesn't.
+    Without ``from_revision``, the watch starts on entering ``async with``, or else on the first read. To
+    close it, leave the block or call ``aclose``. The client's ``stop`` ends iteration, but SIGTERM doesn't.
 
     Attributes:
-        revision: You have got all changes up to this revision. Once you have handled them, a new watch from
-            ``revision + 1`` misses nothing. A transaction only counts with its last change.
+        revision: All changes up to this revision have been delivered. Once you have handled them, a new watch
+            from ``revision + 1`` misses nothing. It only advances with a transaction's last change.
     """
 
     def __init__(
         self,
-        caller: RequestExecutor,
+        executor: RequestExecutor,
         iterate: IteratorFactory,
         query: QueryParams,
         from_revision: int | None,
         **options: Unpack[StreamOptions],
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
-        self._runtime = caller.runtime
+        self._runtime = executor.runtime
         self._iterate = iterate
-        begin = build_query(**{"from": from_revision})
+        start_query = build_query(**{"from": from_revision})
         self._has_start_revision = from_revision is not None
-        what = f"the watch of {decode_key(encode_key(query[0][1]))!r}"
-        self._open_stream = partial(stream_events, caller, what, "/v1/watch", query, start=begin, **options)
+        description = f"the watch of {decode_key(encode_key(query[0][1]))!r}"
+        self._open_stream = partial(
+            stream_events, executor, description, "/v1/watch", query, start=start_query, **options
+        )
         self._received = self._decode_groups(self._open_stream())
 
-        # This holds the events that ``start`` has already received.
+        # The first group of events, if ``start`` has already received it.
         self._prefetched: list[tuple[Event, ...]] = []
 
-        # These are the latest changes that were received, and the revision that is reached with them.
+        # The most recently received changes, and the value of ``revision`` once they are all delivered.
         self._latest_events: tuple[Event, ...] = ()
         self._latest_revision = self.revision
 
-        # Whatever passes an item of these two on to the program must call ``_mark_delivered``.
+        # Code that passes an item from either generator to the application must call ``_mark_delivered``.
         self._groups = self._iter_groups()
         self._changes = self._iter_events()
 
         self._delivered_groups = self._track_delivery(self._groups)
 
-        # This goes on waiting for the next change after a ``poll`` has returned without one.
+        # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost.
         self._poll_task: Task[Event | None] | None = None
 
     async def start(self, *, timeout: Duration | None = None) -> None:
-        """Wait until a node watches the keys, so that no later change is missed.
+        """Wait until the watch is established, so that no later change is missed.
 
         Args:
-            timeout: The time limit in seconds. None means the one that ``watch`` was given.
+            timeout: The time limit in seconds. None means the timeout passed to ``watch``.
 
         Raises:
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
@@ -85,7 +92,7 @@ class AsyncWatch:
             await self._open(timeout)
 
     async def _open(self, timeout: Duration | None) -> None:
-        """Waits until a node has accepted the watch."""
+        """Open the stream, and wait until a node has accepted the watch."""
         if timeout is not None:
             self._received = self._decode_groups(self._open_stream(timeout=timeout))
         self._prefetched.append(await anext(self._received))
@@ -95,23 +102,23 @@ class AsyncWatch:
             async for group in groups:
                 self._has_start_revision = True
                 events: list[Event] = []
-                for count, sent in enumerate(group.events, start=1):
-                    if sent.name in (PUT, DELETE):
-                        events.append(_parse_event(sent))
+                for count, raw_event in enumerate(group.events, start=1):
+                    if raw_event.name in (PUT, DELETE):
+                        events.append(_parse_event(raw_event))
                     if count % _EVENTS_PER_YIELD == 0:
                         await self._runtime.sleep(0)
-                last = group.events[-1].data.get("revision")
-                if isinstance(last, int):
-                    self._latest_revision = max(self._latest_revision, last)
+                group_revision = group.events[-1].data.get("revision")
+                if isinstance(group_revision, int):
+                    self._latest_revision = max(self._latest_revision, group_revision)
                 self._latest_events = tuple(events)
 
-                # The next group is only read after all earlier changes were delivered.
-                delivered = events[0].revision - 1 if events else self._latest_revision
-                self.revision = max(self.revision, delivered)
+                # A group is read only after all earlier changes were delivered, so ``revision`` can advance.
+                delivered_revision = events[0].revision - 1 if events else self._latest_revision
+                self.revision = max(self.revision, delivered_revision)
                 yield self._latest_events
 
     def _mark_delivered(self, item: object) -> None:
-        """Notes that the program gets ``item``, which is a change or all changes of a revision."""
+        """Advance ``revision`` if delivering ``item`` (an event or event group) completes a revision."""
         if self._latest_events and (item is self._latest_events or item is self._latest_events[-1]):
             self.revision = self._latest_revision
 
@@ -146,84 +153,89 @@ class AsyncWatch:
         if self._poll_task is None:
             event = await anext(self._changes, None)
         else:
-            await wait_for_task(self._runtime, polling := self._poll_task)
+            poll_task = self._poll_task
+            await wait_for_task(self._runtime, poll_task)
             self._poll_task = None
-            event = None if polling.cancelled() else polling.result()
+            event = None if poll_task.cancelled() else poll_task.result()
         if event is None:
             raise StopAsyncIteration
         self._mark_delivered(event)
         return event
 
     async def poll(self, timeout: Duration) -> Event | None:
-        """Wait for the next change, but only for a limited time.
+        """Wait for the next change, with a timeout.
 
         Args:
             timeout: How long to wait, in seconds.
 
         Returns:
-            The next change, or None if there was none in time. No change is lost by that.
+            The next change, or None on timeout. A timeout never loses a change.
 
         Raises:
             RuntimeError: The watch has ended, or was closed.
-            RaftkvError: The watch has failed, as it would in a loop.
+            RaftkvError: The watch failed, as it would during iteration.
         """
 
         async def receive() -> Event | None:
             return await anext(self._changes, None)
 
         timeout_s = to_timeout_s(timeout)
-        polling = self._poll_task = self._poll_task or self._runtime.spawn(receive())
-        await wait_for_task(self._runtime, polling, timeout_s)
+        poll_task = self._poll_task or self._runtime.spawn(receive())
+        self._poll_task = poll_task
+        await wait_for_task(self._runtime, poll_task, timeout_s)
         try:
-            return await self._next_event() if polling.done() else None
+            return await self._next_event() if poll_task.done() else None
         except StopAsyncIteration:
             raise RuntimeError("this watch has ended: it was closed, or has raised an error before") from None
 
     def together(self) -> AsyncIterator[tuple[Event, ...]]:
-        """Iterate over whole revisions instead of single changes. Use only one of the two ways.
+        """Iterate over whole revisions instead of single changes. Don't mix the two styles.
 
         Returns:
-            An endless iterator that has a tuple with the changes of each revision. An empty tuple means that
-            the watch has reached its ``revision``, and the first one comes at once.
+            An endless iterator that yields a tuple of changes for each revision. An empty tuple reports that
+            the watch has reached its ``revision``. The first one arrives immediately.
         """
         return self._iterate(self._delivered_groups.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
-        polling, self._poll_task = self._poll_task, None
-        if polling is not None:
-            await self._runtime.shield(self._cancel_poll_and_close(polling))
+        poll_task, self._poll_task = self._poll_task, None
+        if poll_task is not None:
+            await self._runtime.shield(self._cancel_poll_and_close(poll_task))
         else:
             await self._close_stream()
 
     close = aclose
 
-    async def _cancel_poll_and_close(self, polling: Task[Event | None]) -> None:
-        await self._runtime.cancel_and_wait(polling)
+    async def _cancel_poll_and_close(self, poll_task: Task[Event | None]) -> None:
+        await self._runtime.cancel_and_wait(poll_task)
         await self._close_stream()
 
     async def _close_stream(self) -> None:
-        for each in (self._delivered_groups, self._changes, self._groups, self._received):
-            await each.aclose()
+        for generator in (self._delivered_groups, self._changes, self._groups, self._received):
+            await generator.aclose()
 
     async def __aenter__(self) -> Self:
         await self.start()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         await self.aclose()
 
 
-def _parse_event(sent: ServerSentEvent) -> Event:
-    data = sent.data
+def _parse_event(raw_event: ServerSentEvent) -> Event:
+    data = raw_event.data
     previous: Mapping[str, Any] | None = data.get("prev")
     return Event(
-        document={"event": sent.name, **({} if sent.id is None else {"id": sent.id}), **data},
-        kind="put" if sent.name == PUT else "delete",
+        document={"event": raw_event.name, **({} if raw_event.id is None else {"id": raw_event.id}), **data},
+        kind="put" if raw_event.name == PUT else "delete",
         key=decode_key(decode_field(data, "key")),
         revision=int(data["revision"]),
-        item=parse_item(data) if sent.name == PUT else None,
+        item=parse_item(data) if raw_event.name == PUT else None,
         previous=None if previous is None else parse_item(previous),
     )

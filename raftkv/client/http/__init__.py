@@ -1,1 +1,1 @@
-"""How a client's request reaches the cluster: endpoints, credentials, retries and streams."""
+"""The client's HTTP layer: endpoints, credentials, retries and streams. Start reading at ``executor``."""

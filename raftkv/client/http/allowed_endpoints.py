@@ -1,6 +1,6 @@
-"""The only endpoints that the clients of this process may use, which keeps tests away from real clusters.
+"""A process-wide endpoint allowlist that keeps tests away from real clusters.
 
-``raftkv.testing.isolation`` sets them, and passes them on to child processes in the environment.
+``raftkv.testing.isolation`` sets the list, and passes it to child processes in an environment variable.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from raftkv.client.http.transport import BadEndpoint
 
 ENV_VARIABLE = "RAFTKV_TEST_ENDPOINTS"
 
-# This has the endpoints, separated by commas. It is None outside of tests, where all are allowed.
+# The comma-separated allowlist. Outside of tests it is None, which allows all endpoints.
 current = os.environ.get(ENV_VARIABLE)
 
 
@@ -20,7 +20,7 @@ def is_allowed(endpoint: str) -> bool:
 
 
 def check_allowed(endpoint: str) -> None:
-    """Raises ``BadEndpoint`` unless ``endpoint`` is allowed."""
+    """Raise ``BadEndpoint`` unless ``endpoint`` is allowed."""
     if not is_allowed(endpoint):
         raise BadEndpoint(
             "nothing was sent, because a test with raftkv's fixtures may only use its own clusters. Give "

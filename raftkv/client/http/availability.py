@@ -1,4 +1,4 @@
-"""Whether a client reaches its cluster. It only learns this from its calls, and sends nothing to find out."""
+"""Passive tracking of cluster availability, based only on the results of the client's own calls."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from raftkv.errors import RaftkvError, Unauthenticated
 
 
 class ConnectionState(StrEnum):
-    """What a client knows about its cluster, from its latest calls.
+    """The cluster's availability, based on the client's latest calls.
 
     Attributes:
         UNKNOWN: No call has succeeded or failed yet.
-        CONNECTED: The cluster answers.
+        CONNECTED: The cluster is responding.
         DISCONNECTED: No node responds, or the cluster has no quorum. The client keeps trying.
     """
 
@@ -27,17 +27,19 @@ class ConnectionState(StrEnum):
 
 
 class AvailabilityTracker:
-    """Tracks the connection state, logs its changes, and tells the listeners. Threads may share it."""
+    """A thread-safe tracker of the connection state, which logs changes and notifies listeners."""
 
     def __init__(self) -> None:
-        self.state = self._notified_state = ConnectionState.UNKNOWN
+        self.state = ConnectionState.UNKNOWN
+        self._notified_state = ConnectionState.UNKNOWN
         self.response_count = 0
         self.listeners: list[Callable[[ConnectionState], object]] = []
         self.background_errors: dict[RetryState, RaftkvError] = {}
         self._reason = ""
-        # These two flags are about the client's credentials.
-        self._was_accepted = self._is_rejected = False
-        # No thread ever waits for this lock, so a listener may use the client.
+        # Whether the credentials were ever accepted, and whether they have stopped working since.
+        self._was_accepted = False
+        self._is_rejected = False
+        # Only acquired without blocking, so a listener can use the client without deadlocking.
         self._notify_lock = threading.Lock()
         register_fork_listener(self)
 
@@ -50,16 +52,16 @@ class AvailabilityTracker:
         self._set_state(ConnectionState.CONNECTED)
 
     def record_success(self) -> None:
-        """Records that a call has succeeded."""
+        """Record a successful call, which also shows that the credentials are valid."""
         if self._is_rejected:
             logger.info("The client's credentials are accepted again")
         self._was_accepted, self._is_rejected = True, False
         self.record_response()
 
     def record_auth_failure(self, error: Unauthenticated) -> None:
-        """Records that a node has rejected the credentials.
+        """Record that a node rejected the credentials.
 
-        If they never were valid, nothing is logged, because the call's error says enough.
+        Nothing is logged if they were never accepted, because the call's error is enough in that case.
         """
         if self._was_accepted and not self._is_rejected:
             self._is_rejected = True
@@ -70,30 +72,32 @@ class AvailabilityTracker:
             )
         self.record_response()
 
-    def record_unavailable(self, reason: str, answers: int) -> None:
-        """Records that a call can't reach the cluster.
+    def record_unavailable(self, reason: str, response_count: int) -> None:
+        """Record that a call can't reach the cluster.
 
-        ``answers`` is the value of ``self.answers`` when the call began to fail. If other calls were answered
-        since, the state stays: only a part of the store is unavailable, or only this request is too slow.
+        ``response_count`` is the value of ``self.response_count`` when the call first failed. If other calls
+        have received responses since then, the state doesn't change, because either only part of the store is
+        unavailable or only this request is too slow.
         """
-        if answers == self.response_count:
+        if response_count == self.response_count:
             self._reason = reason
             self._set_state(ConnectionState.DISCONNECTED)
 
     def _set_state(self, state: ConnectionState) -> None:
-        self.state, notifying = state, self._notify_lock
-        while self._notified_state != self.state and notifying.acquire(blocking=False):
+        self.state, lock = state, self._notify_lock
+        # If the lock is taken, its holder sees the new state on its next iteration and reports it.
+        while self._notified_state != self.state and lock.acquire(blocking=False):
             try:
-                former, self._notified_state = self._notified_state, self.state
-                if former != self._notified_state:
-                    self._notify_listeners(former, self._notified_state)
+                previous, self._notified_state = self._notified_state, self.state
+                if previous != self._notified_state:
+                    self._notify_listeners(previous, self._notified_state)
             finally:
-                notifying.release()
+                lock.release()
 
-    def _notify_listeners(self, former: ConnectionState, state: ConnectionState) -> None:
+    def _notify_listeners(self, previous: ConnectionState, state: ConnectionState) -> None:
         if state == ConnectionState.DISCONNECTED:
             logger.warning("The cluster is unavailable: %s", self._reason)
-        elif former == ConnectionState.DISCONNECTED:
+        elif previous == ConnectionState.DISCONNECTED:
             logger.info("The cluster is available again")
         for listener in self.listeners.copy():
             try:

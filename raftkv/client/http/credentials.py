@@ -1,4 +1,4 @@
-"""What a client authenticates with: a token, or a user's name and password."""
+"""Client credentials: a bearer token, which can be rotated, or a user name and password."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ FileSignature = tuple[int, ...]
 
 
 class Credentials:
-    """Provides the header ``Authorization`` for a client's requests.
+    """The source of the ``Authorization`` header for a client's requests.
 
-    Without arguments, it uses the token in ``RAFTKV_TOKEN``, or in the file that ``RAFTKV_TOKEN_FILE`` names,
-    if any. The file may be replaced while the program runs.
+    By default, the token comes from ``RAFTKV_TOKEN`` or from the file named by ``RAFTKV_TOKEN_FILE``, if
+    either is set. The file may be replaced at runtime.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class Credentials:
     ) -> None:
         """``token`` is a token, the path of a token file, or a function that returns the current tokens.
 
-        Raises ``ValueError`` if a user comes without a password, or together with a token.
+        Raises ``ValueError`` if ``user`` is given without a password, or together with a token.
         """
         if (user is None) != (password is None) or (token is not None and user is not None):
             raise ValueError("give a token, or a user and a password")
@@ -44,14 +44,14 @@ class Credentials:
                 "HTTP can't send a password for a name with a colon: use a token or a certificate"
             )
         self.init_kwargs: dict[str, Any] = {"token": token, "user": user, "password": password}
-        # If the tokens may change, this function returns the current ones.
+        # Returns the current tokens. None if the credentials are static.
         self._token_source: Callable[[], Sequence[str]] | None = None
         self._tokens: Sequence[str] = ()
         self._previous_tokens: Sequence[str] = ()
         self._headers: Mapping[str, str] = {}
         if token is None and user is None:
-            name = os.environ.get(TOKEN_FILE_VARIABLE, "")
-            token = os.environ.get(TOKEN_VARIABLE) or (Path(name) if name else "")
+            token_file = os.environ.get(TOKEN_FILE_VARIABLE, "")
+            token = os.environ.get(TOKEN_VARIABLE) or (Path(token_file) if token_file else "")
         if user is not None:
             self._headers = {HEADER: f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
         elif isinstance(token, os.PathLike):
@@ -59,51 +59,54 @@ class Credentials:
         elif callable(token):
             self._token_source = token
         elif token:
-            # A token that was read from a file ends with a newline.
+            # Strip the trailing newline of a token that the application read from a file.
             self._headers = _build_bearer_header(token.strip())
 
     def get_headers(self) -> Mapping[str, str]:
-        """Returns the headers for a request. Raises ``BadRequest`` if the token file can't be read."""
+        """Return the headers for a request. Raises ``BadRequest`` if the token file can't be read."""
         if self._token_source is None:
             return self._headers
         tokens = self._token_source()
-        known = self._tokens
-        if tokens != known:
-            self._previous_tokens, self._tokens = known, tokens
+        cached_tokens = self._tokens
+        if tokens != cached_tokens:
+            self._previous_tokens, self._tokens = cached_tokens, tokens
         return _build_bearer_header(tokens[0]) if tokens else {}
 
     def iter_fallback_headers(self) -> Iterator[Mapping[str, str]]:
-        """Yields the headers to try after a request was rejected while the tokens are being replaced.
+        """Yield alternative headers for retrying a request that was rejected during token rotation.
 
-        The node may have loaded its own file earlier or later than this client, or during the request.
+        The node may have reloaded its own token file before or after this client did, or during the request.
         """
-        self.get_headers()
-        if len(known := dict.fromkeys((*self._tokens, *self._previous_tokens))) > 1:
-            yield from map(_build_bearer_header, known)
-            # The current token is tried again: a request with a former token may have waited until that token
-            # was revoked.
+        self.get_headers()  # Reloads the tokens.
+        candidates = dict.fromkeys((*self._tokens, *self._previous_tokens))
+        if len(candidates) > 1:
+            yield from map(_build_bearer_header, candidates)
+            # Finish with the current token again, because an old token may have been revoked while the
+            # request that used it was waiting.
             yield self.get_headers()
 
 
 class _TokenFile:
+    """A token file that is reloaded whenever it changes."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
-        # The stamp identifies the version of the file that was last read.
+        # Identifies the version of the file that was last read.
         self._signature: FileSignature = ()
         self._tokens: Sequence[str] = ()
 
     def load_tokens(self) -> Sequence[str]:
-        """Returns the tokens in the file, or the previous tokens while the file is being replaced.
+        """Return the tokens in the file, or the cached tokens while the file is being replaced.
 
         Raises ``BadRequest`` if no token was ever read.
         """
         try:
-            stamp = read_file_signature(self._path)
+            signature = read_file_signature(self._path)
         except OSError:
-            stamp = ()
-        if not stamp or stamp != self._signature:
+            signature = ()
+        if not signature or signature != self._signature:
             try:
-                self._tokens, self._signature = read_tokens(self._path), stamp
+                self._tokens, self._signature = read_tokens(self._path), signature
             except ValueError as error:
                 if not self._tokens:
                     raise BadRequest(str(error)) from None
@@ -111,12 +114,12 @@ class _TokenFile:
 
 
 def read_file_signature(path: str | Path) -> FileSignature:
-    """Returns a value that changes with the file, even if its modification time is preserved.
+    """Return a value that changes whenever the file does, even if its modification time is preserved.
 
     Raises ``OSError`` if the file can't be accessed.
     """
-    found = Path(path).stat()
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    stat = Path(path).stat()
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
 
 
 def _build_bearer_header(token: str) -> Mapping[str, str]:

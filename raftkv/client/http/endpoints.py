@@ -1,4 +1,4 @@
-"""The endpoints of a cluster: which one to use next, and why others have failed."""
+"""Endpoint parsing, and the endpoint pool that tracks failures and selects the node to use."""
 
 from __future__ import annotations
 
@@ -18,26 +18,25 @@ from raftkv.client.http.transport import (
 
 DEFAULT_ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002,http://127.0.0.1:8003"
 
-# The pattern matches a host name, an IPv4 address or an IPv6 address.
+# Matches a host name, an IPv4 address or an IPv6 address.
 _HOST_PATTERN = re.compile(r"([\w-]{1,63}(\.|$))+|[0-9a-f.:]*:[0-9a-f.:]*(%[\w.-]+)?")
 
 
 def parse_endpoint(text: str) -> str:
-    """Returns the endpoint as ``http://host:port[/path]``, and adds a missing ``http://``.
+    """Normalize an endpoint to ``scheme://host:port[/path]``. The default scheme is ``http``.
 
-    Raises ``ValueError`` if ``text`` isn't an endpoint.
+    Raises ``ValueError`` if ``text`` isn't a valid endpoint.
     """
     url = text.strip()
     url = (url if "://" in url else f"http://{url}").rstrip("/")
     try:
         parts = urlsplit(url)
-        # The port is read only because an invalid one raises an error.
         host = parts.hostname
-        _ = parts.port
+        _ = parts.port  # Raises ValueError if the port is invalid.
     except ValueError as error:
         raise ValueError(f"{text!r} is not an endpoint: {error}") from None
-    extra = "?" in url or "#" in url or parts.username
-    if parts.scheme not in ("http", "https") or not host or extra:
+    has_extra_parts = "?" in url or "#" in url or parts.username
+    if parts.scheme not in ("http", "https") or not host or has_extra_parts:
         raise ValueError(f"{text!r} is not an endpoint: use http://host:port")
     if _HOST_PATTERN.fullmatch(host) is None:
         raise ValueError(f"{text!r} is not an endpoint: {host!r} is not a valid host name")
@@ -48,29 +47,29 @@ def parse_endpoint(text: str) -> str:
 
 @lru_cache(maxsize=256)
 def split_endpoint(endpoint: str) -> tuple[str, str]:
-    """Splits an endpoint into ``http://host:port`` and its path at a reverse proxy, which may be empty."""
+    """Split an endpoint into its origin and its reverse proxy path prefix, which may be empty."""
     origin = "/".join(endpoint.split("/")[:3])
     return origin, endpoint[len(origin) :].rstrip("/")
 
 
 class EndpointPool:
-    """The given endpoints, followed by those learned from the cluster. An endpoint is used until it fails.
+    """The configured endpoints, followed by the discovered ones. Calls use ``current`` until it fails.
 
-    Threads may share it. At worst, a race makes them try an endpoint twice, or skip one.
+    Threads may share a pool. At worst, a race makes them try an endpoint twice, or skip one.
     """
 
-    def __init__(self, given: str | Sequence[str]) -> None:
-        if not isinstance(given, Iterable):
-            raise TypeError(f"endpoints are text such as 'http://127.0.0.1:8001', got {given!r}")
-        texts = given.split(",") if isinstance(given, str) else given
-        self.configured = tuple(dict.fromkeys(parse_endpoint(text) for text in texts if text.strip()))
+    def __init__(self, endpoints: str | Sequence[str]) -> None:
+        if not isinstance(endpoints, Iterable):
+            raise TypeError(f"endpoints are text such as 'http://127.0.0.1:8001', got {endpoints!r}")
+        urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        self.configured = tuple(dict.fromkeys(parse_endpoint(text) for text in urls if text.strip()))
         if not self.configured:
             raise ValueError("a client needs at least one endpoint: http://host:port")
         self.all = self.configured
         self.current = self.all[0]
-        # At these endpoints, a node has answered at some time.
+        # The endpoints at which a node has ever responded.
         self._responded: set[str] = set()
-        # Each failing endpoint has the message and the class of its last error.
+        # The message and type of the last error, for each failing endpoint.
         self._failures: dict[str, tuple[str, type[Exception]]] = {}
 
     def __len__(self) -> int:
@@ -85,67 +84,75 @@ class EndpointPool:
         self._failures[endpoint] = str(error), type(error)
 
     def is_confirmed_node(self, endpoint: str) -> bool:
-        """Whether a node has answered the last request at ``endpoint``."""
+        """Return whether a raftkv node responded to the last request to ``endpoint``."""
         return endpoint in self._responded and endpoint not in self._failures
 
     def is_non_node(self, endpoint: str) -> bool:
-        """Whether the last response at ``endpoint`` wasn't from a node."""
-        return self._failures.get(endpoint, ("", None))[1] is NonNodeResponse
+        """Return whether the last response from ``endpoint`` came from a server other than a raftkv node."""
+        _, error_type = self._failures.get(endpoint, ("", None))
+        return error_type is NonNodeResponse
 
     def fail_over_from(self, endpoint: str) -> None:
-        """Moves on from ``endpoint`` to the next endpoint, unless another task has done so already."""
+        """Advance ``current`` past ``endpoint``, unless another task has already done so."""
         if self.current == endpoint:
             self.current = self.next_after(endpoint)
 
     def next_after(self, endpoint: str) -> str:
-        known = self.all
-        return known[(known.index(endpoint) + 1) % len(known) if endpoint in known else 0]
+        endpoints = self.all
+        if endpoint not in endpoints:
+            return endpoints[0]
+        return endpoints[(endpoints.index(endpoint) + 1) % len(endpoints)]
 
-    def is_misconfigured(self, foreign: Iterable[str]) -> bool:
-        """Whether no node has ever answered, and nothing listens at any endpoint other than ``foreign``.
+    def is_misconfigured(self, non_node_endpoints: Iterable[str]) -> bool:
+        """Return whether the endpoints appear to be wrong, or the cluster hasn't been started.
 
-        Then the endpoints are wrong, or the cluster isn't started.
+        This is the case if no node has ever responded, and every endpoint either failed with ``BadEndpoint``
+        or is in ``non_node_endpoints``.
         """
         failures = self._failures.copy()
-        absent = [endpoint for endpoint, (_, kind) in failures.items() if issubclass(kind, BadEndpoint)]
-        return not self._responded and {*absent, *foreign}.issuperset(self.all)
+        bad_endpoints = [
+            endpoint for endpoint, (_, error_type) in failures.items() if issubclass(error_type, BadEndpoint)
+        ]
+        return not self._responded and {*bad_endpoints, *non_node_endpoints}.issuperset(self.all)
 
     @property
     def failure_summary(self) -> str:
-        """An error message with the endpoints that failed last time, and each reason once. Errors of TLS come
-        first: those nodes are running.
+        """An error message that lists the failing endpoints, grouped by reason.
+
+        TLS errors come first, because they show that a node is running.
         """
         by_failure: dict[tuple[str, type[Exception]], list[str]] = {}
         for endpoint in self.all:
             if failure := self._failures.get(endpoint):
                 by_failure.setdefault(failure, []).append(endpoint)
-        found = [(", ".join(failed), reason, kind) for (reason, kind), failed in by_failure.items()]
-        tls = "; ".join(f"{urls}: {reason}" for urls, reason, kind in found if kind is TlsHandshakeFailed)
-        others = "; ".join(
-            f"{urls} ({reason})" for urls, reason, kind in found if kind is not TlsHandshakeFailed
+        failures = [(", ".join(urls), reason, cls) for (reason, cls), urls in by_failure.items()]
+        tls_errors = "; ".join(
+            f"{urls}: {reason}" for urls, reason, cls in failures if cls is TlsHandshakeFailed
         )
-        if tls:
-            return f"{tls}. No answer from {others}" if others else tls
-        return f"no node answered: {others}. Check the endpoints, and whether the cluster is running"
+        other_errors = "; ".join(
+            f"{urls} ({reason})" for urls, reason, cls in failures if cls is not TlsHandshakeFailed
+        )
+        if tls_errors:
+            return f"{tls_errors}. No answer from {other_errors}" if other_errors else tls_errors
+        return f"no node answered: {other_errors}. Check the endpoints, and whether the cluster is running"
 
     def set_discovered(self, members: Iterable[str]) -> None:
-        """Replaces the learned endpoints with ``members``, the URLs of the current members.
+        """Replace the discovered endpoints with ``members``, the URLs of the current members.
 
-        The given endpoints stay, because a node may only be reachable by another name than the one it
-        advertises.
+        Configured endpoints are always retained, because a node may not be reachable at its advertised URL.
         """
         self.all = tuple(dict.fromkeys([*self.configured, *self._drop_insecure(members)]))
         if self.current not in self.all:
             self.current = self.all[0]
 
     def with_preferred(self, members: Iterable[str]) -> EndpointPool:
-        """Returns a copy in which ``members`` come first. The copy shares the record of failures."""
-        found = copy(self)
-        found.all = tuple(dict.fromkeys([*self._drop_insecure(members), *self.all]))
-        found.current = found.all[0]
-        return found
+        """Return a copy of the pool with ``members`` first. The copy shares this pool's failure records."""
+        pool = copy(self)
+        pool.all = tuple(dict.fromkeys([*self._drop_insecure(members), *self.all]))
+        pool.current = pool.all[0]
+        return pool
 
     def _drop_insecure(self, members: Iterable[str]) -> Iterable[str]:
-        """Drops the members without TLS if a given endpoint has TLS, so that credentials stay encrypted."""
+        """Drop plain HTTP members if any configured endpoint uses TLS, so that credentials stay encrypted."""
         has_tls = any(endpoint.startswith("https:") for endpoint in self.configured)
         return [endpoint for endpoint in members if not has_tls or endpoint.startswith("https:")]

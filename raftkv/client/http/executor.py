@@ -1,13 +1,14 @@
-"""Sends the requests of a client to its cluster, by the rules in ``retries``.
+"""``RequestExecutor``, the entry point for sending a client's requests to the cluster.
 
-This is the core that ``Client``, ``AsyncClient`` and simulated programs share. It does no I/O itself: it
-waits through a ``Runtime``, and sends through a ``Transport``. A call goes down through these modules:
+``Client``, ``AsyncClient`` and simulated programs all share this code. It does no I/O itself: it waits
+through a ``Runtime``, and sends through a ``Transport``. A *call* consists of one or more *attempts*, each a
+request to one node. It passes through these layers:
 
-1. This one notices a fork, waits for ``admission``, and draws the idempotency key.
-2. ``retries`` chooses the node and the time of each attempt. ``attempts`` runs them side by side, and
-   ``failures`` says whether an error ends the call.
-3. ``sending`` makes one attempt, and learns from the response.
-4. ``websocket`` carries a first attempt if a socket is open, and ``exchanges`` carries all others.
+1. This module checks for a fork, waits for ``admission``, and allocates the idempotency key.
+2. ``retries`` chooses the node and the start time of each attempt. ``attempts`` runs attempts concurrently,
+   and ``failures`` decides whether an error ends the call.
+3. ``sender`` makes a single attempt, and updates the client's view of the cluster from the response.
+4. ``websocket`` carries the first attempt if a socket is open, and ``session`` carries all others.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _CLONED_PROCESS_MESSAGE = (
 
 
 class StreamingDownload(NamedTuple):
-    """A response whose body is still arriving: its first piece, and the rest in ``response.pieces``."""
+    """A streaming response whose first chunk has been read. ``response.chunks`` yields the rest."""
 
     endpoint: str
     response: StreamingResponse
@@ -54,7 +55,7 @@ class StreamingDownload(NamedTuple):
 
 
 class RequestExecutor:
-    """Sends requests to the cluster, and retries them at other nodes. Call ``close`` when done."""
+    """Sends requests to the cluster, with retries and failover. Call ``close`` when done."""
 
     def __init__(
         self,
@@ -99,36 +100,36 @@ class RequestExecutor:
 
     @property
     def idempotent(self) -> bool:
-        """Whether writes get an idempotency key of the client's own."""
+        """Whether the client generates idempotency keys for writes."""
         return self._key_generator is not None
 
-    def new_retry_state(self, what: str) -> RetryState:
-        """Returns a new record of errors for something that lasts, which is named ``what`` in the log."""
-        return RetryState(what, self.runtime.time, self.availability.background_errors)
+    def new_retry_state(self, description: str) -> RetryState:
+        """Create the retry state for a long-running operation, named ``description`` in log messages."""
+        return RetryState(description, self.runtime.time, self.availability.background_errors)
 
     async def call(self, request: Request, timeout: Duration | None = None) -> BufferedResponse:
-        """Sends a request, and returns the first successful response. Raises ``RaftkvError``.
+        """Send a request, and return the first successful response. Raises ``RaftkvError``.
 
-        Success means status 2xx or 304, or 404 if the request allows that.
+        Success means status 2xx or 304, or 404 if ``request.not_found_ok`` is set.
         """
         reset_if_forked()
         timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
-        lane = self._admission.get_limiter(request)
+        limiter = self._admission.get_limiter(request)
         ticket = object()
         try:
-            if lane.try_acquire(ticket):
+            if limiter.try_acquire(ticket):
                 return await self._send(request, timeout_s)
-            request, timeout_s = await lane.acquire(ticket, request, timeout_s)
-            began_at = self.runtime.time()
+            request, timeout_s = await limiter.acquire(ticket, request, timeout_s)
+            started_at = self.runtime.time()
             try:
-                reply = await self._send(request, timeout_s)
+                response = await self._send(request, timeout_s)
             except RaftkvError as error:
-                lane.adjust_limit(inf if is_unavailable(error) else self.runtime.time() - began_at)
+                limiter.adjust_limit(inf if is_unavailable(error) else self.runtime.time() - started_at)
                 raise
-            lane.adjust_limit(self.runtime.time() - began_at)
-            return reply
+            limiter.adjust_limit(self.runtime.time() - started_at)
+            return response
         finally:
-            lane.release(ticket)
+            limiter.release(ticket)
 
     def _send(self, request: Request, timeout_s: float) -> Awaitable[BufferedResponse]:
         if request.is_write and request.idempotency_key is None:
@@ -138,17 +139,21 @@ class RequestExecutor:
         return send_with_retries(self.sender, request, timeout_s, inf)
 
     async def _send_with_idempotency_key(
-        self, request: Request, timeout_s: float, keys: IdempotencyKeyGenerator
+        self, request: Request, timeout_s: float, key_generator: IdempotencyKeyGenerator
     ) -> BufferedResponse:
         while True:
             deadline = self.runtime.time() + timeout_s
             try:
-                with keys.allocate_key() as key:
+                with key_generator.allocate_key() as key:
                     return await send_with_retries(
-                        self.sender, request._replace(idempotency_key=key), timeout_s, keys.max_retry_s
+                        self.sender,
+                        request._replace(idempotency_key=key),
+                        timeout_s,
+                        key_generator.max_retry_s,
                     )
             except IdempotencyKeyReleased as error:
-                # The next key has a new client id, so only a write that wasn't applied may be made anew.
+                # A clone of this process used the same client id (see ``idempotency``). The next key has a
+                # new id and won't be deduplicated, so retry only if the write definitely wasn't applied.
                 timeout_s = deadline - self.runtime.time()
                 if error.outcome != Outcome.NOT_APPLIED:
                     raise Unreachable(
@@ -160,13 +165,13 @@ class RequestExecutor:
                     ) from error
 
     async def call_json(self, request: Request, timeout: Duration | None = None) -> dict[str, Any]:
-        """Like ``call``, but returns the JSON object in the response."""
+        """Send a request like ``call``, and return the response's JSON object."""
         return (await self.call(request, timeout)).json()
 
     async def get_json(
         self, path: str, query: QueryParams = (), timeout: Duration | None = None
     ) -> dict[str, Any]:
-        """Sends a GET request, and returns the JSON object in the response."""
+        """Send a GET request, and return the response's JSON object."""
         return await self.call_json(Request("GET", path, query), timeout)
 
     async def run_with_retries(
@@ -178,10 +183,10 @@ class RequestExecutor:
         retry_s: float = inf,
         discard: Callable[[T], None] = lambda result: None,
     ) -> T:
-        """Calls ``send`` for one attempt after another, and returns its first result that isn't an error.
+        """Call ``send`` for each attempt, and return the first successful result.
 
-        A request whose outcome is unknown is only repeated within ``retry_s`` of the first attempt.
-        ``discard`` gets the results that come too late, perhaps twice.
+        A request with an unknown outcome is retried only within ``retry_s`` of the first attempt. ``discard``
+        cleans up results that arrive too late, and may be called twice for the same result.
         """
         call = RetryingCall(self.sender, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard)
         result = await call.run()
@@ -191,9 +196,12 @@ class RequestExecutor:
     async def download(
         self, request: Request, *, stall_s: float, timeout: Duration | None = None
     ) -> StreamingDownload:
-        """Returns the first successful response that begins within the timeout. The caller must close it."""
+        """Start a download, and return the first successful response. The caller must close it.
 
-        async def begin(attempt: RequestAttempt) -> StreamingDownload | RaftkvError:
+        ``timeout`` limits the wait for the response to start, and ``stall_s`` the wait for each chunk.
+        """
+
+        async def start_download(attempt: RequestAttempt) -> StreamingDownload | RaftkvError:
             endpoint = attempt.endpoint
             try:
                 response = await self.sender.open_stream(
@@ -211,7 +219,7 @@ class RequestExecutor:
 
         timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
         return await self.run_with_retries(
-            request, timeout_s, begin, discard=lambda late: late.response.close()
+            request, timeout_s, start_download, discard=lambda download: download.response.close()
         )
 
 
@@ -222,7 +230,7 @@ def _create_key_generator() -> IdempotencyKeyGenerator:
 
 
 class ApiNamespace:
-    """A group of calls, such as ``client.users``. All parts of a client share a ``caller``."""
+    """Base class for API namespaces such as ``client.users``, which share their client's executor."""
 
-    def __init__(self, caller: RequestExecutor) -> None:
-        self._executor = caller
+    def __init__(self, executor: RequestExecutor) -> None:
+        self._executor = executor

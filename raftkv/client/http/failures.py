@@ -1,12 +1,12 @@
-"""Records the errors of one call, and decides whether it ends, with which error and which outcome.
+"""Error classification for retries: whether a call fails, and with which error and outcome.
 
-This module is pure. Rules:
+An error's *outcome* says whether the write was applied. This module does no I/O.
 
-- An error that every node would return (400, 404, 409, 412 ...) is raised at once.
-- A response that isn't from a node is a failure of its endpoint, whatever its status.
-- An error's outcome is ``unknown`` if any node may have received the write, unless the error holds for all
-  attempts. A result that is recorded for the idempotency key does.
-- An error with the outcome ``applied`` is raised at once, whatever other attempts have reported.
+- An error that every node would return (400, 404, 409, 412 ...) is raised immediately.
+- A response from a server other than a raftkv node is a failure of that endpoint, regardless of its status.
+- The outcome is ``unknown`` if any node may have received the write, unless the error holds for all attempts,
+  as does a result recorded under the idempotency key.
+- An error with the outcome ``applied`` is raised immediately, regardless of what other attempts reported.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from raftkv.errors import (
     WrongCluster,
 )
 
-# After this many rounds, a call gives up if its endpoints are wrong, or if no server accepts its request.
+# A call fails early after this many rounds if its endpoints are wrong, or no server accepts its request.
 _MAX_REJECTED_ROUNDS = 4
 
-# After these statuses, another node may succeed, or the same node later.
+# Statuses after which a retry may succeed, either on another node or later.
 _RETRYABLE_STATUSES = frozenset({WRONG_CLUSTER_STATUS, 408, 429, 502, 503, 504})
 
 # Errors with these statuses are results of the state machine.
@@ -48,33 +48,37 @@ _UNAVAILABLE_ERRORS = (Unreachable, NoQuorum, TimedOut, ShuttingDown, WrongClust
 
 
 class FailureTracker:
-    """The errors of one call. Each goes to ``record_outcome``, and then to ``record_or_raise`` unless it has a remedy.
+    """The errors collected from the attempts of one call.
 
-    In all methods, ``running`` is the number of the call's attempts that haven't ended.
+    Pass each error to ``record_outcome``, and then to ``record_or_raise`` unless the same node is retried
+    immediately. In all methods, ``running`` is the number of attempts still in flight.
     """
 
     def __init__(self, request: Request) -> None:
         self._request = request
-        # This is the last error after which the write may have been applied.
+        # The last error after which the write may have been applied.
         self._unknown_outcome_error: RaftkvError | None = None
-        # An error that a node has sent is kept, because it says more than that the last node is unreachable.
+        # The most informative error response so far. It is more useful than a later connection failure.
         self._best_response_error: RaftkvError | None = None
-        # This says why each endpoint has failed.
+        # A summary of why each endpoint failed.
         self._reasons = ""
-        # These endpoints belong to other clusters.
+        # The endpoints that belong to other clusters.
         self._other_clusters: set[str] = set()
-        # At these endpoints, another server has answered with a status that doesn't suggest a retry.
+        # The non-retryable statuses returned by servers that aren't raftkv nodes, by endpoint.
         self._non_node_statuses: dict[str, int] = {}
 
     def record_outcome(self, error: RaftkvError) -> RaftkvError:
-        """Returns an attempt's error as a program may see it. Raises it if the write was applied."""
+        """Record an attempt's outcome, and return the error as the application should see it.
+
+        The error is raised instead if the write was applied.
+        """
         if error.outcome == Outcome.APPLIED:
             raise error
         if isinstance(error, StaleConnection):
-            # Programs only get to see the public class.
+            # ``StaleConnection`` is internal, so convert it to its public base class.
             error = Unreachable(error.detail, outcome=error.outcome)
         if self._request.method == "GET":
-            # A read changes nothing, whatever a proxy has answered.
+            # A read changes nothing, regardless of what a proxy responded.
             error.outcome = Outcome.NOT_APPLIED
         elif error.outcome == Outcome.UNKNOWN:
             self._unknown_outcome_error = error
@@ -83,7 +87,7 @@ class FailureTracker:
     def record_or_raise(
         self, endpoint: str, error: RaftkvError, endpoints: EndpointPool, running: int
     ) -> None:
-        """Records the error at one of the ``endpoints``. Raises the call's error if no retry can succeed."""
+        """Record an error from ``endpoint``, or raise the call's final error if no retry can succeed."""
         if isinstance(error, InvalidResponse):
             if error.status < RaftkvError.status and error.status not in _RETRYABLE_STATUSES:
                 self._non_node_statuses[endpoint] = error.status
@@ -97,14 +101,13 @@ class FailureTracker:
             if self.may_be_applied(running) and not _holds_for_all_attempts(error, self._request):
                 error.outcome = Outcome.UNKNOWN
             raise error
-        if _rank_error(error) >= (
-            1 if self._best_response_error is None else _rank_error(self._best_response_error)
-        ):
+        min_rank = 1 if self._best_response_error is None else _rank_error(self._best_response_error)
+        if _rank_error(error) >= min_rank:
             self._best_response_error = error
 
     def record_reasons(self, endpoints: EndpointPool, *, is_late_and_short: bool) -> None:
-        """Keeps the reasons why the endpoints have failed, for the error if no node answers."""
-        # A late and short attempt may just have had no time, so it doesn't replace the earlier reasons.
+        """Save the endpoints' failure reasons, to report them if no node responds."""
+        # An attempt just before the deadline may have simply run out of time, so keep the earlier reasons.
         if not (is_late_and_short and self._reasons):
             self._reasons = endpoints.failure_summary
 
@@ -116,26 +119,28 @@ class FailureTracker:
         """Whether the call is a write, and none of its failed attempts can have applied it."""
         return self._request.method != "GET" and self._unknown_outcome_error is None
 
-    def should_give_up(self, endpoints: EndpointPool, tried: int) -> bool:
-        """Whether ``tried`` attempts show that the endpoints are wrong, or that none accepts the request."""
-        if self._request.waits_for_startup or tried < _MAX_REJECTED_ROUNDS * len(endpoints):
+    def should_give_up(self, endpoints: EndpointPool, attempt_count: int) -> bool:
+        """Return whether enough attempts show that the endpoints are wrong, or all reject the request."""
+        if self._request.waits_for_startup or attempt_count < _MAX_REJECTED_ROUNDS * len(endpoints):
             return False
-        is_unfit = all(
-            self._non_node_statuses.get(each) in INVALID_REQUEST_STATUSES for each in endpoints.all
+        rejected_everywhere = all(
+            self._non_node_statuses.get(endpoint) in INVALID_REQUEST_STATUSES for endpoint in endpoints.all
         )
-        return (is_unfit and not self._request.wait_s) or endpoints.is_misconfigured(self._non_node_statuses)
+        if rejected_everywhere and not self._request.wait_s:
+            return True
+        return endpoints.is_misconfigured(self._non_node_statuses)
 
     def build_final_error(self) -> RaftkvError:
-        """Returns the error of a call whose attempts have all failed."""
-        unknown = self._unknown_outcome_error
-        answered = self._best_response_error
+        """Return the error to raise after all attempts have failed. An unknown outcome takes precedence."""
+        unknown_outcome_error = self._unknown_outcome_error
+        response_error = self._best_response_error
         if (
-            isinstance(unknown, InvalidResponse)
-            and answered is not None
-            and not isinstance(answered, InvalidResponse)
+            isinstance(unknown_outcome_error, InvalidResponse)
+            and response_error is not None
+            and not isinstance(response_error, InvalidResponse)
         ):
-            unknown.detail += f". A node has answered: {answered.detail}"
-        return unknown or answered or Unreachable(self._reasons)
+            unknown_outcome_error.detail += f". A node has answered: {response_error.detail}"
+        return unknown_outcome_error or response_error or Unreachable(self._reasons)
 
 
 def is_from_other_cluster(error: RaftkvError) -> bool:
@@ -143,28 +148,31 @@ def is_from_other_cluster(error: RaftkvError) -> bool:
 
 
 def is_unavailable(error: RaftkvError) -> bool:
-    """Whether the cluster has not answered the request. A failed health check has no class of its own."""
+    """Return whether the error means that the cluster was unavailable for the request."""
+    # Compare the code instead of the type, because a failed health check has no exception class of its own.
     return isinstance(error, _UNAVAILABLE_ERRORS) or error.code == InvalidResponse.code
 
 
 def _is_cluster_wide(error: RaftkvError) -> bool:
+    """Return whether every node would respond with this error, which makes failover pointless."""
     if isinstance(error, Unreachable):
         return False
     return error.status not in _RETRYABLE_STATUSES or isinstance(error, _CLUSTER_WIDE_ERRORS)
 
 
 def _rank_error(error: RaftkvError) -> int:
-    """How much an error says: that of a node says most, then that of another server, then no response."""
+    """Rank an error by usefulness: 2 from this cluster, 1 from another server, 0 for no response."""
     if isinstance(error, Unreachable):
         return 0
     return 1 if isinstance(error, InvalidResponse | WrongCluster) else 2
 
 
 def _holds_for_all_attempts(error: RaftkvError, request: Request) -> bool:
-    """Whether the error shows that no other attempt has succeeded, either.
+    """Return whether the error proves that no other attempt of the call succeeded.
 
-    That is so for a result of the state machine that is recorded for the idempotency key. Other errors depend
-    on the node's limits or release, or on the moment. A request for a lock finds the entry of an earlier one.
+    This is true of a state machine result that is recorded under the idempotency key. Other errors depend on
+    the node's limits or version, or on timing. A lock request needs no idempotency key, because it would find
+    the lock entry created by an earlier attempt.
     """
     if request.idempotency_key is None:
         return isinstance(error, LockHeld | NoSuchLease)

@@ -1,12 +1,11 @@
-"""How many requests a client has in progress, and so how many connections and threads (decision 126).
+"""Fixed limits on a client's concurrent requests, which bound its connections and threads (decision 126).
 
-Rules:
-
-- Each endpoint has its own limits, so a node that hangs doesn't hold up the requests to other nodes.
-- So has each group of nodes at an endpoint, because a node forwards the requests for a group that is down.
-- Each kind of request has its own limit, so no request waits behind those of another kind.
-- A stream or download only counts until its response begins. Then it keeps its connection.
-- Of the calls that wait for a lock or a change, the oldest ones wait at a node. The others ask now and then.
+- Limits are per endpoint, so that a hung node doesn't block requests to other nodes.
+- They are also per node group, because a healthy node may be forwarding requests to a group that is down.
+- They are also per request kind, so that a request never queues behind requests of another kind.
+- A stream or download counts only until its response starts, although it keeps its connection afterwards.
+- Of the calls that wait for a lock or a change, only the oldest use long polls, which wait on the node. The
+  others send periodic *short polls*, to which the node responds immediately.
 
 Threads share the limits without a lock, because a signal handler may make a call at any time.
 """
@@ -22,13 +21,13 @@ from raftkv.client.runtime.interface import Runtime
 
 RequestKind = Literal["ordinary", "urgent", "release", "poll", "slow"]
 
-# This many calls of a client may wait at a node.
+# The maximum number of concurrent long polls per client.
 MAX_LONG_POLLS = 64
 
-# This is the largest size of a lane (``admission.py``) whose calls each need a connection.
+# The maximum limit of an ``admission.AdaptiveLimiter`` whose calls each need their own connection.
 MAX_CALLS = 64
 
-# These limits are for each endpoint. Long polls leave room for the calls that only ask.
+# Per-endpoint limits. The "poll" limit leaves spare capacity for short polls.
 MAX_REQUESTS: dict[RequestKind, int] = {
     "ordinary": 32,
     "urgent": 8,
@@ -37,10 +36,10 @@ MAX_REQUESTS: dict[RequestKind, int] = {
     "slow": 16,
 }
 
-# A blocking client needs threads to hedge. This limit of calls is for each group of nodes, and each kind.
+# The limit per node group and request kind in a blocking client, which needs extra threads to hedge.
 MAX_HEDGED_CALLS = 16
 
-# A call that may not wait at a node asks again after this pause, or later if that would exceed the rate.
+# The interval between a call's short polls. It is extended if the total rate would exceed the maximum.
 _POLL_INTERVAL_S = 1.0
 _MAX_POLLS_PER_S = 200
 
@@ -50,14 +49,14 @@ def classify_request(request: Request) -> RequestKind:
         return "urgent"
     if request.is_release:
         return "release"
-    names = dict(request.query)
-    if "wait" in names:
+    params = dict(request.query)
+    if "wait" in params:
         return "poll"
-    return "slow" if request.waits_for_members or "min_revision" in names else "ordinary"
+    return "slow" if request.waits_for_members or "min_revision" in params else "ordinary"
 
 
 class FifoSemaphore:
-    """A queue whose first ``size`` places are admitted."""
+    """A fair semaphore: a queue of permits, of which the first ``size`` are admitted."""
 
     def __init__(self, runtime: Runtime, size: int) -> None:
         self.runtime = runtime
@@ -66,7 +65,10 @@ class FifoSemaphore:
 
 
 class Permit:
-    """A place in the queue of a ``FifoSemaphore``, for the time of a ``with`` block."""
+    """A position in a ``FifoSemaphore``'s queue, held for the duration of a ``with`` block.
+
+    Entering the block joins the queue without blocking. Call ``wait`` to block until the permit is admitted.
+    """
 
     __slots__ = ("_semaphore", "_wake")
 
@@ -79,32 +81,32 @@ class Permit:
         return self
 
     def __exit__(self, *_: object) -> None:
-        limit = self._semaphore
-        limit.permits.remove(self)
-        # All are looked at, because other threads may be leaving at the same time.
-        for place in limit.permits[: limit.size]:
-            if (wake := place._wake) is not None:
+        semaphore = self._semaphore
+        semaphore.permits.remove(self)
+        # Wake all admitted permits, not just the last, because other threads may be releasing concurrently.
+        for permit in semaphore.permits[: semaphore.size]:
+            if (wake := permit._wake) is not None:
                 wake()
 
     @property
     def is_admitted(self) -> bool:
-        limit = self._semaphore
-        return self in limit.permits[: limit.size]
+        semaphore = self._semaphore
+        return self in semaphore.permits[: semaphore.size]
 
     @property
     def is_available(self) -> bool:
-        """Whether the place would be admitted at once."""
+        """Whether the permit would be admitted immediately if it joined the queue now."""
         return len(self._semaphore.permits) < self._semaphore.size
 
     async def wait(self, timeout_s: float | None = None) -> None:
-        """Waits until the place is admitted, or for at most ``timeout_s``."""
+        """Wait until the permit is admitted or ``timeout_s`` has elapsed. A timeout doesn't raise."""
         runtime = self._semaphore.runtime
-        woken = runtime.create_event()
-        timer = None if timeout_s is None else runtime.call_at(runtime.time() + timeout_s, woken.set)
-        self._wake = woken.set
+        wakeup = runtime.create_event()
+        timer = None if timeout_s is None else runtime.call_at(runtime.time() + timeout_s, wakeup.set)
+        self._wake = wakeup.set
         try:
             if not self.is_admitted:
-                await woken.wait()
+                await wakeup.wait()
         finally:
             self._wake = None
             if timer is not None:
@@ -112,31 +114,30 @@ class Permit:
 
 
 class LongPollPermit(Permit):
-    """The place of a call that repeats its request until the response is no longer "not yet"."""
+    """The permit of a polling call. The call uses short polls until it is admitted, and long polls after."""
 
     __slots__ = ("_is_short_poll",)
 
     def limit_wait(self, request: Request) -> Request:
-        """Returns the request, changed so that the node responds at once unless this call may wait there."""
+        """Return the request, converted from a long poll to a short poll if the permit isn't admitted."""
         self._is_short_poll = request.is_long_poll and not self.is_admitted
         if not self._is_short_poll:
             return request
         return request._replace(query=(*request.query, ("wait", "1ms")), is_long_poll=False)
 
-    async def wait_for_next_poll(self, left_s: float) -> None:
-        """Waits until the next request is due, but for at most ``left_s``."""
+    async def wait_for_next_poll(self, remaining_s: float) -> None:
+        """Wait after a short poll until the next is due or the permit is admitted, up to ``remaining_s``."""
         if self._is_short_poll:
-            await self.wait(
-                min(left_s, max(_POLL_INTERVAL_S, len(self._semaphore.permits) / _MAX_POLLS_PER_S))
-            )
+            interval_s = max(_POLL_INTERVAL_S, len(self._semaphore.permits) / _MAX_POLLS_PER_S)
+            await self.wait(min(remaining_s, interval_s))
 
 
 class ConcurrencyLimits:
-    """The limits of one client. Each method returns a place that has yet to be entered."""
+    """The semaphores of one client. The caller must enter each new permit in a ``with`` statement."""
 
-    def __init__(self, runtime: Runtime, group_of: Callable[[Request], str]) -> None:
+    def __init__(self, runtime: Runtime, get_group: Callable[[Request], str]) -> None:
         self._runtime = runtime
-        self._get_group = group_of
+        self._get_group = get_group
         self._semaphores: dict[Hashable, FifoSemaphore] = {}
         register_fork_listener(self)
 
@@ -148,14 +149,16 @@ class ConcurrencyLimits:
         return Permit(self._get_semaphore((endpoint, self._get_group(request), kind), MAX_REQUESTS[kind]))
 
     def new_hedge_permit(self, request: Request) -> Permit:
-        # A call that outlasts outages may keep its threads for hours.
-        name = "hedges", self._get_group(request), classify_request(request), request.wait_s > 0
-        return Permit(self._get_semaphore(name, MAX_HEDGED_CALLS))
+        # Calls with a wait get a separate limit, because they may hold threads for hours during an outage.
+        key = "hedges", self._get_group(request), classify_request(request), request.wait_s > 0
+        return Permit(self._get_semaphore(key, MAX_HEDGED_CALLS))
 
     def new_poll_permit(self) -> LongPollPermit:
         return LongPollPermit(self._get_semaphore("polls", MAX_LONG_POLLS))
 
-    def _get_semaphore(self, name: Hashable, size: int) -> FifoSemaphore:
-        return self._semaphores.get(name) or self._semaphores.setdefault(
-            name, FifoSemaphore(self._runtime, size)
-        )
+    def _get_semaphore(self, key: Hashable, size: int) -> FifoSemaphore:
+        semaphore = self._semaphores.get(key)
+        if semaphore is None:
+            # Another thread may be creating the same semaphore.
+            semaphore = self._semaphores.setdefault(key, FifoSemaphore(self._runtime, size))
+        return semaphore

@@ -1,8 +1,11 @@
-"""What both transports do when they need a new connection (decision 126). It does no I/O itself.
+"""Limiting and reuse of connection attempts, for the aiohttp and urllib3 transports (decision 126).
 
-A TLS handshake costs a node far more than a request. If callers began one each, and dropped it at their
-timeout, a slow node would only shake hands with clients that have left. So attempts to connect are limited,
-and outlast their callers: the next caller takes over an attempt, or the connection that it has made.
+A TLS handshake is far more expensive for a node than a request. If every caller started its own handshake and
+aborted it on timeout, a slow node would spend all its time on handshakes that were already abandoned.
+Concurrent connection attempts are therefore limited, and keep running after their caller times out. The next
+caller adopts the abandoned attempt, or the connection that it established.
+
+This module does no I/O itself.
 """
 
 from __future__ import annotations
@@ -17,25 +20,25 @@ from raftkv.client.runtime.interface import Runtime, Task, wait_for_task
 
 T = TypeVar("T")
 
-# This limit is for each endpoint, and each kind of request.
+# The maximum number of concurrent connection attempts per endpoint and request kind.
 MAX_ATTEMPTS = 8
 
-# An attempt fails after this time. A node gives a handshake 10 s, but may accept the connection late.
+# Longer than a node's 10 s handshake timeout, because the node may be slow to accept the connection.
 CONNECT_TIMEOUT_S = 20.0
 
-# If an address is silent for this long, the name's next address is tried, too (RFC 8305).
+# If an address doesn't respond within this time, the host's next address is tried in parallel (RFC 8305).
 HAPPY_EYEBALLS_DELAY_S = 0.25
 
 _CLOSED_MESSAGE = "the client is closed"
 
 
 class PendingConnections(Generic[T]):
-    """The attempts to connect to one endpoint, each in a task. Threads may share it."""
+    """The connection attempts to one endpoint, each running in its own task. Thread-safe."""
 
     def __init__(
         self, runtime: Runtime, *, is_usable: Callable[[T], bool], close: Callable[[T], object]
     ) -> None:
-        """``is_usable`` checks a connection that has waited for a caller."""
+        """``is_usable`` checks whether the connection from an abandoned attempt can still be used."""
         self._runtime = runtime
         self._is_usable = is_usable
         self._close = close
@@ -45,9 +48,9 @@ class PendingConnections(Generic[T]):
         self._is_closed = False
 
     async def get_connection(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Returns an unused connection, or raises the error of ``connect``."""
-        with Permit(self._semaphore) as place:
-            await place.wait()
+        """Return a connection from an abandoned or new attempt. Errors from ``connect`` propagate."""
+        with Permit(self._semaphore) as permit:
+            await permit.wait()
             if self._is_closed:
                 raise ConnectionAbortedError(_CLOSED_MESSAGE)
             attempt = self._adopt_abandoned_attempt() or self._start_attempt(connect)
@@ -64,35 +67,35 @@ class PendingConnections(Generic[T]):
             return attempt.result()
 
     async def close(self) -> None:
-        """Ends all attempts, and closes the connections for which no caller waits."""
+        """Cancel all attempts, and close the connections that no caller is waiting for."""
         self._is_closed = True
         for attempt in self._running.copy():
             await self._runtime.cancel_and_wait(attempt)
         while (unused := self._adopt_abandoned_attempt()) is not None:
-            # After a fork, the attempts of the parent never end.
+            # In a forked child, attempts inherited from the parent never finish.
             if unused.done():
                 self._close(unused.result())
 
     def _start_attempt(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> Task[T] | None:
-        """Starts an attempt. Returns None if the process is ending, or has too many threads."""
-        work = connect()
+        """Start an attempt in a new task. Return None if the process is exiting or has too many threads."""
+        coroutine = connect()
         try:
-            attempt = self._runtime.spawn(work)
+            attempt = self._runtime.spawn(coroutine)
         except RuntimeError:
-            work.close()
+            coroutine.close()
             return None
         self._running.add(attempt)
         attempt.add_done_callback(self._running.discard)
         return attempt
 
     def _adopt_abandoned_attempt(self) -> Task[T] | None:
-        """Returns the oldest abandoned attempt that is still of use, if there is one."""
+        """Pop the oldest abandoned attempt that is still running or has a usable connection, if any."""
         with suppress(IndexError):
             while True:
                 attempt = self._abandoned.popleft()
                 if not attempt.done():
                     return attempt
-                # An earlier failure says nothing about the node's present state.
+                # Skip failed attempts, because an old failure says nothing about the node's current state.
                 if _has_connected(attempt):
                     if self._is_usable(attempt.result()):
                         return attempt
@@ -100,16 +103,20 @@ class PendingConnections(Generic[T]):
         return None
 
 
-def _has_connected(ended: Task[object]) -> bool:
-    """NB: asking for the exception also keeps asyncio from logging it."""
-    return not ended.cancelled() and ended.exception() is None
+def _has_connected(attempt: Task[object]) -> bool:
+    """Return whether a finished attempt succeeded.
 
-
-def rotate_addresses(addresses: Sequence[T], families: Sequence[int], turn: int) -> list[T]:
-    """Returns the addresses of a name in the order for its connection number ``turn``.
-
-    Those of the preferred family take turns to be first, because a node that hangs still accepts connections.
+    This also serves as a done callback, because retrieving the exception stops asyncio from logging it.
     """
-    firsts = [index for index, family in enumerate(families) if family == families[0]]
-    first = firsts[turn % len(firsts)] if firsts else 0
-    return [*addresses[first:], *addresses[:first]]
+    return not attempt.cancelled() and attempt.exception() is None
+
+
+def rotate_addresses(addresses: Sequence[T], families: Sequence[int], connection_number: int) -> list[T]:
+    """Return a host's addresses, rotated according to ``connection_number``.
+
+    The starting address cycles through the preferred (first) address family. A fixed order could select a
+    hung node every time, because such a node still accepts connections.
+    """
+    preferred_indexes = [index for index, family in enumerate(families) if family == families[0]]
+    start = preferred_indexes[connection_number % len(preferred_indexes)] if preferred_indexes else 0
+    return [*addresses[start:], *addresses[:start]]

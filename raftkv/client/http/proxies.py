@@ -1,7 +1,7 @@
-"""Which proxy the environment names for an endpoint.
+"""Proxy selection from the environment variables ``HTTP_PROXY``, ``HTTPS_PROXY`` and ``NO_PROXY``.
 
-The standard library isn't used: its ``NO_PROXY`` knows no networks, and on macOS it asks the system, which
-isn't safe after a fork.
+The standard library's implementation isn't used, because it doesn't support networks in ``NO_PROXY``, and
+because on macOS it queries the system configuration, which isn't safe after a fork.
 """
 
 from __future__ import annotations
@@ -24,39 +24,37 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class Proxy(NamedTuple):
-    """An HTTP proxy. Its credentials are in ``headers`` and not in ``url``, so the URL may be shown."""
+    """An HTTP proxy. Its credentials are in ``headers`` instead of ``url``, so the URL is safe to log."""
 
     url: str
     headers: Mapping[str, str]
 
 
 def find_proxy(endpoint: str) -> Proxy | None:
-    """Returns the proxy for an endpoint, or None to connect directly.
+    """Return the proxy for an endpoint, or None to connect directly.
 
-    Raises ``RequestNotSent`` if the proxy's setting is invalid.
+    Raises ``BadEndpoint`` if the proxy setting is invalid.
     """
     target = urlsplit(endpoint)
     host = (target.hostname or "").removesuffix(".")
-    name = f"{target.scheme}_proxy"
-    setting = _read_proxy_env(name)
+    variable = f"{target.scheme}_proxy"
+    setting = _read_proxy_env(variable)
     if not setting or _is_local(host):
         return None
     port = target.port or _DEFAULT_PORTS[target.scheme]
-    if any(
-        _matches_no_proxy(each, host, port)
-        for each in _read_proxy_env("no_proxy").lower().replace(",", " ").split()
-    ):
+    no_proxy_entries = _read_proxy_env("no_proxy").lower().replace(",", " ").split()
+    if any(_matches_no_proxy(entry, host, port) for entry in no_proxy_entries):
         return None
     try:
         return _parse_proxy_url(setting)
     except ValueError:
-        # NB: The message must not show the setting, which may contain a password.
+        # The message must not include the setting, which may contain a password.
         advice = f"set it to http://host:port, or add {host} to NO_PROXY"
-        raise BadEndpoint(f"the proxy in {name.upper()} can't be used: {advice}") from None
+        raise BadEndpoint(f"the proxy in {variable.upper()} can't be used: {advice}") from None
 
 
 def translate_proxy_connect_error(proxy: Proxy | None, error: BaseException) -> RequestNotSent:
-    """Like ``translate_connect_error``, but names the proxy."""
+    """Translate an error like ``translate_connect_error``, and add the proxy's URL to the message."""
     failure = translate_connect_error(error)
     if proxy is None or isinstance(failure, TlsHandshakeFailed):
         return failure
@@ -64,10 +62,9 @@ def translate_proxy_connect_error(proxy: Proxy | None, error: BaseException) -> 
 
 
 def _read_proxy_env(name: str) -> str:
-    """Reads an environment variable, in lower or upper case.
+    """Read an environment variable by its lowercase name, falling back to uppercase.
 
-    Under CGI, ``HTTP_PROXY`` is ignored, because any sender of a request can set it with the header
-    ``Proxy``.
+    Under CGI, ``HTTP_PROXY`` is ignored, because any remote client can set it by sending a ``Proxy`` header.
     """
     is_forgeable = name == "http_proxy" and "REQUEST_METHOD" in os.environ
     return os.environ.get(name, "" if is_forgeable else os.environ.get(name.upper(), "")).strip()
@@ -82,12 +79,12 @@ def _parse_proxy_url(setting: str) -> Proxy:
     url = f"http://{parts.netloc.rpartition('@')[2]}"
     if parts.username is None:
         return Proxy(url, {})
-    pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
-    return Proxy(url, {"Proxy-Authorization": f"Basic {base64.b64encode(pair).decode()}"})
+    credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+    return Proxy(url, {"Proxy-Authorization": f"Basic {base64.b64encode(credentials).decode()}"})
 
 
 def _is_local(host: str) -> bool:
-    """Whether the host is this machine. For such a host, a proxy would connect to its own machine."""
+    """Return whether the host refers to this machine. A proxy would resolve such a host to itself."""
     try:
         address = ip_address(host)
     except ValueError:
@@ -96,10 +93,10 @@ def _is_local(host: str) -> bool:
 
 
 def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
-    """Whether an entry of ``NO_PROXY`` includes the endpoint."""
+    """Return whether a ``NO_PROXY`` entry matches the host and port."""
     if entry.count(":") == 1 or "]:" in entry:
-        entry, _, only_port = entry.rpartition(":")
-        if only_port != str(port):
+        entry, _, entry_port = entry.rpartition(":")
+        if entry_port != str(port):
             return False
     if entry == "*":
         return True

@@ -1,6 +1,7 @@
-"""Makes one attempt at one node, over REST or a WebSocket, and learns from the response.
+"""Sends a single attempt of a request to one node, over REST or a WebSocket.
 
-Whether another attempt follows is decided in ``retries``.
+Responses also update the client's view of the cluster: the cluster id, which endpoints respond, and whether
+the membership has changed. The ``retries`` module decides whether another attempt follows.
 """
 
 from __future__ import annotations
@@ -45,19 +46,20 @@ _CLUSTER_HEADER = CLUSTER_HEADER.lower()
 _FORWARDED_HEADER = FORWARDED_HEADER.lower()
 _MEMBERS_HEADER = MEMBERS_HEADER.lower()
 
-# A node answers this without a quorum. A proxy that only passes on the API might turn away ``/livez``.
+# A node can serve this request without a quorum. ``/livez`` isn't used, because a proxy that forwards only
+# the API might reject it.
 _PROBE_REQUEST = Request("GET", "/v1/cluster")
 
 
 class _SwitchedToWebSocket(Exception):
-    """Takes an attempt out of the queue for REST."""
+    """Aborts a REST attempt that was waiting for a permit, because it was sent on a WebSocket instead."""
 
     def __init__(self, call: WebSocketCall) -> None:
         self.call = call
 
 
 class RequestSender:
-    """A client's connections, and what it knows about its cluster. All its calls share them."""
+    """Owns the connections and the view of the cluster that all calls of one client share."""
 
     def __init__(
         self,
@@ -77,12 +79,15 @@ class RequestSender:
         self.availability = AvailabilityTracker()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.send_once, enabled=learn)
         self.limits = ConcurrencyLimits(runtime, self.discovery.get_group_name)
-        context = TlsContextLoader(tls).get_context
-        self.sockets = WebSocketDispatcher(runtime, transport, context, enabled=websocket)
-        self._session = HttpSession(runtime, transport, context, only_nodes=True, limits=self.limits)
+        get_tls_context = TlsContextLoader(tls).get_context
+        self.sockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)
+        self._session = HttpSession(runtime, transport, get_tls_context, only_nodes=True, limits=self.limits)
 
     def reopen(self) -> None:
-        """Accepts calls again after ``close``. They may reach a new cluster, as in a program's next test."""
+        """Accept calls again after ``close``.
+
+        The cluster id is reset, because the calls may reach a new cluster, as in a test suite's next test.
+        """
         self.cluster = ClusterIdTracker()
         self.discovery.reopen()
         self._session.reopen()
@@ -94,63 +99,71 @@ class RequestSender:
         await self.sockets.close()
 
     async def send_attempt(self, attempt: RequestAttempt) -> BufferedResponse | RaftkvError:
-        """Makes an attempt over REST. One that had to wait for other requests may use a WebSocket instead."""
+        """Send an attempt over REST, and return the successful response or the error.
+
+        An attempt that had to wait for a concurrency permit may switch to a WebSocket.
+        """
         request = attempt.request
         endpoint = attempt.endpoint
-        asked_for = self.cluster.id
+        expected_cluster_id = self.cluster.id
         if not request.repeatable and (error := await self._probe_endpoint(attempt)):
             return error
-        began_at = self.runtime.time()
+        started_at = self.runtime.time()
         attempt.after_wait = partial(self._try_switch_to_websocket, request, endpoint)
         try:
-            reply = await self.send_once(request, endpoint, attempt.limit_s, attempt)
-        except _SwitchedToWebSocket as moved:
-            with closing(moved.call):
-                return await self.finish_websocket_attempt(moved.call, began_at, attempt)
+            response = await self.send_once(request, endpoint, attempt.limit_s, attempt)
+        except _SwitchedToWebSocket as switched:
+            with closing(switched.call):
+                return await self.finish_websocket_attempt(switched.call, started_at, attempt)
         except (RequestNotSent, NoResponse) as failure:
             return _to_client_error(failure, request, endpoint)
+        # If the request carried no cluster id, the node couldn't check it, so the client does.
         if (
-            not asked_for
-            and reply.status < 500
-            and not self.cluster.pin_or_verify(reply.headers.get(_CLUSTER_HEADER, ""))
+            not expected_cluster_id
+            and response.status < 500
+            and not self.cluster.pin_or_verify(response.headers.get(_CLUSTER_HEADER, ""))
         ):
             outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
             return WrongCluster(
                 f"{endpoint} belongs to another cluster than the first node that answered", outcome=outcome
             )
-        if not self.process_response(request, reply):
-            return parse_error(reply)
+        if not self.process_response(request, response):
+            return parse_error(response)
         self.discovery.ensure_started()
-        self.sockets.on_rest_response(request, reply)
-        return reply
+        self.sockets.on_rest_response(request, response)
+        return response
 
     def _try_switch_to_websocket(self, request: Request, endpoint: str) -> None:
-        """Sends a request on a WebSocket if one is ready by now, and raises ``_SwitchedToWebSocket`` then."""
+        """If a WebSocket has become ready, send the request on it and raise ``_SwitchedToWebSocket``."""
         if self.sockets.can_send(request) and (
             call := self.sockets.send(request, (), endpoint, self.credentials, self.cluster.id)
         ):
             raise _SwitchedToWebSocket(call)
 
     async def finish_websocket_attempt(
-        self, sent: WebSocketCall, sent_at: float, attempt: RequestAttempt
+        self, call: WebSocketCall, sent_at: float, attempt: RequestAttempt
     ) -> BufferedResponse | RaftkvError:
-        """Finishes an attempt that was ``sent`` on a WebSocket. Its time limit counts from ``sent_at``."""
+        """Wait for a WebSocket call, and return the successful response or the error.
+
+        The attempt's time limit counts from ``sent_at``. If the call requires a fallback, the request is sent
+        over REST in the remaining time.
+        """
         request = attempt.request
         endpoint = attempt.endpoint
         deadline = sent_at + attempt.limit_s
-        if sent.result is None:
+        if call.result is None:
             with suppress(TimeoutError):
                 async with self.runtime.timeout(deadline - self.runtime.time()):
-                    await sent.wait()
-        if (result := sent.result) is None:
+                    await call.wait()
+        if (result := call.result) is None:
             result = (
                 NoResponse(RESPONSE_TIMEOUT_MESSAGE)
-                if sent.was_sent
+                if call.was_sent
                 else RequestNotSent(CONNECT_TIMEOUT_MESSAGE)
             )
 
-            # A call that is reported as unsent must not leave later.
-            sent.close()
+            # Cancel the call, because a call that is reported as unsent must not be sent later.
+            call.close()
         if isinstance(result, RestFallbackRequired):
             attempt.limit_s = deadline - self.runtime.time()
             attempt.request = request._replace(allows_websocket=False)
@@ -164,9 +177,9 @@ class RequestSender:
             self.sockets.retire_and_back_off(endpoint)
         return error
 
-    def process_response(self, request: Request, reply: BufferedResponse) -> bool:
-        """Returns whether a node's response is a success, and learns from it."""
-        endpoint, status, headers, _ = reply
+    def process_response(self, request: Request, response: BufferedResponse) -> bool:
+        """Update the endpoint and discovery state from a response, and return whether it is a success."""
+        endpoint, status, headers, _ = response
         self.endpoints.record_response(endpoint)
         if _FORWARDED_HEADER in headers:
             self.discovery.on_request_forwarded()
@@ -176,12 +189,13 @@ class RequestSender:
         return False
 
     async def _probe_endpoint(self, attempt: RequestAttempt) -> RaftkvError | None:
-        """Returns an error unless a node answers at the attempt's endpoint, or there is no other endpoint.
+        """Check that a node responds at the attempt's endpoint, and return an error if not.
 
-        A request that can't be repeated would end at another server or a hung node, with an unknown outcome.
+        A non-repeatable request that reached a hung node, or a server that isn't a node, would fail with an
+        unknown outcome. The probe is skipped if the endpoint is already confirmed or is the only one.
         """
         endpoint = attempt.endpoint
-        began_s = self.runtime.time()
+        started_at = self.runtime.time()
         if len(self.endpoints) == 1 or self.endpoints.is_confirmed_node(endpoint):
             return None
         try:
@@ -190,13 +204,13 @@ class RequestSender:
             error = _to_client_error(failure, _PROBE_REQUEST, endpoint)
             error.outcome = Outcome.NOT_APPLIED
             return error
-        attempt.limit_s -= self.runtime.time() - began_s
+        attempt.limit_s -= self.runtime.time() - started_at
         return None
 
     async def send_once(
         self, request: Request, endpoint: str, timeout_s: float, attempt: RequestAttempt | None = None
     ) -> BufferedResponse:
-        """Returns the response of one node, whatever its status. The request is sent once.
+        """Send a request once over REST, and return the node's response, whatever its status.
 
         Raises ``RequestNotSent`` or ``NoResponse``, which includes ``NonNodeResponse``.
         """
@@ -211,6 +225,7 @@ class RequestSender:
         return BufferedResponse(endpoint, status, unpack_headers(headers), body)
 
     def _prepare_request(self, request: Request, endpoint: str) -> Request:
+        """Check that the endpoint is allowed, and return the request with the client's headers added."""
         if allowed_endpoints.current is not None:
             allowed_endpoints.check_allowed(endpoint)
         headers = {**self.credentials.get_headers(), **request.headers, PREFER_HEADER: PACKED_PREFERENCE}
@@ -223,16 +238,15 @@ class RequestSender:
             headers["Connection"] = "close"
         return request._replace(headers=headers)
 
-    # -- endless and large responses -------------------------------------------------------------------------
+    # -- streaming responses ---------------------------------------------------------------------------------
 
     async def open_stream(
         self, endpoint: str, request: Request, *, head_s: float, stall_s: float
     ) -> StreamingResponse:
-        """Returns a successful response of ``endpoint`` when its head arrives. The caller must close it.
+        """Send a request, and return the successful response as soon as its headers arrive.
 
-        The head must arrive within ``head_s``, and each piece of the body within ``stall_s``.
-
-        Raises ``RaftkvError``, also when the body is read.
+        The caller must close the response. The headers must arrive within ``head_s``, and each chunk of the
+        body within ``stall_s``. Both this method and reading the body may raise ``RaftkvError``.
         """
         try:
             response = await self._session.open_stream(
@@ -258,18 +272,18 @@ class RequestSender:
 
     async def _iter_chunks(self, endpoint: str, response: StreamingResponse) -> AsyncGenerator[bytes]:
         try:
-            async for piece in response.chunks:
-                yield piece
+            async for chunk in response.chunks:
+                yield chunk
         except NoResponse as error:
             self.endpoints.record_failure(endpoint, error)
             raise Unreachable(f"{endpoint}: {error}") from error
 
 
 def _to_client_error(failure: RequestNotSent | NoResponse, request: Request, endpoint: str) -> RaftkvError:
-    """Returns the error of an attempt that no node has answered."""
+    """Convert a transport failure, in which no node responded, to the error that the client reports."""
     if isinstance(failure, NonNodeResponse):
         return make_non_node_error(endpoint, failure.status)
-    kind = StaleConnection if isinstance(failure, IdleConnectionClosed) else Unreachable
+    error_type = StaleConnection if isinstance(failure, IdleConnectionClosed) else Unreachable
     if isinstance(failure, RequestNotSent) or request.method == "GET":
-        return kind(f"{endpoint}: {failure}")
-    return kind(f"{endpoint}: {failure}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN)
+        return error_type(f"{endpoint}: {failure}")
+    return error_type(f"{endpoint}: {failure}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN)

@@ -1,6 +1,7 @@
-"""One request to one node, over any transport: its time limits, its TLS context, and whether it was sent.
+"""``HttpSession`` sends one HTTP request to one node, over any transport.
 
-A request that may have arrived is never sent again here. Only the caller knows what that does to the outcome.
+It enforces the timeouts, selects the TLS context, and tracks whether the request was sent. It never resends a
+request that may have arrived, because only the caller knows how a retry would affect the outcome.
 """
 
 from __future__ import annotations
@@ -39,15 +40,17 @@ from raftkv.errors import BadRequest
 
 T = TypeVar("T")
 
-# For this long, a node that has rejected a new client certificate gets the former certificate.
+# After a node rejects a new client certificate, the previous certificate is used with that node for this
+# long.
 _CERT_FALLBACK_S = 1.0
 
-# The responses of a node have one of these headers.
+# Either header identifies a response as coming from a raftkv node.
 _CLUSTER_HEADER = CLUSTER_HEADER.lower()
 _PACKED_HEADER = PACKED_HEADER.lower()
 
-# They are missing while a node waits for its cluster, and when it says that its port expects TLS. Then the
-# body is an error, the node's status, or the answer to a probe.
+# Recognizes a node by its response body: an error, the node's status, or a health probe's result. This is
+# needed because a node omits the headers above while it waits for its cluster, and when it reports that its
+# port expects TLS.
 _NODE_BODY_PATTERN = re.compile(
     rb'{"type": ?"urn:raftkv:error:'
     rb'|{"node":"[^"]+","role":"bootstrapping"'
@@ -58,6 +61,8 @@ _MAX_SNIFFED_BYTES = 64 << 10
 
 
 class HttpSession:
+    """Wraps a ``Transport`` with timeouts, concurrency limits and TLS context selection."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -67,16 +72,17 @@ class HttpSession:
         only_nodes: bool = False,
         limits: ConcurrencyLimits | None = None,
     ) -> None:
-        """With ``only_nodes``, a response of another server raises ``NonNodeResponse``.
+        """Create a session.
 
-        With ``limits``, a request may have to wait for others, which counts as connecting.
+        With ``only_nodes``, a response from a server that isn't a raftkv node raises ``NonNodeResponse``.
+        With ``limits``, a request may have to wait for a permit, which counts against its connect timeout.
         """
         self._limits = limits
         self._only_nodes = only_nodes
         self._runtime = runtime
         self._transport = transport
         self._get_tls_context = tls
-        # This is the last TLS context with which a node has responded.
+        # The most recent TLS context with which a node responded.
         self._last_accepted_context: ssl.SSLContext | None = None
         self._rejected_until: dict[str, float] = {}  # by endpoint
         self._is_closed = False
@@ -84,42 +90,44 @@ class HttpSession:
     async def fetch(
         self, request: Request, endpoint: str, timeout_s: float, attempt: RequestAttempt | None = None
     ) -> tuple[int, Mapping[str, str], bytes]:
-        """Sends a request, and returns the status, the headers and the body of the response.
+        """Send a request, and return the response's status, headers and body.
 
-        ``attempt`` limits the time to connect, and is told of progress. Raises ``RequestNotSent`` or ``NoResponse``.
+        ``attempt`` supplies the connect timeout, and its hedging is postponed whenever a chunk arrives.
+        Raises ``RequestNotSent`` or ``NoResponse``.
         """
 
-        async def read(response: StreamingResponse) -> tuple[int, Mapping[str, str], bytes]:
-            pieces = []
+        async def read_response(response: StreamingResponse) -> tuple[int, Mapping[str, str], bytes]:
+            chunks = []
             try:
-                async for piece in response.chunks:
-                    pieces.append(piece)
+                async for chunk in response.chunks:
+                    chunks.append(chunk)
                     if attempt is not None:
                         attempt.postpone_hedge()
             finally:
                 response.close()
-            return response.status, response.headers, b"".join(pieces)
+            return response.status, response.headers, b"".join(chunks)
 
-        connect_s, after_wait = (
-            (inf, None) if attempt is None else (attempt.connect_timeout_s, attempt.after_wait)
+        connect_s = inf if attempt is None else attempt.connect_timeout_s
+        after_wait = None if attempt is None else attempt.after_wait
+        return await self._request(
+            request, endpoint, read_response, timeout_s, connect_s, after_wait=after_wait
         )
-        return await self._request(request, endpoint, read, timeout_s, connect_s, after_wait=after_wait)
 
     async def open_stream(
         self, request: Request, endpoint: str, *, head_s: float, connect_s: float = inf, stall_s: float = inf
     ) -> StreamingResponse:
-        """Sends a request, and returns the response as soon as its head arrives.
+        """Send a request, and return the response as soon as its headers arrive.
 
-        The head must arrive within ``head_s``, of which connecting may take ``connect_s``. Then each piece of
-        the body may take ``stall_s``. Raises ``RequestNotSent`` or ``NoResponse``.
+        The headers must arrive within ``head_s``, which includes up to ``connect_s`` for connecting. Each
+        chunk of the body must then arrive within ``stall_s``. Raises ``RequestNotSent`` or ``NoResponse``.
         """
 
-        async def keep(response: StreamingResponse) -> StreamingResponse:
+        async def add_stall_timeout(response: StreamingResponse) -> StreamingResponse:
             if stall_s == inf:
                 return response
             return response._replace(chunks=self._iter_with_stall_timeout(response, stall_s))
 
-        return await self._request(request, endpoint, keep, head_s, connect_s)
+        return await self._request(request, endpoint, add_stall_timeout, head_s, connect_s)
 
     def reopen(self) -> None:
         self._is_closed = False
@@ -132,16 +140,21 @@ class HttpSession:
         self,
         request: Request,
         endpoint: str,
-        take: Callable[[StreamingResponse], Awaitable[T]],
-        limit_s: float,
+        handle_response: Callable[[StreamingResponse], Awaitable[T]],
+        timeout_s: float,
         connect_s: float,
         *,
         after_wait: Callable[[], None] | None = None,
     ) -> T:
-        """Sends a request, and returns the result of ``take`` for its response, all within ``limit_s``."""
+        """Send a request and return the result of ``handle_response``, all within ``timeout_s``.
+
+        If the request has to wait for a permit, ``after_wait`` is called before sending, and may raise.
+        """
         _check_headers(request.headers)
         endpoint, prefix = split_endpoint(endpoint)
-        place = nullcontext() if self._limits is None else self._limits.new_request_permit(request, endpoint)
+        permit_context = (
+            nullcontext() if self._limits is None else self._limits.new_request_permit(request, endpoint)
+        )
         if not is_proxy_safe(request.path):
             request = request._replace(path=move_names_to_query(request.path))
         if prefix:
@@ -149,19 +162,19 @@ class HttpSession:
         self._check_open()
         runtime = self._runtime
         progress = SendProgress()
-        timer = None
+        connect_timer = None
 
-        def check_connection() -> None:
+        def expire_if_not_connected() -> None:
             if not progress.is_connected:
                 expire_now(timeout)
 
         try:
-            async with runtime.timeout(limit_s) as timeout:
-                if connect_s < limit_s:
-                    timer = runtime.call_at(runtime.time() + connect_s, check_connection)
-                with place as entered:
-                    if entered is not None and not entered.is_admitted:
-                        await entered.wait()
+            async with runtime.timeout(timeout_s) as timeout:
+                if connect_s < timeout_s:
+                    connect_timer = runtime.call_at(runtime.time() + connect_s, expire_if_not_connected)
+                with permit_context as permit:
+                    if permit is not None and not permit.is_admitted:
+                        await permit.wait()
                         self._check_open()
                         if after_wait is not None:
                             after_wait()
@@ -175,7 +188,7 @@ class HttpSession:
                         and _CLUSTER_HEADER not in response.headers
                     ):
                         response = await _require_node_response(response)
-                    return await take(response)
+                    return await handle_response(response)
         except ConnectionClosed as error:
             if progress.is_reused:
                 raise IdleConnectionClosed(str(error)) from error
@@ -185,8 +198,8 @@ class HttpSession:
                 raise NoResponse(RESPONSE_TIMEOUT_MESSAGE) from None
             raise RequestNotSent(CONNECT_TIMEOUT_MESSAGE) from None
         finally:
-            if timer is not None:
-                timer.cancel()
+            if connect_timer is not None:
+                connect_timer.cancel()
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -195,27 +208,29 @@ class HttpSession:
     async def _send_with_tls(
         self, request: Request, endpoint: str, progress: SendProgress
     ) -> StreamingResponse:
-        """Sends a request over TLS. If the node rejects a new certificate, the former one is tried.
+        """Send a request over TLS, falling back to the previous certificate if the node rejects a new one.
 
-        The node may lack the new CA yet, or its clock may be behind. But the former context isn't used if it
-        trusts a CA that was removed since.
+        The node may not trust the new CA yet, or its clock may be behind. There is no fallback if the
+        previous context trusts a CA that has since been removed.
         """
         tls = self._get_tls_context()
-        former = self._last_accepted_context
-        if former is tls or (former is not None and not _get_trusted_cas(former) <= _get_trusted_cas(tls)):
-            former = None
-        if former is None or self._runtime.time() >= self._rejected_until.get(endpoint, -inf):
+        fallback = self._last_accepted_context
+        if fallback is tls or (
+            fallback is not None and not _get_trusted_cas(fallback) <= _get_trusted_cas(tls)
+        ):
+            fallback = None
+        if fallback is None or self._runtime.time() >= self._rejected_until.get(endpoint, -inf):
             try:
                 response = await self._transport.send(request, endpoint, tls, progress)
             except CertificateRejected:
-                if former is None:
+                if fallback is None:
                     raise
                 self._rejected_until[endpoint] = self._runtime.time() + _CERT_FALLBACK_S
                 progress.is_connected = False
             else:
                 self._last_accepted_context = tls
                 return response
-        return await self._transport.send(request, endpoint, former, progress)
+        return await self._transport.send(request, endpoint, fallback, progress)
 
     async def _iter_with_stall_timeout(
         self, response: StreamingResponse, stall_s: float
@@ -223,41 +238,41 @@ class HttpSession:
         while True:
             try:
                 async with self._runtime.timeout(stall_s):
-                    piece = await anext(response.chunks, None)
+                    chunk = await anext(response.chunks, None)
             except TimeoutError:
                 raise NoResponse(f"the node has sent nothing for {stall_s:g} s") from None
-            if piece is None:
+            if chunk is None:
                 return
-            yield piece
+            yield chunk
 
 
 async def _require_node_response(response: StreamingResponse) -> StreamingResponse:
-    """Returns a response that lacks the headers of a node, if its body shows that it is from one anyway.
+    """Check by its body that a response without raftkv headers is from a node, and return the response.
 
-    Raises ``NonNodeResponse`` otherwise. The body of another server may be endless.
+    Raises ``NonNodeResponse`` otherwise. The read is bounded, because another server's body may never end.
     """
     body = b""
     with closing(response):
         if response.headers.get("content-type") in _JSON_TYPES:
-            async for piece in response.chunks:
-                body += piece
+            async for chunk in response.chunks:
+                body += chunk
                 if len(body) > _MAX_SNIFFED_BYTES:
                     raise NonNodeResponse(response.status)
     if _NODE_BODY_PATTERN.match(body) is None:
         raise NonNodeResponse(response.status)
 
-    async def pieces() -> AsyncGenerator[bytes]:
+    async def replay_body() -> AsyncGenerator[bytes]:
         yield body
 
-    return response._replace(chunks=pieces())
+    return response._replace(chunks=replay_body())
 
 
 def _check_headers(headers: Mapping[str, str]) -> None:
-    """Rejects headers with control characters. The libraries do so, too, but would show credentials."""
+    """Reject headers with control characters before the HTTP library does, whose error leaks credentials."""
     for name, value in headers.items():
         if not value.isprintable():
-            shown = "" if name == CREDENTIALS else f": {value!r}"
-            raise BadRequest(f"the header {name} must not contain control characters{shown}")
+            value_suffix = "" if name == CREDENTIALS else f": {value!r}"
+            raise BadRequest(f"the header {name} must not contain control characters{value_suffix}")
 
 
 def _get_trusted_cas(context: ssl.SSLContext) -> set[bytes]:

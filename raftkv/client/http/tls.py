@@ -1,4 +1,4 @@
-"""TLS settings of a client: the CA that it trusts, and the certificate that it shows to nodes."""
+"""Client TLS configuration: the trusted CA, and the certificate that the client presents to nodes."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ CERT_VARIABLE = "RAFTKV_CERT"
 KEY_VARIABLE = "RAFTKV_CERT_KEY"
 CA_HINT = ". To trust its CA, use --ca, or ca= in Python"
 
-# These are OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED.
+# OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED.
 _CERT_DATE_ERROR_CODES = (9, 10)
 
 FilePath = str | os.PathLike[str]
 TlsContextProvider = Callable[[], ssl.SSLContext]
-"""Returns the same context until the certificates are replaced."""
+"""A callable that returns the same context object until the certificates are replaced."""
 
 
 class TlsSettings(NamedTuple):
@@ -38,24 +38,22 @@ class TlsSettings(NamedTuple):
     def from_args_or_env(
         cls, ca: FilePath | None = None, cert: FilePath | None = None, key: FilePath | None = None
     ) -> TlsSettings:
-        """Creates the settings, with the environment's values for arguments that are None.
+        """Create settings, using environment variables for arguments that are None.
 
         Raises ``ValueError`` if ``key`` is given without ``cert``.
         """
         if key is not None and cert is None:
             raise ValueError("key is the private key of cert: give both")
-        get = os.environ.get
-        ca = get(CA_VARIABLE, "") if ca is None else ca
+        getenv = os.environ.get
+        ca = getenv(CA_VARIABLE, "") if ca is None else ca
         if cert is None:
-            cert = get(CERT_VARIABLE, "")
-            key = get(KEY_VARIABLE, "")
-        return cls(*(os.fspath(each) for each in (ca, cert, key or "")))
+            cert = getenv(CERT_VARIABLE, "")
+            key = getenv(KEY_VARIABLE, "")
+        return cls(*(os.fspath(path) for path in (ca, cert, key or "")))
 
 
 class TlsContextLoader:
-    """Creates the TLS context, and another one when the files have changed: certificates are replaced while
-    programs run.
-    """
+    """Caches a TLS context and reloads it when the files change, so certificates can rotate at runtime."""
 
     def __init__(self, settings: TlsSettings) -> None:
         self._settings = settings
@@ -63,18 +61,18 @@ class TlsContextLoader:
         self._file_signatures: list[FileSignature] = []
 
     def get_context(self) -> ssl.SSLContext:
-        """Returns the context for the current files. Raises ``BadRequest`` if they were never usable."""
+        """Return the context for the current files. Raises ``BadRequest`` if no load has ever succeeded."""
         try:
-            stamp = [read_file_signature(name) for name in self._settings if name]
-            if self._context is None or stamp != self._file_signatures:
-                self._context, self._file_signatures = self._load(), stamp
+            signatures = [read_file_signature(path) for path in self._settings if path]
+            if self._context is None or signatures != self._file_signatures:
+                self._context, self._file_signatures = self._load(), signatures
         except OSError as error:
-            # ``ssl.SSLError`` is an ``OSError``, too. While the files are being replaced, the old context
-            # stays in use.
+            # This also catches ``ssl.SSLError``. Keep using the old context while the files are being
+            # replaced.
             if self._context is not None:
                 return self._context
-            names = ", ".join(filter(None, self._settings))
-            raise BadRequest(f"can't use the TLS files {names}: {_describe_load_error(error)}") from None
+            paths = ", ".join(filter(None, self._settings))
+            raise BadRequest(f"can't use the TLS files {paths}: {_describe_load_error(error)}") from None
         return self._context
 
     def _load(self) -> ssl.SSLContext:
@@ -94,7 +92,7 @@ def _describe_load_error(error: OSError) -> str:
         case "NO_CERTIFICATE_OR_CRL_FOUND":
             return "the CA's file has no certificate in PEM format"
         case _:
-            # OpenSSL gives no reason if it doesn't find what it needs.
+            # OpenSSL reports no reason when the certificate or key is missing from the file.
             return (
                 "the certificate or its private key is missing, or isn't in PEM format. Give the key with "
                 "--cert-key, or key= in Python"
@@ -102,12 +100,12 @@ def _describe_load_error(error: OSError) -> str:
 
 
 def _reject_encrypted_key() -> str:
-    """Rejects an encrypted key, for whose password OpenSSL would otherwise ask at the terminal."""
+    """Reject an encrypted key. Without this password callback, OpenSSL would prompt at the terminal."""
     raise BadRequest("the private key is encrypted: store it without a password")
 
 
 def describe_tls_error(error: ssl.SSLError) -> str:
-    """Returns a message that says why a TLS connection could not be made."""
+    """Return a message that explains why a TLS connection failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = CA_HINT
         if "mismatch" in error.verify_message:

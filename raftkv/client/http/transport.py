@@ -1,7 +1,9 @@
-"""What the client needs of an HTTP library, and the ways in which an exchange with a node can fail.
+"""The ``Transport`` interface between the client and an HTTP library, and the transport-level exceptions.
 
-A transport sends a request once: it never repeats it, follows no redirect, and leaves its path as it is. It
-gets endpoints without a path. It has no time limits of its own, because ``exchanges`` interrupts it.
+A transport sends a request once: it never retries, follows redirects or normalizes the path. The endpoints
+that it receives have no path. It needs no request timeouts, because ``HttpSession`` interrupts it.
+
+Every failure is either ``RequestNotSent`` (certainly not executed) or ``NoResponse`` (possibly executed).
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from urllib.parse import quote
 from raftkv.client.http.tls import describe_tls_error
 from raftkv.client.requests import QueryParams, Request
 
-# A connection isn't reused after this much idle time. Nodes close idle connections only later.
+# A connection that has been idle for this long isn't reused. The nodes' idle timeout is longer.
 MAX_IDLE_S = 15.0
 CLOSED_MESSAGE = "the connection was closed without a response"
 TRUNCATED_MESSAGE = "the connection was closed in the middle of the response"
@@ -29,7 +31,7 @@ NOT_HTTP_MESSAGE = "the response is not HTTP"
 _CERT_REJECTED_ALERTS = frozenset(
     {
         "TLSV1_ALERT_UNKNOWN_CA",
-        # This alert means that the certificate's CA only has the name of a CA that the node trusts.
+        # The certificate's CA has the same name as a CA that the node trusts, but is a different CA.
         "TLSV1_ALERT_DECRYPT_ERROR",
         "SSLV3_ALERT_BAD_CERTIFICATE",
         "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE",
@@ -52,7 +54,7 @@ class BadEndpoint(RequestNotSent):
 
 
 class TlsHandshakeFailed(BadEndpoint):
-    """A node is there, but TLS can't be set up with it."""
+    """The node is reachable, but the TLS handshake failed."""
 
 
 class CertificateRejected(TlsHandshakeFailed):
@@ -68,9 +70,9 @@ class ConnectionClosed(NoResponse):
 
 
 class IdleConnectionClosed(ConnectionClosed):
-    """The connection had been idle, so the node has most likely just closed it, and is fine.
+    """A reused connection was closed, most likely by a healthy node because the connection was idle.
 
-    But the node may also have executed the request, and died.
+    However, the node may also have executed the request and then crashed.
     """
 
 
@@ -94,12 +96,12 @@ class StreamingResponse(NamedTuple):
     close: Callable[[], None]
 
     async def read(self) -> bytes:
-        """Reads the rest of the body. Raises ``NoResponse`` if it is cut short."""
-        return b"".join([piece async for piece in self.chunks])
+        """Read the rest of the body. Raises ``NoResponse`` if the body is truncated."""
+        return b"".join([chunk async for chunk in self.chunks])
 
 
 class SendProgress:
-    """How far a transport has come with a request. It sets both fields before it sends the first byte."""
+    """The progress of a request. The transport sets both fields before it sends the first byte."""
 
     is_connected = False
     # Whether the connection has carried a request before.
@@ -107,40 +109,43 @@ class SendProgress:
 
 
 class Transport(Protocol):
+    """An adapter for an HTTP library."""
+
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> StreamingResponse:
-        """Sends a request, and returns the response when its head arrives. Raises ``RequestNotSent`` or ``NoResponse``.
+        """Send a request, and return the response as soon as its headers arrive.
 
-        A node may close an idle connection at any time. So only ``repeatable`` requests reuse one.
+        Only ``repeatable`` requests reuse an idle connection, because a node may close it at any time. Raises
+        ``RequestNotSent`` or ``NoResponse``.
         """
 
     async def close(self) -> None:
         """Close all connections."""
 
 
-def build_request_target(request: Request, more: QueryParams = ()) -> str:
-    """Returns the percent-encoded path and query of a request, with ``more`` added to the query.
+def build_request_target(request: Request, extra_query: QueryParams = ()) -> str:
+    """Return the request's percent-encoded path and query, with ``extra_query`` appended.
 
     The segments "." and ".." are encoded, too, because proxies and libraries would resolve them.
     """
     path = request.path
     if "/." in path:
         path = _DOT_SEGMENT.sub(lambda dots: "%2E" * len(dots[0]), path)
-    query = _encode_query(request.query + more)
+    query = _encode_query(request.query + extra_query)
     if not query:
         return path
     return f"{path}{'&' if '?' in path else '?'}{query}"
 
 
-# Most queries are the same few, such as the format and the timeout of a get.
+# Cached because a few queries dominate, such as the format and timeout parameters of a get.
 @lru_cache(maxsize=64)
 def _encode_query(query: QueryParams) -> str:
     return "&".join([f"{name}={quote(value, safe='')}" for name, value in query])
 
 
 def translate_connect_error(error: BaseException) -> RequestNotSent:
-    """Translates a library's error into the reason why no connection could be made."""
+    """Translate an HTTP library's connect error into a ``RequestNotSent`` that states the reason."""
     cause = _find_root_cause(error)
     if isinstance(cause, ssl.SSLError):
         if cause.reason == "WRONG_VERSION_NUMBER":
@@ -150,18 +155,18 @@ def translate_connect_error(error: BaseException) -> RequestNotSent:
         return RequestNotSent(CONNECT_TIMEOUT_MESSAGE)
     if isinstance(cause, socket.gaierror) and cause.errno == socket.EAI_NONAME:
         return BadEndpoint("unknown host name")
-    # NB: if a name has several addresses, their errors may be joined into one text.
-    refusals = str(cause).count(f"[Errno {errno.ECONNREFUSED}]")
-    errors = str(cause).count("[Errno")
-    if isinstance(cause, ConnectionRefusedError) or 0 < refusals == errors:
+    # If a host has several addresses, their errors may be joined into one message.
+    refused_count = str(cause).count(f"[Errno {errno.ECONNREFUSED}]")
+    error_count = str(cause).count("[Errno")
+    if isinstance(cause, ConnectionRefusedError) or 0 < refused_count == error_count:
         return BadEndpoint("connection refused")
     return RequestNotSent((getattr(cause, "strerror", None) or str(cause) or type(cause).__name__).lower())
 
 
 def translate_disconnect_error(error: BaseException) -> RequestNotSent | NoResponse:
-    """Translates the error of a connection that has ended before the response began.
+    """Translate the error of a connection that closed before the response started.
 
-    With TLS 1.3, a client learns only then that its certificate is rejected.
+    With TLS 1.3, a client only learns at this point that its certificate was rejected.
     """
     cause = _find_root_cause(error)
     if isinstance(cause, ssl.SSLError):
@@ -175,7 +180,7 @@ def translate_disconnect_error(error: BaseException) -> RequestNotSent | NoRespo
 
 
 def _find_root_cause(error: BaseException) -> BaseException:
-    """Returns the error of the socket, which a library has wrapped in its own."""
+    """Return the underlying socket error that an HTTP library has wrapped in its own exceptions."""
     while error.__cause__ is not None:
         error = error.__cause__
     return error

@@ -1,1 +1,1 @@
-"""Locks, elections, queues, services, partitions and views, built on the clients' public calls."""
+"""Coordination recipes built on the client's public API: locks, elections, queues, views and more."""

@@ -1,12 +1,13 @@
-"""A barrier: parties wait until enough of them have arrived, and then all continue.
+"""A reusable distributed barrier: in each round, parties wait until enough have arrived, then all continue.
 
 | key | value |
 |---|---|
-| ``barriers/{NAME}/state`` | JSON: a ``_BarrierState``. It is only replaced if it is unchanged since it was read |
+| ``barriers/{NAME}/state`` | a ``_BarrierState`` as JSON, updated only by compare-and-set |
 | ``barriers/{NAME}/parties/LEASE`` | empty, and attached to the party's lease |
 
-A member of the state whose key is missing has died. Whoever sees that first breaks the round. So each round
-ends with one write, which decides for all of its parties whether they have passed.
+A party that is listed in the state but whose key is missing has died. The first party to notice *breaks* the
+round, which makes it fail for all parties. Each round thus ends with a single write to the state, so all
+parties agree on whether they passed.
 """
 
 from __future__ import annotations
@@ -29,38 +30,44 @@ from raftkv.client.results import Item
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import BadRequest, RaftkvError
 
-# A barrier allows only this many parties: those that arrive at once conflict, and must repeat their writes.
+# Limited because the writes of parties that arrive concurrently conflict, and must be retried.
 MAX_PARTIES = 100
 _MAX_RECORDED_BREAKS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class _BarrierState:
+    """The barrier's shared state, as stored in its ``state`` key."""
+
     parties: int
     round: int = 1
     # The leases of the parties that have arrived in any round, and haven't left.
     members: tuple[int, ...] = ()
     # The number of parties that have arrived in this round.
     arrived: int = 0
-    # The numbers of the last broken rounds, each with its reason.
+    # ``(round number, reason)`` for the most recent broken rounds.
     breaks: tuple[tuple[int, str], ...] = ()
 
     def with_arrival(self, lease: int, parties: int) -> _BarrierState:
+        """Return the state after a party arrives. The last arrival starts the next round."""
         members = self.members if lease in self.members else (*self.members, lease)
         if self.arrived + 1 < parties:
             return replace(self, parties=parties, members=members, arrived=self.arrived + 1)
         return _BarrierState(parties, self.round + 1, members, breaks=self.breaks)
 
-    def with_broken_round(self, why: str) -> _BarrierState:
-        return _BarrierState(
-            self.parties, self.round + 1, breaks=(*self.breaks, (self.round, why))[-_MAX_RECORDED_BREAKS:]
-        )
+    def with_broken_round(self, reason: str) -> _BarrierState:
+        """Return the state after the current round is broken. The next round starts without members."""
+        breaks = (*self.breaks, (self.round, reason))
+        return _BarrierState(self.parties, self.round + 1, breaks=breaks[-_MAX_RECORDED_BREAKS:])
 
-    def get_break_reason(self, number: int) -> str:
-        """Returns why the earlier round ``number`` was broken, or "" if it was passed."""
-        if len(self.breaks) == _MAX_RECORDED_BREAKS and number < self.breaks[0][0]:
+    def get_break_reason(self, round_number: int) -> str:
+        """Return why a finished round was broken, or "" if it was passed.
+
+        A round that is too old to be covered by ``breaks`` counts as broken.
+        """
+        if len(self.breaks) == _MAX_RECORDED_BREAKS and round_number < self.breaks[0][0]:
             return "this party was away for so long that the others have gone on without it"
-        return dict(self.breaks).get(number, "")
+        return dict(self.breaks).get(round_number, "")
 
     @staticmethod
     def parse(value: bytes) -> _BarrierState:
@@ -71,6 +78,8 @@ class _BarrierState:
 
 
 class _BarrierSnapshot(NamedTuple):
+    """The state and the live parties, as read from the barrier's keys."""
+
     state: _BarrierState
     # The revision of the state's key, or 0 if that key doesn't exist.
     revision: int
@@ -84,13 +93,13 @@ class _BarrierSnapshot(NamedTuple):
 class AsyncBarrier:
     """One party of a barrier. Get one from ``AsyncClient.barrier``, and use it in one task.
 
-    From its first ``wait`` to the end of its ``async with`` block, the others count on this party: if it dies
-    or its block raises an error, their ``wait`` raises ``BarrierBroken``. Without a block, that holds only
-    during ``wait``.
+    From its first ``wait`` to the end of its ``async with`` block, the other parties depend on it: if it dies
+    or its block raises, their ``wait`` raises ``BarrierBroken``. Without a block, this applies only during
+    ``wait``.
 
     Attributes:
         name: The name of the barrier.
-        parties: How many must arrive.
+        parties: How many parties must arrive.
     """
 
     def __init__(self, runtime: Runtime, calls: RecipeClient, name: str, parties: int, ttl: Duration) -> None:
@@ -106,21 +115,21 @@ class AsyncBarrier:
         self._in_block = self._is_waiting = False
 
     async def wait(self, timeout: Duration | None = None) -> int:
-        """Wait until all parties have arrived. After that, or after an error, it can be called again.
+        """Wait until all parties have arrived. This can be called again, even after an error.
 
         Args:
-            timeout: How long to wait for the others, in seconds. Then the round is broken for all of its
-                parties. None means no limit.
+            timeout: How long to wait, in seconds, before breaking the round for all parties. None means no
+                limit.
 
         Returns:
-            The number of the round, which is the same for all of its parties, and larger in each later one.
-            Use it as a fencing token.
+            The round number, which is the same for all parties and increases with each round. Use it as a
+            fencing token.
 
         Raises:
-            BarrierBroken: A party has died, failed or run out of time. No one has passed this round.
-            BadRequest: The barrier is in use with another number of parties. Nothing was changed.
-            RuntimeError: This object already waits. Use one object for each task or thread.
-            RaftkvError: The cluster was unavailable. For the others, this party has died, unless they passed.
+            BarrierBroken: A party died, failed or timed out. No party passed this round.
+            BadRequest: The barrier is in use with a different number of parties. Nothing was changed.
+            RuntimeError: This object is already waiting. Use one object for each task or thread.
+            RaftkvError: The cluster was unavailable. Unless the others passed, they see this party as dead.
         """
         timeout_s = to_timeout_s(timeout)
         if self._is_waiting:
@@ -128,7 +137,7 @@ class AsyncBarrier:
         self._is_waiting = True
         try:
             with annotate_permission_error(ALL_ACTIONS, self._prefix):
-                number = await self._arrive_and_wait(timeout_s)
+                round_number = await self._arrive_and_wait(timeout_s)
             if not self._in_block:
                 await self._leave()
         except BaseException:
@@ -136,14 +145,17 @@ class AsyncBarrier:
             raise
         finally:
             self._is_waiting = False
-        return number
+        return round_number
 
     async def __aenter__(self) -> Self:
         self._in_block = True
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         self._in_block = False
         try:
@@ -156,28 +168,31 @@ class AsyncBarrier:
         return f"the barrier {self.name!r}"
 
     async def _arrive_and_wait(self, timeout_s: float | None) -> int:
-        number, state = await self._register_arrival()
+        round_number, state = await self._register_arrival()
         try:
             async with self._runtime.timeout(timeout_s):
-                state = state if state.round > number else await self._wait_for_round_end(number)
+                if state.round <= round_number:
+                    state = await self._wait_for_round_end(round_number)
         except TimeoutError:
-            while (state := (found := await self._read_snapshot()).state).round == number:
-                await self._compare_and_set_state(
-                    found, state.with_broken_round("a party has waited until its timeout")
-                )
-        if why_broken := state.get_break_reason(number):
-            raise BarrierBroken(f"round {number} of {self} is broken: {why_broken}")
-        return number
+            # Break the round, unless another party ends it first.
+            while (snapshot := await self._read_snapshot()).state.round == round_number:
+                broken = snapshot.state.with_broken_round("a party has waited until its timeout")
+                await self._compare_and_set_state(snapshot, broken)
+            state = snapshot.state
+        if break_reason := state.get_break_reason(round_number):
+            raise BarrierBroken(f"round {round_number} of {self} is broken: {break_reason}")
+        return round_number
 
     async def _register_arrival(self) -> tuple[int, _BarrierState]:
-        """Returns the number of the round, and the state after the arrival."""
+        """Record this party's arrival, and return its round number and the resulting state."""
         was_member = self._kept_lease is not None
         if self._kept_lease is None:
             self._kept_lease = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, self._state_key)
             await self._kept_lease.start()
         lease = self._kept_lease.id
         while True:
-            state = (found := await self._read_and_break_if_dead()).state
+            snapshot = await self._read_and_break_if_dead()
+            state = snapshot.state
             if was_member and lease not in state.members:
                 raise BarrierBroken(f"{self} was broken since this party's last round")
             if state.members and state.parties != self.parties:
@@ -185,70 +200,72 @@ class AsyncBarrier:
                     f"{self} is in use with {state.parties} parties, not {self.parties}. Nothing was "
                     "changed. To change the number, stop all parties first, or use another name"
                 )
-            alive = Put(self._party_key(lease), b"", lease=lease)
-            if await self._compare_and_set_state(
-                found, changed := state.with_arrival(lease, self.parties), alive
-            ):
-                return state.round, changed
+            put_party_key = Put(self._party_key(lease), b"", lease=lease)
+            new_state = state.with_arrival(lease, self.parties)
+            if await self._compare_and_set_state(snapshot, new_state, put_party_key):
+                return state.round, new_state
 
-    async def _wait_for_round_end(self, number: int) -> _BarrierState:
-        """Waits for the end of round ``number``, and returns the state after it."""
+    async def _wait_for_round_end(self, round_number: int) -> _BarrierState:
+        """Watch the barrier until the round ends, and return the resulting state."""
         async with (
             AsyncView(self._runtime, self._calls, self._prefix) as view,
             aclosing(view._iter_states()) as changes,
         ):
             async for items in changes:
-                if (found := self._parse_snapshot(items)).has_dead_member:
-                    found = await self._read_and_break_if_dead()
-                if found.state.round > number:
-                    return found.state
-                if self._kept_lease is None or self._kept_lease.id not in found.state.members:
+                snapshot = self._parse_snapshot(items)
+                if snapshot.has_dead_member:
+                    snapshot = await self._read_and_break_if_dead()
+                if snapshot.state.round > round_number:
+                    return snapshot.state
+                if self._kept_lease is None or self._kept_lease.id not in snapshot.state.members:
                     raise BarrierBroken(f"the state of {self} was deleted, or restored from a backup")
         raise AssertionError("the changes have no end")
 
     async def _leave(self) -> None:
-        """Leaves the barrier without breaking it. If the cluster is unavailable, the party counts as dead."""
+        """Leave the barrier without breaking it. If the cluster is unavailable, the party counts as dead."""
         with suppress(RaftkvError):
             while (
                 self._kept_lease is not None
-                and self._kept_lease.id in (found := await self._read_snapshot()).state.members
+                and self._kept_lease.id in (snapshot := await self._read_snapshot()).state.members
             ):
-                others = tuple(each for each in found.state.members if each != self._kept_lease.id)
+                others = tuple(member for member in snapshot.state.members if member != self._kept_lease.id)
                 await self._compare_and_set_state(
-                    found, replace(found.state, members=others), Delete(self._party_key(self._kept_lease.id))
+                    snapshot,
+                    replace(snapshot.state, members=others),
+                    Delete(self._party_key(self._kept_lease.id)),
                 )
         await self._release_lease()
 
     async def _release_lease(self) -> None:
-        kept, self._kept_lease = self._kept_lease, None
-        if kept is not None:
-            await kept.stop()
+        lease, self._kept_lease = self._kept_lease, None
+        if lease is not None:
+            await lease.stop()
 
     async def _read_and_break_if_dead(self) -> _BarrierSnapshot:
-        """Reads the state, after breaking its round if a member has died."""
-        while (found := await self._read_snapshot()).has_dead_member:
+        """Read a snapshot without dead members, first breaking the round if a member has died."""
+        while (snapshot := await self._read_snapshot()).has_dead_member:
             await self._compare_and_set_state(
-                found, found.state.with_broken_round("a party has died or failed")
+                snapshot, snapshot.state.with_broken_round("a party has died or failed")
             )
-        return found
+        return snapshot
 
     async def _read_snapshot(self) -> _BarrierSnapshot:
         return self._parse_snapshot({item.key: item async for item in self._calls.scan(self._prefix)})
 
     def _parse_snapshot(self, items: dict[str, Item]) -> _BarrierSnapshot:
-        state = items.pop(self._state_key, None)
-        alive = frozenset(item.lease or 0 for item in items.values())
-        if state is None:
-            return _BarrierSnapshot(_BarrierState(self.parties), 0, alive)
-        return _BarrierSnapshot(_BarrierState.parse(state.value), state.mod_revision, alive)
+        state_item = items.pop(self._state_key, None)
+        live_leases = frozenset(item.lease or 0 for item in items.values())
+        if state_item is None:
+            return _BarrierSnapshot(_BarrierState(self.parties), 0, live_leases)
+        return _BarrierSnapshot(_BarrierState.parse(state_item.value), state_item.mod_revision, live_leases)
 
     async def _compare_and_set_state(
-        self, found: _BarrierSnapshot, state: _BarrierState, *also: Operation
+        self, expected: _BarrierSnapshot, state: _BarrierState, *extra_operations: Operation
     ) -> bool:
-        """Replaces the state that was ``found``. Returns False if another party has changed it first."""
+        """Write ``state``, or return False if another party has changed it since ``expected`` was read."""
         put = Put(self._state_key, json.dumps(asdict(state)), "application/json")
         result = await self._calls.commit(
-            Txn((ModRevision(self._state_key) == found.revision,), (put, *also))
+            Txn((ModRevision(self._state_key) == expected.revision,), (put, *extra_operations))
         )
         return result.succeeded
 

@@ -1,6 +1,8 @@
-"""The date and time on which all processes agree: the median of the members' clocks, which also stamps the
-history (``archive/clock.py``). A recipe never stores or compares the time of its own host, because one host
-with a wrong clock would then mislead all others.
+"""``ClusterClock`` provides a wall-clock time on which all client processes agree.
+
+This time is the median of the members' clocks, which also timestamps the history (``archive/clock.py``).
+Recipes never store or compare their host's time, because one host with a wrong clock would mislead all
+others.
 """
 
 from __future__ import annotations
@@ -17,30 +19,31 @@ from raftkv.client.runtime.interface import Runtime
 from raftkv.client.runtime.suspends import Instant
 from raftkv.errors import NoQuorum, RaftkvError
 
-# The members' clocks may be set.
+# The time is refreshed periodically, because the members' clocks may be adjusted.
 REFRESH_INTERVAL_S = 10.0
 _SKEW_WARNING_S = 60.0
 
 
 class ClusterClock:
-    """The cluster's time, in seconds since 1970.
+    """The cluster's wall-clock time, as Unix time in seconds.
 
-    It lags by the travel time of one response, so nothing becomes due too early.
+    The estimate lags by the latency of one response, so nothing becomes due too early.
     """
 
-    def __init__(self, runtime: Runtime, status: Callable[..., Awaitable[NodeStatus]]) -> None:
+    def __init__(self, runtime: Runtime, fetch_status: Callable[..., Awaitable[NodeStatus]]) -> None:
         self._runtime = runtime
-        self._fetch_status = status
-        # This is the cluster's time minus the monotonic clock, with suspends.
+        self._fetch_status = fetch_status
+        # The cluster's wall-clock time minus ``_local_time_s``; None until the first response.
         self._offset_s: float | None = None
         self._created_at = Instant()
         self._refreshed_at_s = -inf
         self._has_warned = False
 
     async def read(self, timeout: Duration | None = None) -> float:
-        """Returns the current time. It asks a node if the last answer is older than ``REFRESH_INTERVAL_S``.
+        """Return the current time, querying a node if ``REFRESH_INTERVAL_S`` has passed.
 
-        During an outage, it counts on from the last answer. Without one, it raises ``RaftkvError``.
+        During an outage, the time is extrapolated from the last response. If there has been no response yet,
+        this raises ``RaftkvError``.
         """
         if self._local_time_s() >= self._refreshed_at_s + REFRESH_INTERVAL_S:
             try:
@@ -52,15 +55,16 @@ class ClusterClock:
         return self.now()
 
     def now(self) -> float:
-        """Returns the current time without a request. ``read`` must have returned before."""
+        """Return the current time without a request. Requires an earlier successful ``read``."""
         assert self._offset_s is not None
         return self._offset_s + self._local_time_s()
 
     def _local_time_s(self) -> float:
+        """Return the monotonic time, including the time for which the host was suspended."""
         return self._runtime.time() + self._created_at.suspended_s
 
     async def _refresh_offset(self, timeout: Duration | None) -> None:
-        # Simulated nodes have no clocks of their own: all hosts of a simulation share one.
+        # The default is for simulated nodes, which report no time because all simulated hosts share a clock.
         wall_ms = (await self._fetch_status(timeout=timeout)).get("wall_ms", time.time() * 1000)
         if wall_ms is None:
             raise NoQuorum("the node doesn't know the time yet: it hasn't heard from a majority. Try again")

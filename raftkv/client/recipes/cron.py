@@ -1,15 +1,15 @@
-"""The instants of a cron expression in a time zone, as seconds since 1970.
+"""Computes when a cron expression is due in a time zone. An *instant* is a Unix time in seconds.
 
-cronsim only finds the dates and times of day that match. This module decides what they mean when the clocks
-change, because cronsim loses runs then (findings/cronsim-skips-the-hour-after-a-missing-midnight.sh). The
-rules are those of Debian's cron:
+The cronsim library is used only to find matching local times. This module maps them to instants, because
+cronsim loses runs at daylight saving time (DST) transitions
+(findings/cronsim-skips-the-hour-after-a-missing-midnight.sh). The rules are those of Debian's cron:
 
-| expression | a time that is skipped | a time that is repeated |
+| expression | skipped local time | repeated local time |
 |---|---|---|
-| a time of day: neither minute nor hour begins with ``*`` | runs at the change | runs once |
-| any other, which is an interval | doesn't run | runs twice |
+| fixed time: neither minute nor hour starts with ``*`` | runs at the transition | runs once |
+| interval: any other expression | doesn't run | runs twice |
 
-A field of seconds has no part in that. Skipped times that are due at one change make one run.
+A seconds field doesn't affect this classification. All times skipped by one transition result in one run.
 """
 
 from __future__ import annotations
@@ -60,57 +60,64 @@ class CronExpression:
         return datetime.fromtimestamp(instant, self._zone)
 
     def next_due_after(self, instant: float) -> float:
-        """Returns the first due instant after ``instant``. Raises ``ValueError`` if there is none."""
+        """Return the first due instant after ``instant``. Raises ``ValueError`` if there is none."""
         second = floor(instant)
-        shown = self.to_local_time(second).replace(tzinfo=None)
-        found = self._find_first_due(shown, second)
-        if (again := self._resolve_local_time(shown)[1]) > second:
-            # The clocks are about to go back, so earlier times of day come once more.
-            change = self._find_dst_transition(second, again)
-            if found >= change:
-                return self._find_first_due(
-                    self.to_local_time(change).replace(tzinfo=None) - timedelta(seconds=1), change - 1
-                )
-        return found
+        local_time = self.to_local_time(second).replace(tzinfo=None)
+        due = self._find_first_due(local_time, second)
+        _, last_occurrence = self._resolve_local_time(local_time)
+        if last_occurrence > second:
+            # The clocks are about to go back, so earlier local times will occur again.
+            transition = self._find_dst_transition(second, last_occurrence)
+            if due >= transition:
+                repeat_start = self.to_local_time(transition).replace(tzinfo=None)
+                return self._find_first_due(repeat_start - timedelta(seconds=1), transition - 1)
+        return due
 
     def find_last_due(self, first: float, until: float) -> float:
-        """Returns the last due instant up to ``until``, without visiting all earlier ones.
+        """Return the last due instant up to ``until``, without iterating over all earlier instants.
 
         ``first`` must be a due instant, and is returned if no later one is due.
         """
-        starts = (max(first, until - back_s) for back_s in (60, 3600, _DAY_S, 32 * _DAY_S, inf))
-        found = next((each for each in map(self.next_due_after, starts) if each <= until), first)
-        while (following := self.next_due_after(found)) <= until:
-            found = following
-        return found
-
-    def _find_first_due(self, shown: datetime, instant: int) -> int:
-        """Returns the first due instant after ``instant`` at which the clocks show a time after ``shown``."""
-        for each in CronSim(self.expression, shown):
-            if each.year > shown.year + _MAX_SEARCH_YEARS:
+        # Look back over growing windows until one contains a due instant, then step forward from there.
+        last_due = first
+        for lookback_s in (60, 3600, _DAY_S, 32 * _DAY_S, inf):
+            candidate = self.next_due_after(max(first, until - lookback_s))
+            if candidate <= until:
+                last_due = candidate
                 break
-            first, again = self._resolve_local_time(each)
-            if again < first:
+        while (next_due := self.next_due_after(last_due)) <= until:
+            last_due = next_due
+        return last_due
+
+    def _find_first_due(self, local_time: datetime, instant: int) -> int:
+        """Return the first due instant after ``instant`` whose local time is later than ``local_time``."""
+        for candidate in CronSim(self.expression, local_time):
+            if candidate.year > local_time.year + _MAX_SEARCH_YEARS:
+                break
+            first_occurrence, last_occurrence = self._resolve_local_time(candidate)
+            if last_occurrence < first_occurrence:
+                # A DST transition skips this local time.
                 if not self._is_interval:
-                    return self._find_dst_transition(again, first)
-            elif first > instant:
-                return first
-            elif again > instant and self._is_interval:
-                return again
+                    return self._find_dst_transition(last_occurrence, first_occurrence)
+            elif first_occurrence > instant:
+                return first_occurrence
+            elif last_occurrence > instant and self._is_interval:
+                return last_occurrence
         raise ValueError(f"the cron expression {self.expression!r} is never due")
 
-    def _resolve_local_time(self, shown: datetime) -> tuple[int, int]:
-        """Returns the first and the last instant at which the clocks show this time.
+    def _resolve_local_time(self, local_time: datetime) -> tuple[int, int]:
+        """Return the first and last instant at which a local time occurs.
 
-        If the clocks skip the time, the order is reversed (PEP 495).
+        They are equal except at a DST transition. If the time is skipped, their order is reversed (PEP 495).
         """
-        first, again = (shown.replace(tzinfo=self._zone, fold=fold).timestamp() for fold in (0, 1))
-        return int(first), int(again)
+        first, last = (local_time.replace(tzinfo=self._zone, fold=fold).timestamp() for fold in (0, 1))
+        return int(first), int(last)
 
     def _find_dst_transition(self, before: int, after: int) -> int:
-        """Returns the first second after the change of the clocks that lies between two instants."""
+        """Return the first second after the DST transition that lies between two instants."""
         offset = self.to_local_time(after).utcoffset()
         seconds = range(before, after + 1)
-        return seconds[
-            bisect_left(seconds, True, key=lambda each: self.to_local_time(each).utcoffset() == offset)
-        ]
+        index = bisect_left(
+            seconds, True, key=lambda second: self.to_local_time(second).utcoffset() == offset
+        )
+        return seconds[index]

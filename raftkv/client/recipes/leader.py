@@ -1,4 +1,7 @@
-"""Work that only the leader of an election does."""
+"""Runs work only while this process leads an election, and campaigns again whenever the work ends.
+
+The module also has the checks that validate user-supplied callbacks.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ LeaderWork = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | N
 
 _RETRY_DELAY_S = 1.0
 
-# After a function has run for this long, its earlier failures no longer count.
+# A function that has run for this long resets the failure count, and with it the backoff.
 _HEALTHY_AFTER_S = 60.0
 
 
@@ -37,17 +40,19 @@ async def run_campaign(
     leadership: AsyncLeadership,
     work: LeaderWork,
 ) -> NoReturn:
-    """Campaign, do ``work``, resign, and begin again. ``work`` returns the error of the user's function.
+    """Repeatedly campaign, run ``work`` as the leader, and resign.
 
-    ``work`` must tell its ``RetryState`` when it has succeeded to begin. Raises ``ActivityStopped``, and the cluster's
-    errors that aren't outlasted.
+    ``work`` returns the error of the user's function, if any, and must call ``record_success`` on its
+    ``RetryState`` once it has started. Raises ``ActivityStopped``, or a cluster error that the retry policy
+    doesn't retry.
     """
-    with leadership._executor.new_retry_state(str(leadership)) as setbacks:
-        setbacks.retries_at_startup, leadership._campaign_retry_state = True, setbacks
+    with leadership._executor.new_retry_state(str(leadership)) as retry_state:
+        retry_state.retries_at_startup = True
+        leadership._campaign_retry_state = retry_state
         try:
-            await _run_campaign_loop(runtime, activity, leadership, work, setbacks)
+            await _run_campaign_loop(runtime, activity, leadership, work, retry_state)
         except RaftkvError as error:
-            # The error of a background task is only seen when that is awaited.
+            # Log the error, because an asyncio task's exception goes unnoticed until the task is awaited.
             if not runtime.has_threads:
                 logger.error("The campaign for %s has ended: %s", leadership, error)
             raise
@@ -58,83 +63,86 @@ async def _run_campaign_loop(
     activity: StoppableActivity,
     leadership: AsyncLeadership,
     work: LeaderWork,
-    setbacks: RetryState,
+    retry_state: RetryState,
 ) -> NoReturn:
     failures = 0
     while True:
         try:
-            async with AsyncExitStack() as leading:
-                await activity.wait_unless_stopped(partial(leading.enter_async_context, leadership))
+            async with AsyncExitStack() as exit_stack:
+                await activity.wait_unless_stopped(partial(exit_stack.enter_async_context, leadership))
                 logger.info(
                     "This process has %s, with fencing token %d", leadership, leadership.fencing_token
                 )
-                began_s = runtime.time()
-                failure = await work(leadership, setbacks)
-                if runtime.time() - began_s > _HEALTHY_AFTER_S or failure is None:
+                started_at = runtime.time()
+                failure = await work(leadership, retry_state)
+                if runtime.time() - started_at > _HEALTHY_AFTER_S or failure is None:
                     failures = 0
-                pause_s = _RETRY_DELAY_S
+                delay_s = _RETRY_DELAY_S
                 if isinstance(failure, ActivityStopped):
                     raise failure
                 if failure is not None:
                     failures += 1
-                    pause_s = compute_backoff_s(failures, 2 * _RETRY_DELAY_S)
+                    delay_s = compute_backoff_s(failures, 2 * _RETRY_DELAY_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
-            pause_s = 0.0 if activity.is_stopping else max(_RETRY_DELAY_S, setbacks.backoff_or_raise(error))
-        await activity.sleep(pause_s)
+            if activity.is_stopping:
+                delay_s = 0.0
+            else:
+                delay_s = max(_RETRY_DELAY_S, retry_state.backoff_or_raise(error))
+        await activity.sleep(delay_s)
 
 
 async def run_as_leader(
-    life: ClientLifecycle,
+    lifecycle: ClientLifecycle,
     leadership: AsyncLeadership,
     function: Callable[[AsyncLeadership, Any], Awaitable[object]],
     *,
     grace: Duration | None,
     time_limit: Duration | None,
 ) -> None:
-    """Calls ``function`` whenever this process is the leader, until an orderly stop.
+    """Call ``function`` whenever this process is the leader, until a graceful shutdown.
 
-    The function also gets an event, which is set when it should return.
+    The function receives the leadership, and an event that is set when the function should return.
     """
-    runtime = life.runtime
+    runtime = lifecycle.runtime
     time_limit_s = parse_time_limit(time_limit)
 
-    async def work(leadership: AsyncLeadership, setbacks: RetryState) -> BaseException | None:
-        setbacks.record_success()
-        stop = threading.Event() if runtime.has_threads else runtime.create_event()
+    async def work(leadership: AsyncLeadership, retry_state: RetryState) -> BaseException | None:
+        retry_state.record_success()
+        stop_event = threading.Event() if runtime.has_threads else runtime.create_event()
 
-        async def until_over() -> None:
+        async def signal_on_loss_or_shutdown() -> None:
             with suppress(ActivityStopped):
                 await activity.wait_unless_stopped(leadership.wait_lost)
-            stop.set()
+            stop_event.set()
 
         async def on_overdue(reason: Exception) -> None:
-            stop.set()
+            stop_event.set()
             logger.warning(
                 "This process keeps %s until its function returns, although %s", leadership, reason
             )
 
-        telling = runtime.spawn(until_over())
+        signal_task = runtime.spawn(signal_on_loss_or_shutdown())
         try:
             return await activity.run_user_function(
-                partial(function, leadership, stop), time_limit_s=time_limit_s, on_overdue=on_overdue
+                partial(function, leadership, stop_event), time_limit_s=time_limit_s, on_overdue=on_overdue
             )
         finally:
-            runtime.cancel(telling)
+            runtime.cancel(signal_task)
 
-    with life.track_activity(grace) as activity:
+    with lifecycle.track_activity(grace) as activity:
         await run_campaign(runtime, activity, leadership, work)
 
 
 def check_not_coroutine(result: object) -> None:
-    """Raises ``TypeError`` if a blocking function has returned a coroutine, so its work isn't done."""
+    """Raise ``TypeError`` if a blocking function returned a coroutine, which would never be run."""
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError("the function has returned a coroutine, which Client can't run: use AsyncClient")
 
 
 def accepts_arguments(function: Callable[..., object], count: int) -> bool:
-    """Whether ``function`` can be called with ``count`` arguments."""
+    """Return whether ``function`` can be called with ``count`` positional arguments."""
     try:
         get_signature(function).bind(*range(count))
     except TypeError:
@@ -143,9 +151,9 @@ def accepts_arguments(function: Callable[..., object], count: int) -> bool:
 
 
 def check_callback_signature(function: Callable[..., object], *parameters: str, is_blocking: bool) -> None:
-    """Raises ``TypeError`` unless ``function`` can be called with ``parameters``.
+    """Raise ``TypeError`` unless ``function`` can be called with ``parameters``.
 
-    Without this check, a mistake would only show when this process takes over, which may be months later.
+    Without this check, a mistake would only surface when this process takes over, possibly months later.
     """
     expected = f"{'' if is_blocking else 'async '}def work({', '.join(parameters)})"
     if is_blocking and inspect.iscoroutinefunction(function):

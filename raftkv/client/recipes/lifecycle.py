@@ -1,18 +1,23 @@
-"""The life cycle of everything that runs for long, such as a worker, a schedule or a campaign.
+"""Graceful shutdown and time limits for a client's long-running activities.
 
-Each of them is an ``StoppableActivity`` of its client's ``ClientLifecycle``, and alternates between two states:
+An *activity*, such as a worker, a schedule or a campaign, is a ``StoppableActivity`` that is registered with
+the client's ``ClientLifecycle``. It alternates between two states:
 
-- It waits for work, in ``StoppableActivity.wait_unless_stopped``. An orderly stop ends that wait at once.
-- It runs the user's function, in ``StoppableActivity.run_user_function``. An orderly stop leaves that a grace period.
+- Waiting for work, in ``wait_unless_stopped``. A graceful shutdown ends the wait immediately.
+- Running the user's function, in ``run_user_function``. A graceful shutdown gives it a grace period to
+  finish.
 
-Rules:
+Work is *overdue* once it has exceeded its time limit or the grace period.
 
-- ``stop`` never blocks, takes no lock and doesn't log. So any thread or signal handler may call it.
-- SIGTERM only stops main loops, such as workers. If it ended a loop over a watch, a program that waits there
-  would go on as if the change had come.
-- A client closes its connections only after its activities have ended, so they can release what they hold.
-- No error of the user's function ends an activity.
-- A blocking function is never abandoned. It is told to return, and ``run_user_function`` waits until it has.
+Invariants:
+
+- ``stop`` never blocks, locks or logs, so any thread or signal handler may call it.
+- SIGTERM stops only *main loops*, such as workers. If it also ended a loop over a watch, a program waiting
+  there would continue as if the awaited change had happened.
+- A client closes its connections only after its activities have finished, so that they can release their
+  resources.
+- A failure of the user's function never ends an activity.
+- A blocking function is never abandoned. It is signaled to return, and ``run_user_function`` waits for it.
 """
 
 from __future__ import annotations
@@ -46,33 +51,34 @@ T = TypeVar("T")
 # The default grace period ends before Kubernetes kills the process, 30 seconds after SIGTERM.
 DEFAULT_GRACE_S = 25.0
 
-# Closing a client waits this long for an activity after its grace period.
+# When closing, the client waits this much longer than the grace period for an activity to finish.
 _EXIT_TIMEOUT_S = 5.0
 
-# A thread of a pool may begin several activities after a stop, but only an endless loop begins so many.
+# How many activities one task may start after a stop. A pool thread may legitimately start several, but only
+# an infinite loop starts this many.
 _MAX_LATE_STARTS = 100
 
 
 class ActivityStopped(Exception):
-    """The work was cut off by an orderly stop. It hasn't failed."""
+    """The work was interrupted by a graceful shutdown. This isn't a failure."""
 
 
 class TimeLimitExceeded(TimeoutError):
-    """The user's function hasn't returned within its time limit."""
+    """The user's function didn't return within its time limit."""
 
 
 OverdueCallback = Callable[[ActivityStopped | TimeLimitExceeded], Awaitable[object]]
 
 
 class ClientLifecycle:
-    """The running activities of one client."""
+    """Tracks the running activities of one client, and stops them on shutdown."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.is_stopping = False
-        # This says whether the program itself has asked for the stop.
+        # Whether the program called ``stop``. SIGTERM sets only ``is_stopping``.
         self._is_stopping_all = False
-        # Each activity is mapped to whether it is a main loop.
+        # Maps each activity to whether it is a main loop.
         self._activities: dict[StoppableActivity, bool] = {}
         self._activity_ended = Notifier(runtime)
         self._late_starts = Counter[object]()
@@ -83,11 +89,12 @@ class ClientLifecycle:
     def track_activity(
         self, grace: Duration | None = DEFAULT_GRACE_S, *, is_main_loop: bool = True
     ) -> Iterator[StoppableActivity]:
-        """Registers a block that closing the client waits for. ``ActivityStopped`` ends the block without an error.
+        """Register a ``with`` block as an activity, which the client waits for when it closes.
 
-        A ``grace`` of None means no limit. While a main loop runs, SIGTERM stops the main loops, unless the
-        program handles it. Raises ``RuntimeError`` if the caller keeps beginning activities although they are
-        stopped.
+        ``ActivityStopped`` exits the block silently. A ``grace`` of None means no limit. While a main loop
+        runs, SIGTERM stops all main loops, unless the program has its own handler.
+
+        Raises ``RuntimeError`` if the caller keeps starting activities after a stop.
         """
         if self._is_stopped(is_main_loop):
             self._count_late_start()
@@ -106,14 +113,15 @@ class ClientLifecycle:
             activity.mark_finished()
 
     def stop_on_sigterm(self) -> AbstractContextManager[None]:
-        """Makes SIGTERM stop the main loops during a block, unless the program handles it."""
+        """Return a context in which SIGTERM stops the main loops, unless the program has its own handler."""
         return stop_on_sigterm(self.runtime, self._stop_main_loops)
 
     def _is_stopped(self, is_main_loop: bool) -> bool:
         return self.is_stopping if is_main_loop else self._is_stopping_all
 
     def _count_late_start(self) -> None:
-        self._late_starts[task := self.runtime.current_task()] += 1
+        task = self.runtime.current_task()
+        self._late_starts[task] += 1
         if self._late_starts[task] > _MAX_LATE_STARTS:
             raise RuntimeError(
                 "this client was stopped, by SIGTERM, stop() or close(), so its workers and loops end at "
@@ -121,34 +129,34 @@ class ClientLifecycle:
             )
 
     async def repeat_until_stopped(self, step: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
-        """Yields the results of ``step``, for a user's loop that has nothing to release.
+        """Yield the results of calling ``step`` repeatedly, for a user's loop that has nothing to release.
 
-        ``stop`` ends the loop, and SIGTERM doesn't. But a loop within the user's function belongs to the
-        current work, and goes on.
+        ``stop`` ends the loop, but SIGTERM doesn't. A loop inside an activity's user function is part of the
+        work in progress, so it continues even after ``stop``.
         """
-        is_work = any(
+        in_user_function = any(
             self.runtime.current_task() in activity.worker_tasks for activity in self._activities.copy()
         )
         with suppress(StopAsyncIteration):
-            while is_work:
+            while in_user_function:
                 yield await step()
             with self.track_activity(is_main_loop=False) as activity:
                 while True:
                     yield await activity.wait_unless_stopped(step)
 
     async def iterate_until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
-        """Yields ``items`` until ``stop``, as ``repeat_until_stopped`` does.
+        """Yield from ``items`` until ``stop``, like ``repeat_until_stopped``.
 
-        For the blocking client, it yields all items: ``sync.iterators`` ends the loop, in the loop's own
-        thread.
+        For the blocking client, this yields all items, because ``sync.iterators`` ends the loop in the
+        consuming thread.
         """
-        steps = items if self.runtime.has_threads else self.repeat_until_stopped(items.__anext__)
-        async with aclosing(items), aclosing(steps):
-            async for item in steps:
+        iterator = items if self.runtime.has_threads else self.repeat_until_stopped(items.__anext__)
+        async with aclosing(items), aclosing(iterator):
+            async for item in iterator:
                 yield item
 
     def stop(self) -> None:
-        """Begin the orderly stop of all activities, also of those that start later."""
+        """Start the graceful shutdown of all activities, including any that start later."""
         self._is_stopping_all = True
         self._stop_main_loops()
         for activity in self._activities.copy():
@@ -163,29 +171,31 @@ class ClientLifecycle:
 
     @property
     def is_running(self) -> bool:
-        """Whether any activity hasn't ended yet."""
+        """Whether any activity is still running."""
         return bool(self._activities)
 
     @property
     def is_within_activity(self) -> bool:
-        """Whether the caller is the task or thread of an activity, which can't wait for its own end."""
+        """Whether the current task or thread runs an activity, and so can't wait for it to finish."""
         return any(activity.is_run_by(self.runtime.current_task()) for activity in self._activities.copy())
 
-    async def wait_for_activities(self, caller: object, *, without_limit: bool = False) -> bool:
-        """Waits for the activities of other tasks than ``caller``, after ``stop``.
+    async def wait_for_activities(self, calling_task: object, *, without_limit: bool = False) -> bool:
+        """After ``stop``, wait for all activities to finish, except those that ``calling_task`` runs.
 
-        Returns False if an activity outlasts its grace period. With ``without_limit``, it waits for all.
+        Return False if any is still running ``_EXIT_TIMEOUT_S`` after the longest grace period. With
+        ``without_limit``, wait indefinitely.
         """
-        others = [each for each in self._activities.copy() if not each.is_run_by(caller)]
-        limit_s = (
-            inf if without_limit else max((each.grace_s for each in others), default=0.0) + _EXIT_TIMEOUT_S
-        )
+        others = [activity for activity in self._activities.copy() if not activity.is_run_by(calling_task)]
+        if without_limit:
+            timeout_s = inf
+        else:
+            timeout_s = max((activity.grace_s for activity in others), default=0.0) + _EXIT_TIMEOUT_S
         return await self._activity_ended.wait_until(
-            lambda: not any(each in self._activities for each in others), limit_s
+            lambda: not any(activity in self._activities for activity in others), timeout_s
         )
 
     def reset(self) -> None:
-        """Let activities run again. Those that were left behind by an earlier event loop are forgotten."""
+        """Allow activities to run again, and discard any that an earlier event loop left behind."""
         self.is_stopping = self._is_stopping_all = False
         self._activities = {}
         self._late_starts.clear()
@@ -204,49 +214,50 @@ class _MonitoredBlock:
         self.deadline = now + self.time_limit_s
         self.overdue_reasons: list[ActivityStopped | TimeLimitExceeded] = []
 
-        # This becomes true when the watcher is done with the block.
+        # Whether the monitor task has finished handling this block.
         self.is_checked = False
         self._finish_permits = AtomicCounter(1)
 
     def try_finish(self) -> bool:
-        """Returns True for the first caller: the block itself, or the watcher."""
+        """Return True for the first caller only. This decides the race between the block and the monitor."""
         return self._finish_permits.try_decrement()
 
 
 class StoppableActivity:
-    """A long-running activity of a client, such as a worker. Get one from ``ClientLifecycle.track_activity``."""
+    """A long-running activity, such as a worker. Created by ``ClientLifecycle.track_activity``."""
 
-    def __init__(self, runtime: Runtime, releases: ReleaseTimeoutPolicy, grace_s: float) -> None:
+    def __init__(self, runtime: Runtime, release_timeout: ReleaseTimeoutPolicy, grace_s: float) -> None:
         self.grace_s = grace_s
         self.is_stopping = False
         self.changed = Notifier(runtime)
-        # These tasks are running the user's function.
+        # The tasks that are currently running the user's function.
         self.worker_tasks: set[object] = set()
         self._owner_task = runtime.current_task()
         self._runtime = runtime
-        self._release_timeout = releases
+        self._release_timeout = release_timeout
         self._grace_deadline = inf
         self._schedule_grace_period = runtime.make_threadsafe(self._start_grace_period)
         self._has_ended = False
 
-        # One task watches all blocks. It sleeps until ``_next_check_at``, even if the block ends earlier.
+        # A single task monitors all blocks. It sleeps until ``_next_check_at``, even if the block finishes
+        # earlier.
         self._monitor_task: Task[None] | None = None
         self._latest_block: _MonitoredBlock | None = None
         self._next_check_at = inf
 
     def stop(self) -> None:
-        """Take no new work, and begin the grace period. This returns at once, and may be repeated."""
+        """Stop accepting work, and start the grace period. This is non-blocking and idempotent."""
         if not self.is_stopping:
             self.is_stopping = True
             self._schedule_grace_period()
 
     def mark_finished(self) -> None:
-        """Lets the watcher end, if there is one."""
+        """Mark the activity as finished, so that its monitor task, if any, exits."""
         self._has_ended = True
         self.changed.notify()
 
     def is_run_by(self, task: object) -> bool:
-        """Whether ``task`` runs this activity, or its function."""
+        """Return whether ``task`` runs this activity or its user function."""
         return task == self._owner_task or task in self.worker_tasks
 
     def _start_grace_period(self) -> None:
@@ -254,19 +265,20 @@ class StoppableActivity:
         self.changed.notify()
 
     def shutdown_timeout(self) -> AbstractAsyncContextManager[None]:
-        """Limits the time of a request that records the work.
+        """Return a context that limits, during shutdown, a request that records the state of the work.
 
-        After a stop, the request gets the rest of a limited grace period, and at least ``RELEASE_TIMEOUT_S``. Then
-        the block raises ``Unreachable``.
+        After a stop, the request gets the rest of the grace period (if finite), but at least
+        ``RELEASE_TIMEOUT_S``. When that time is up, the block raises ``Unreachable``.
         """
         return self._release_timeout.apply_timeout(
             lambda: self._grace_deadline if self._grace_deadline < inf else -inf
         )
 
     async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
-        """Awaits ``wait`` in this task. An orderly stop cancels the wait, and raises ``ActivityStopped``."""
+        """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
         timeout = None
         try:
+            # A timeout without a deadline serves as a cancel scope, which a stop expires.
             async with self._runtime.timeout(None) as timeout:
                 with self.changed.subscribe(lambda: expire_now(timeout) if self.is_stopping else None):
                     if not self.is_stopping:
@@ -277,7 +289,7 @@ class StoppableActivity:
         raise ActivityStopped("the process is stopping")
 
     async def sleep(self, delay_s: float) -> None:
-        """Sleeps for ``delay_s``. An orderly stop ends the sleep, and raises ``ActivityStopped``."""
+        """Sleep for ``delay_s``. On shutdown, wake early and raise ``ActivityStopped``."""
         await self.wait_unless_stopped(lambda: self._runtime.sleep(delay_s))
 
     async def run_user_function(
@@ -287,13 +299,16 @@ class StoppableActivity:
         time_limit_s: float | None = None,
         on_overdue: OverdueCallback | None = None,
     ) -> BaseException | None:
-        """Run the user's function. Returns None if it has succeeded, and otherwise why not: its own error,
-        ``TimeLimitExceeded``, or ``ActivityStopped`` if the grace period has ended. The caller logs and records that.
+        """Run the user's function, and return None on success, or an error for the caller to log and record.
 
-        At these two limits, a coroutine is cancelled. A blocking function can't be, so ``on_overdue`` is
-        called with the reason, in another thread. If the function then returns, that reason is the result.
+        The error is the function's own exception, ``TimeLimitExceeded``, or ``ActivityStopped`` if the grace
+        period expired.
 
-        Raises only what ends the activity: its cancellation, Ctrl-C, or ``SystemExit`` in the main thread.
+        An overdue coroutine is cancelled. A blocking function can't be cancelled, so ``on_overdue`` is called
+        with the reason in another thread, and that reason becomes the result once the function returns.
+
+        Only exceptions that end the activity are raised: its cancellation, Ctrl-C, or ``SystemExit`` in the
+        main thread.
         """
         runtime = self._runtime
         if runtime.has_threads:
@@ -301,13 +316,13 @@ class StoppableActivity:
                 error = await _capture_error(function)
             return reasons[0] if reasons else error
 
-        # The function needs its own task. Otherwise its CancelledError couldn't be told from the cancellation
-        # of the activity.
+        # Use a separate task, because a CancelledError from the function would otherwise be indistinguishable
+        # from the cancellation of the activity.
         task = runtime.spawn(_capture_error_or_exit(function))
         task.add_done_callback(self.changed.notify)
         self.worker_tasks.add(task)
         try:
-            reason = await self._wait_done_or_overdue(task.done, time_limit_s)
+            overdue_reason = await self._wait_done_or_overdue(task.done, time_limit_s)
         finally:
             if not task.done():
                 await runtime.cancel_and_wait(task)
@@ -315,37 +330,40 @@ class StoppableActivity:
         error = None if task.cancelled() else task.result()
         if error is not None and not is_function_failure(error):
             raise error
-        if reason is not None and error is not None:
-            # The traceback of the cancellation shows where the function has waited.
-            return reason.with_traceback(error.__traceback__)
-        return reason or task.result()
+        if overdue_reason is not None and error is not None:
+            # The cancellation's traceback shows where the function was waiting.
+            return overdue_reason.with_traceback(error.__traceback__)
+        return overdue_reason or task.result()
 
     @asynccontextmanager
     async def monitor_deadline(
         self, on_overdue: OverdueCallback | None, time_limit_s: float | None = None
     ) -> AsyncIterator[list[ActivityStopped | TimeLimitExceeded]]:
-        """Watches a block of work that can't be cancelled, and yields a list for the reason to end it.
+        """Monitor a block of uncancellable work, and yield a list that stays empty unless it becomes overdue.
 
-        If the block outlasts its time limit or the grace period, the reason is added to the list, and
-        ``on_overdue`` is called in another task. The end of the block waits for that call. An activity has
-        one such block at a time.
+        If the block exceeds its time limit or the grace period, the reason is appended to the list, and
+        ``on_overdue`` is called in another task. A normal exit from the block waits for that call. An
+        activity has only one such block at a time.
         """
         block = _MonitoredBlock(on_overdue, time_limit_s, self._runtime.time())
         if on_overdue is not None or time_limit_s is not None:
             self._start_monitoring(block)
-        self.worker_tasks.add(worker := self._runtime.current_task())
+        worker = self._runtime.current_task()
+        self.worker_tasks.add(worker)
         try:
             yield block.overdue_reasons
         finally:
             self.worker_tasks.discard(worker)
-            is_in_time = block.try_finish()
-        if not is_in_time:
+            finished_in_time = block.try_finish()
+        if not finished_in_time:
             await self.changed.wait_until(lambda: block.is_checked)
 
     def _start_monitoring(self, block: _MonitoredBlock) -> None:
-        # NB: Either the watcher sees the new block, or this sees the time until which the watcher sleeps.
+        # Publish the block before reading ``_next_check_at``. Then either the monitor sees the new block, or
+        # this method sees the monitor's wake-up time.
         self._latest_block = block
-        if (watcher := self._monitor_task) is None or watcher.done() or not self._runtime.owns_task(watcher):
+        monitor = self._monitor_task
+        if monitor is None or monitor.done() or not self._runtime.owns_task(monitor):
             self._monitor_task = self._runtime.spawn(self._run_monitor())
         elif self._get_deadline(block) < self._next_check_at:
             self.changed.notify()
@@ -354,22 +372,23 @@ class StoppableActivity:
         return inf if block is None or block.is_checked else min(block.deadline, self._grace_deadline)
 
     async def _run_monitor(self) -> None:
+        """Sleep until the latest block's deadline and handle it, repeating until the activity finishes."""
         while not self._has_ended:
             block = self._latest_block
             self._next_check_at = self._get_deadline(block)
-            is_outdated = await self.changed.wait_until(
+            woke_early = await self.changed.wait_until(
                 lambda: self._has_ended or self._get_deadline(self._latest_block) < self._next_check_at,
                 max(0.0, self._next_check_at - self._runtime.time()),
             )
-            if block is not None and not is_outdated:
+            if block is not None and not woke_early:
                 await self._handle_overdue_block(block)
 
     async def _handle_overdue_block(self, block: _MonitoredBlock) -> None:
+        """Report a block as overdue, unless it has already finished."""
         try:
             if block.try_finish():
-                block.overdue_reasons.append(
-                    reason := self._make_overdue_error(block.deadline, block.time_limit_s)
-                )
+                reason = self._make_overdue_error(block.deadline, block.time_limit_s)
+                block.overdue_reasons.append(reason)
                 if block.on_overdue is not None:
                     await block.on_overdue(reason)
         finally:
@@ -379,9 +398,10 @@ class StoppableActivity:
     async def _wait_done_or_overdue(
         self, is_done: Callable[[], bool], time_limit_s: float | None
     ) -> ActivityStopped | TimeLimitExceeded | None:
-        """Wait until the work is done, or must end. Returns the reason for the latter."""
+        """Wait until the work is done or overdue. Return None if it is done, and otherwise the reason."""
         now = self._runtime.time
         deadline = inf if time_limit_s is None else now() + time_limit_s
+        # Wait in two stages, because the grace deadline is only known once a shutdown starts.
         await self.changed.wait_until(lambda: is_done() or self._grace_deadline < inf, time_limit_s)
         if await self.changed.wait_until(is_done, max(0.0, min(deadline, self._grace_deadline) - now())):
             return None
@@ -396,37 +416,39 @@ class StoppableActivity:
 
 
 def parse_time_limit(time_limit: Duration | None) -> float | None:
-    """Converts a user's ``time_limit`` to seconds. Raises ``ValueError`` if it is zero or invalid."""
+    """Convert a user's ``time_limit`` to seconds. Raises ``ValueError`` if it is zero or invalid."""
     if (limit_s := to_timeout_s(time_limit)) == 0:
         raise ValueError("time_limit must be above zero, or None for no limit")
     return limit_s
 
 
 def is_function_failure(error: BaseException) -> bool:
-    """Whether an error means that the user's function has failed, and not that the program should end."""
+    """Return whether an exception is a failure of the user's function, rather than a request to exit."""
     if isinstance(error, BaseExceptionGroup):
-        return all(is_function_failure(each) for each in error.exceptions)
+        return all(is_function_failure(inner_error) for inner_error in error.exceptions)
     if isinstance(error, SystemExit):
         return threading.current_thread() is not threading.main_thread()
 
     # The blocking client imports neither asyncio nor gevent, but the user's function may.
-    cancelled = getattr(sys.modules.get("asyncio"), "CancelledError", ())
-    timeout = getattr(sys.modules.get("gevent"), "Timeout", ())
-    return isinstance(error, (Exception, cancelled, timeout))
+    cancelled_type = getattr(sys.modules.get("asyncio"), "CancelledError", ())
+    timeout_type = getattr(sys.modules.get("gevent"), "Timeout", ())
+    return isinstance(error, (Exception, cancelled_type, timeout_type))
 
 
 async def _capture_error_or_exit(function: Callable[[], Awaitable[object]]) -> BaseException | None:
-    """Like ``_capture_error``, but also returns ``SystemExit``.
+    """Run ``function`` like ``_capture_error``, but also return ``SystemExit`` instead of raising it.
 
-    Raised in a task, that would end the event loop at once, and the activity would only see a cancellation.
+    If raised in a task, ``SystemExit`` would stop the event loop immediately, and the activity would only see
+    a cancellation.
     """
     try:
         return await _capture_error(function)
-    except SystemExit as ending:
-        return ending
+    except SystemExit as system_exit:
+        return system_exit
 
 
 async def _capture_error(function: Callable[[], Awaitable[object]]) -> BaseException | None:
+    """Run the user's function, and return its exception if it fails, or None if it succeeds."""
     try:
         if inspect.isawaitable(result := function()):
             await result

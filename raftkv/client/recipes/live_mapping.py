@@ -10,12 +10,12 @@ from raftkv.client.results import Item
 
 
 class LiveMapping(Mapping[str, Item]):
-    """The base of both kinds of views."""
+    """The base class of the blocking and async views."""
 
     @property
     @abstractmethod
     def _items(self) -> dict[str, Item]:
-        """The dict that is being changed."""
+        """The underlying dict, which may change concurrently."""
 
     @abstractmethod
     def copy(self) -> dict[str, Item]: ...
@@ -30,13 +30,13 @@ class LiveMapping(Mapping[str, Item]):
         return len(self._items)
 
     def keys(self) -> KeysView[str]:
-        """Return the keys. A loop over them skips those that are deleted before it is their turn."""
+        """Return the keys. Iteration skips keys that are deleted before it reaches them."""
         return KeysView(self)
 
     def items(self) -> ItemsView[str, Item]:
-        """Return the keys with their items, all of one revision."""
+        """Return the keys and items, all from one revision."""
         return self.copy().items()
 
     def values(self) -> ValuesView[Item]:
-        """Return the items, all of one revision."""
+        """Return the items, all from one revision."""
         return self.copy().values()

@@ -1,9 +1,10 @@
-"""Locks and elections: each client has an entry in the lock, attached to a lease that is renewed in the
-background.
+"""Distributed locks, semaphores and leader elections.
 
-Pitfall: a process that was paused may believe that it still holds a lock that has expired. So pass the
-``fencing_token`` to whatever the lock protects, and let that reject tokens smaller than the largest one it
-has seen. The token grows with every new holder.
+Each holder or waiter has a lock entry, attached to a lease that is renewed in the background.
+
+Pitfall: a process that was paused may believe that it still holds a lock that has expired. To guard against
+this, pass the ``fencing_token`` to the protected resource, and have the resource reject tokens below the
+largest that it has seen. The token increases with every new holder.
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError
 
 
 class BaseLock:
-    """The base of locks and leaderships: an entry in the lock at ``_path``. One task may use it at a time."""
+    """The base class of locks and leaderships, whose REST API is at ``_path``. For one task at a time."""
 
     _path: str
     _description: str
 
     def __init__(
         self,
-        caller: RequestExecutor,
+        executor: RequestExecutor,
         calls: LeaseClient,
-        spares: SpareLeasePool,
+        spare_leases: SpareLeasePool,
         name: str,
         *,
         ttl: Duration,
@@ -48,30 +49,30 @@ class BaseLock:
         value: Data | None = None,
         sharing: Mapping[str, object] | None = None,
     ) -> None:
-        """``sharing`` has the fields of the request that let other clients hold the lock at the same time."""
+        """Create an unacquired lock. ``sharing`` holds the request fields that allow concurrent holders."""
         self.name = name
         self._sharing_fields = sharing or {}
-        self._executor = caller
+        self._executor = executor
         self._calls = calls
-        self._spare_leases = spares if value is None else None
+        # Using a spare lease alters the entry's value, so it isn't possible with a user-supplied value.
+        self._spare_leases = spare_leases if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
         self._value = None if value is None else encode_value(value)
         self._kept_lease: AsyncKeptLease | None = None
         self._fencing_token: int | None = None
-        # A campaign has one record of errors for all of its terms.
+        # Set by ``run_campaign``, so that all acquisitions of one campaign share a retry state.
         self._campaign_retry_state: RetryState | None = None
-        # This is the key of the lock's entry.
         self._entry_key = b""
-        # This is the reason for the last loss, or "" if there was none.
+        # Why the lock was last lost, or "" if it wasn't.
         self._loss_reason = ""
         self._cancel_scope: AbstractAsyncContextManager[Timeout] | None = None
 
     @property
     def fencing_token(self) -> int:
-        """A number that grows with each new holder. Reading this raises ``LockLost`` unless it was acquired.
+        """A number that increases with each new holder. Raises ``LockLost`` if the lock wasn't acquired.
 
-        Pass it to whatever the lock protects, and let that reject tokens below the largest one it has seen.
+        Pass it to the protected resource, which should reject tokens below the largest that it has seen.
         """
         if self._fencing_token is None:
             raise self._make_lost_error()
@@ -79,49 +80,47 @@ class BaseLock:
 
     @property
     def lease(self) -> int:
-        """The id of its lease. Reading this raises ``LockLost`` unless it was acquired."""
+        """The id of the lock's lease. Raises ``LockLost`` if the lock wasn't acquired."""
         if self._kept_lease is None:
             raise self._make_lost_error()
         return self._kept_lease.id
 
     @property
     def lost(self) -> bool:
-        """Whether the lock isn't held, or no longer, as far as this process can know."""
+        """Whether the lock is currently not held, as far as this process can know."""
         return self._fencing_token is None or self._kept_lease is None or self._kept_lease.lost
 
     @property
     def valid_until(self) -> float:
-        """The ``time.monotonic()`` until which it is held at least. It moves on with each renewal."""
-        return (
-            float("-inf")
-            if self._kept_lease is None or self._fencing_token is None
-            else self._kept_lease.valid_until
-        )
+        """The ``time.monotonic()`` until which the lock is held at least. Each renewal extends it."""
+        if self._kept_lease is None or self._fencing_token is None:
+            return float("-inf")
+        return self._kept_lease.valid_until
 
     def check(self) -> None:
-        """Make sure that it is still held, as far as this process can know. This sends no request.
+        """Check that the lock is still held, as far as this process can know. This sends no request.
 
         Raises:
-            LockLost: It isn't held, or another client may hold it by now.
+            LockLost: The lock isn't held, or another client may hold it by now.
         """
         if self.lost:
             raise self._make_lost_error()
 
     def held(self) -> Compare:
-        """Create the condition that this client is still the holder, which the cluster checks.
+        """Create a condition, checked by the cluster, that this client is still the holder.
 
-        A transaction with this condition is safe even if the process is paused before it is sent.
+        A transaction with this condition is safe even if the process is paused before sending it.
 
         Returns:
-            A condition for ``when`` of a transaction.
+            A condition for a transaction's ``when``.
 
         Raises:
-            LockLost: It was not acquired.
+            LockLost: The lock wasn't acquired.
         """
         return Compare(self._entry_key, "fencing_token", "==", self.fencing_token)
 
     def _make_lost_error(self) -> LockLost:
-        """Returns the error that says why the lock isn't held."""
+        """Return an error that explains why the lock isn't held."""
         self._record_loss_reason()
         if self._loss_reason:
             return LockLost(f"{self} was lost, and others may hold it now: {self._loss_reason}")
@@ -135,7 +134,7 @@ class BaseLock:
         return f"the {self._description} {self.name!r}"
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until it is lost or released.
+        """Wait until the lock is lost or released.
 
         Args:
             timeout: How long to wait, in seconds. None means no limit.
@@ -143,14 +142,14 @@ class BaseLock:
         Returns:
             True if it is lost or released, and False if it is still held after that time.
         """
-        kept = self._kept_lease
-        return kept is None or await kept.wait_lost(timeout)
+        lease = self._kept_lease
+        return lease is None or await lease.wait_lost(timeout)
 
     async def acquire(self, *, timeout: Duration | None = None) -> int:
-        """Wait until this client is the holder, as the beginning of its block does.
+        """Wait until this client holds the lock. Entering the block calls this.
 
-        Once it is in the queue, it outlasts outages and refusals until ``wait`` is over. If it loses its
-        place, it queues again.
+        Once queued, the client retries through outages and rejections until ``wait`` expires. If it loses its
+        position, it queues again.
 
         Args:
             timeout: The time limit of each request, in seconds. None means the client's. If no ``wait`` is
@@ -160,11 +159,10 @@ class BaseLock:
             The fencing token.
 
         Raises:
-            LockHeld: Another client was the holder for all of ``wait``.
-            LockLost: The lease expired at the end of the wait. Or this object has lost it before, and must
+            LockHeld: Another client held the lock for all of ``wait``.
+            LockLost: The lease expired at the end of the wait, or this object lost the lock earlier and must
                 be released first.
-            RuntimeError: This object already holds it or waits for it. Use one object for each task or
-                thread.
+            RuntimeError: This object already holds or awaits the lock. Use one object per task or thread.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         if self._kept_lease is not None:
@@ -176,126 +174,141 @@ class BaseLock:
         self._loss_reason = ""
         if self._campaign_retry_state is not None:
             return await self._acquire_with_retries(self._campaign_retry_state, timeout)
-        with self._executor.new_retry_state(str(self)) as setbacks:
-            token = await self._acquire_with_retries(setbacks, timeout)
-            setbacks.record_success()
+        with self._executor.new_retry_state(str(self)) as retry_state:
+            token = await self._acquire_with_retries(retry_state, timeout)
+            retry_state.record_success()
         return token
 
-    async def _acquire_with_retries(self, setbacks: RetryState, timeout: Duration | None) -> int:
+    async def _acquire_with_retries(self, retry_state: RetryState, timeout: Duration | None) -> int:
         runtime = self._executor.runtime
         wait_s = to_timeout_s(timeout) if self._wait_s is None else self._wait_s
-        deadline = setbacks.deadline = inf if wait_s is None else runtime.time() + wait_s
+        deadline = inf if wait_s is None else runtime.time() + wait_s
+        retry_state.deadline = deadline
         while True:
             try:
-                return await self._acquire_once(setbacks, wait_s, timeout)
+                return await self._acquire_once(retry_state, wait_s, timeout)
             except RaftkvError as error:
-                await runtime.sleep(setbacks.backoff_or_raise(error))
-            wait_s = None if wait_s is None else max(0.0, deadline - runtime.time())
+                await runtime.sleep(retry_state.backoff_or_raise(error))
+            if wait_s is not None:
+                wait_s = max(0.0, deadline - runtime.time())
 
     async def _acquire_once(
-        self, setbacks: RetryState, wait_s: float | None, timeout: Duration | None
+        self, retry_state: RetryState, wait_s: float | None, timeout: Duration | None
     ) -> int:
+        """Acquire the lock with a spare lease (see ``spare_leases``) if possible, or else a new lease."""
         spare = (
             None if self._spare_leases is None else self._spare_leases.pop(self.name, to_seconds(self._ttl))
         )
         if spare is not None:
-            began_s = self._executor.runtime.time()
+            started_at = self._executor.runtime.time()
             try:
-                return await self._acquire_with_lease(setbacks, spare, wait_s, timeout)
+                return await self._acquire_with_lease(retry_state, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
-                # The spare lease was revoked, is used by another client, or belongs to no shard, so a new
-                # lease is tried. But a late error isn't the spare's fault: the request was accepted, and has
-                # waited.
-                if self._executor.runtime.time() - began_s > REUSE_WINDOW_S:
+                # The spare lease was revoked, is used by another client, or belongs to no shard, so fall back
+                # to a new lease. A late error, however, isn't caused by the spare lease, because the request
+                # was accepted and has been waiting.
+                if self._executor.runtime.time() - started_at > REUSE_WINDOW_S:
                     raise
-        return await self._acquire_with_lease(setbacks, None, wait_s, timeout)
+        return await self._acquire_with_lease(retry_state, None, wait_s, timeout)
 
     async def _acquire_with_lease(
-        self, setbacks: RetryState, spare: SpareLease | None, wait_s: float | None, timeout: Duration | None
+        self,
+        retry_state: RetryState,
+        spare: SpareLease | None,
+        wait_s: float | None,
+        timeout: Duration | None,
     ) -> int:
-        kept = self._kept_lease = LockLease(
+        lease = self._kept_lease = LockLease(
             self._executor, self._calls, self._spare_leases, self.name, self._ttl, spare=spare
         )
         try:
-            await kept.start(timeout=timeout)
-            setbacks.retries_at_startup = True
+            await lease.start(timeout=timeout)
+            retry_state.retries_at_startup = True
             value = describe_process() if self._value is None else self._value
             if spare is not None:
+                # Processes cloned from a memory snapshot share their spare leases. The random suffix
+                # identifies which process created the entry.
                 value += f" ({secrets.token_hex(6)})".encode()
             path = build_path(self._path, self.name)
             fields = {**encode_field("value", value), **self._sharing_fields}
             granted = await run_unless_lost(
-                kept,
+                lease,
                 lambda: wait_until_acquired(
-                    self._executor, path, kept.id, wait_s, fields, timeout=timeout, retry_state=setbacks
+                    self._executor, path, lease.id, wait_s, fields, timeout=timeout, retry_state=retry_state
                 ),
             )
             if granted is None:
-                raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
+                raise LockLost(f"the place in the queue for {self} was lost: {lease.why_lost}")
             if spare is not None and decode_field(granted, "value") != value:
-                kept.is_held_by_clone = True
+                lease.is_held_by_clone = True
                 raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
             self._entry_key, self._fencing_token = decode_field(granted, "key"), int(granted["fencing_token"])
-            kept.track_lock(self._fencing_token)
+            lease.track_lock(self._fencing_token)
         except BaseException:
             self._kept_lease = None
-            await self._executor.runtime.run_cleanup(kept.stop(timeout=timeout))
+            await self._executor.runtime.run_cleanup(lease.stop(timeout=timeout))
             raise
         return self._fencing_token
 
     async def release(self, *, timeout: Duration | None = None) -> None:
-        """Release the lock for the next client. If no node responds, it is released after the TTL.
+        """Release the lock. If no node responds, the lock is released when the TTL expires.
 
         Args:
             timeout: The time limit in seconds. None means the TTL.
         """
         self._record_loss_reason()
-        kept, self._kept_lease, self._fencing_token = self._kept_lease, None, None
-        if kept is not None:
-            await kept.stop(timeout=timeout)
+        lease, self._kept_lease, self._fencing_token = self._kept_lease, None, None
+        if lease is not None:
+            await lease.stop(timeout=timeout)
 
     async def __aenter__(self) -> Self:
         await self.acquire()
         runtime = self._executor.runtime
-        # The block of a blocking client can't be interrupted.
+        # Only an async block is cancelled when the lock is lost. Blocking code can't be interrupted.
         if not runtime.has_threads:
-            block = self._cancel_scope = runtime.timeout(None)
-            runtime.spawn(self._cancel_if_lost(block, await block.__aenter__()))
+            cancel_scope = self._cancel_scope = runtime.timeout(None)
+            timeout = await cancel_scope.__aenter__()
+            runtime.spawn(self._cancel_if_lost(cancel_scope, timeout))
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
-        """Raises ``LockLost`` if it was lost in the block, unless the block raised another error."""
-        block, self._cancel_scope = self._cancel_scope, None
+        """Release the lock. Raise ``LockLost`` if it was lost, unless the block raised another error."""
+        cancel_scope, self._cancel_scope = self._cancel_scope, None
         was_lost = self.lost
         has_failed = error is not None
-        if block is not None:
+        if cancel_scope is not None:
             try:
-                await block.__aexit__(kind, error, trace)
+                await cancel_scope.__aexit__(exc_type, error, traceback)
             except TimeoutError:
-                # The block's error is only the cancellation by ``_cancel_if_lost``.
+                # The block didn't fail: it was cancelled by ``_cancel_if_lost``.
                 has_failed = False
         await self.release()
         if was_lost and not has_failed:
             raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
-    async def _cancel_if_lost(self, block: AbstractAsyncContextManager[Timeout], timeout: Timeout) -> None:
+    async def _cancel_if_lost(
+        self, cancel_scope: AbstractAsyncContextManager[Timeout], timeout: Timeout
+    ) -> None:
         await self.wait_lost()
         # The wait also ends when the lock is released, which must not cancel the block.
-        if self._cancel_scope is block and self._kept_lease is not None and self._kept_lease.lost:
+        if self._cancel_scope is cancel_scope and self._kept_lease is not None and self._kept_lease.lost:
             expire_now(timeout)
 
 
 def describe_process() -> bytes:
-    """Returns the default value of a lock's holder: the process id and the host name."""
+    """Return the default value of a lock entry: the process id and the host name."""
     return os.fsencode(f"process {os.getpid()} on {socket.gethostname()}")
 
 
 class AsyncLock(BaseLock):
-    """A distributed lock, or a permit of a semaphore. Get one from ``AsyncClient.lock`` or ``semaphore``.
+    """A distributed lock or semaphore permit. Get one from ``AsyncClient.lock`` or ``semaphore``.
 
-    Use it in an ``async with`` block. If it is lost, the block is cancelled, and raises ``LockLost``.
+    Use it in an ``async with`` block. If the lock is lost, the block is cancelled and raises ``LockLost``.
     """
 
     _path = "/v1/locks"
@@ -305,23 +318,23 @@ class AsyncLock(BaseLock):
 class AsyncReadWriteLock:
     """A lock for many readers or one writer. Get one from ``AsyncClient.read_write_lock``."""
 
-    def __init__(self, lock: Callable[..., AsyncLock]) -> None:
-        self._lock_factory = lock
+    def __init__(self, lock_factory: Callable[..., AsyncLock]) -> None:
+        self._lock_factory = lock_factory
 
     def read(self) -> AsyncLock:
-        """Return a new lock for one reader, which isn't acquired yet. Up to 250 readers hold it together."""
+        """Return a new, unacquired lock for one reader. Up to 250 readers can hold it concurrently."""
         return self._lock_factory(sharing={"shared": True})
 
     def write(self) -> AsyncLock:
-        """Return a new lock for one writer, which isn't acquired yet."""
+        """Return a new, unacquired lock for one writer."""
         return self._lock_factory()
 
 
 class AsyncLeadership(BaseLock):
     """A candidacy in an election. Get one from ``AsyncClient.campaign``.
 
-    Within its ``async with`` block, this client is the leader. If that ends, the block is cancelled, and
-    raises ``LockLost``.
+    Within the ``async with`` block, this client is the leader. If leadership is lost, the block is cancelled
+    and raises ``LockLost``.
     """
 
     _path = "/v1/elections"

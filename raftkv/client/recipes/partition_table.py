@@ -1,14 +1,14 @@
-"""The partitions of a name and their owners, as keys:
+"""The key layout of the partitions recipe, and ``PartitionTable``, which interprets these keys.
 
 | key | value |
 |---|---|
 | ``partitions/{NAME}/count`` | the number of partitions that the live workers use |
-| ``partitions/{NAME}/table`` | JSON: for each partition, the worker that is to own it |
-| ``partitions/{NAME}/workers/WORKER`` | what the worker shows to others |
+| ``partitions/{NAME}/table`` | the assignment: a JSON list with each partition's intended owner |
+| ``partitions/{NAME}/workers/WORKER`` | the value that the worker publishes |
 | ``partitions/{NAME}/owned/NUMBER`` | empty; its create revision is the owner's fencing token |
 
-A worker's id is that of its lease, and its keys are attached to it. The braces are a tag
-(``state_machine/store/ring.py``), so all of them are in one shard.
+A worker's id is its lease id, and its keys are attached to that lease. The braces form a shard tag
+(``state_machine/store/ring.py``), which keeps all these keys in one shard.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class PartitionTable:
 
     @property
     def worker_range(self) -> tuple[str, str]:
-        """The start and the end of the keys of all workers."""
+        """The start and end of the workers' key range."""
         return f"{self.prefix}workers/", f"{self.prefix}workers0"
 
     @property
@@ -51,13 +51,13 @@ class PartitionTable:
 
     @property
     def assigned(self) -> list[str]:
-        """For each partition, the worker that is to own it."""
+        """The intended owner of each partition."""
         item = self._items.get(self.key)
         return [] if item is None else list(map(str, item.json()))
 
     @property
     def workers(self) -> dict[str, bytes]:
-        """The live workers, and what they show to others."""
+        """The values of the live workers, by worker id."""
         start, _ = self.worker_range
         return {
             key.removeprefix(start): self._items[key].value for key in self._items if key.startswith(start)
@@ -66,8 +66,8 @@ class PartitionTable:
     @property
     def owners(self) -> dict[int, Holder]:
         """The current owners, by partition. A partition is missing while it moves to another owner."""
-        found = ((number, self.owner(number)) for number in range(len(self.assigned)))
-        return {number: owner for number, owner in found if owner is not None}
+        owners = ((number, self.owner(number)) for number in range(len(self.assigned)))
+        return {number: owner for number, owner in owners if owner is not None}
 
     def owner(self, partition: int) -> Holder | None:
         """Find the owner of a partition.
@@ -116,7 +116,7 @@ class PartitionTable:
         """Build the key at which a worker is registered.
 
         Args:
-            worker: The id of the worker, which is that of its lease.
+            worker: The worker's id, which is its lease id.
 
         Returns:
             The key, whether or not it exists.

@@ -1,4 +1,7 @@
-"""Makes a refusal name all that a recipe needs. A node only knows what one request lacks."""
+"""Rewrites ``PermissionDenied`` errors to name all the permissions that a recipe needs.
+
+A node can only report the permission that a single request lacks.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,12 @@ ALL_ACTIONS = "read,write,watch"
 
 @contextmanager
 def annotate_permission_error(actions: str, prefix: Key) -> Iterator[None]:
-    """Lets a ``PermissionDenied`` of the block name ``actions`` on the keys with ``prefix``."""
+    """Rewrite a ``PermissionDenied`` from the block to name ``actions`` on all keys under ``prefix``."""
     try:
         yield
     except PermissionDenied as error:
-        if lacking := error.extra.get("permission"):
-            keys = encode_key(prefix).decode(errors="backslashreplace")
-            permission = error.extra["permission"] = f"{actions}:{keys}*"
-            error.detail = error.detail.replace(f"permission {lacking}", f"permission {permission}")
+        if missing := error.extra.get("permission"):
+            prefix_text = encode_key(prefix).decode(errors="backslashreplace")
+            permission = error.extra["permission"] = f"{actions}:{prefix_text}*"
+            error.detail = error.detail.replace(f"permission {missing}", f"permission {permission}")
         raise

@@ -1,4 +1,4 @@
-"""Services: instances that are registered while they are alive."""
+"""Service registration: keeps an instance listed for service discovery while its process is alive."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ SERVICES_PATH = "/v1/services"
 
 
 def parse_instances(service: str, document: Document) -> Listing[Instance]:
-    found = (
-        parse_dataclass(Instance, each, service=service, meta=each.get("meta") or {})
-        for each in document["instances"]
+    instances = (
+        parse_dataclass(Instance, instance, service=service, meta=instance.get("meta") or {})
+        for instance in document["instances"]
     )
-    return Listing(found, document)
+    return Listing(instances, document)
 
 
 def build_register_request(service: Key, document: Mapping[str, Any]) -> Request:
-    """Builds the request that registers an instance.
+    """Build the request that registers an instance.
 
     It needs no idempotency key, because registering an id again replaces the instance.
     """
@@ -39,13 +39,14 @@ def build_register_request(service: Key, document: Mapping[str, Any]) -> Request
 
 
 class AsyncInstanceEntry:
-    """A running instance's entry in a service, which is restored whenever it is missing and its id is free.
+    """A running instance's entry in a service. A missing entry is restored once its id is free.
 
-    It outlives the instance's leases, so a replaced instance doesn't take its id back with a new lease.
+    This object outlives the instance's leases, so that a replaced instance doesn't overwrite its replacement
+    when it gets a new lease.
     """
 
-    def __init__(self, caller: RequestExecutor, service: str) -> None:
-        self._executor = caller
+    def __init__(self, executor: RequestExecutor, service: str) -> None:
+        self._executor = executor
         self._service = service
         self.is_missing = False
 
@@ -61,34 +62,41 @@ class AsyncInstanceEntry:
             await self._register_if_absent(document, timeout)
         else:
             await self._executor.call(build_register_request(self._service, document), timeout)
-        name = f"the instance {instance['id']!r} of {self._service!r}"
-        setbacks = self._executor.new_retry_state(name)
+        description = f"the instance {instance['id']!r} of {self._service!r}"
+        retry_state = self._executor.new_retry_state(description)
         assert lease._task is not None
-        lease._task.add_done_callback(lambda _: setbacks.clear())
-        lease._on_renewal = partial(self._restore_if_missing, document, setbacks)
+        lease._task.add_done_callback(lambda _: retry_state.clear())
+        lease._on_renewal = partial(self._restore_if_missing, document, retry_state)
 
-    async def _restore_if_missing(self, document: Document, setbacks: RetryState, renewal: LeaseInfo) -> None:
+    async def _restore_if_missing(
+        self, document: Document, retry_state: RetryState, renewal: LeaseInfo
+    ) -> None:
+        """Register the instance again if ``renewal`` shows that its entry is gone.
+
+        A renewal lists one fencing token per entry of the lease, or None if the node doesn't report them.
+        """
         if renewal.fencing_tokens is None:
             return
         if renewal.fencing_tokens:
             self.is_missing = False
-            setbacks.record_success()
+            retry_state.record_success()
             return
         if not self.is_missing:
             logger.warning(
-                "Registering %s again once its id is free: it was removed or replaced", setbacks.description
+                "Registering %s again once its id is free: it was removed or replaced",
+                retry_state.description,
             )
             self.is_missing = True
         try:
             # The short timeout leaves time for the next renewal, which tries again.
             await self._register_if_absent(document, renewal.ttl_s / 3)
         except RaftkvError as error:
-            setbacks.record_failure(error)
+            retry_state.record_failure(error)
         except RuntimeError:
             # The client was closed, which the next renewal reports.
             return
         else:
-            setbacks.record_success()
+            retry_state.record_success()
 
     async def _register_if_absent(self, document: Document, timeout: Duration | None) -> None:
         with suppress(ConditionFailed):
@@ -107,7 +115,7 @@ class AsyncRegistration(BackgroundService):
 
     def __init__(
         self,
-        caller: RequestExecutor,
+        executor: RequestExecutor,
         calls: LeaseClient,
         service: str,
         address: str,
@@ -116,33 +124,33 @@ class AsyncRegistration(BackgroundService):
         ttl: Duration,
         meta: dict[str, Any],
     ) -> None:
-        super().__init__(caller.runtime)
+        super().__init__(executor.runtime)
         self.service = service
         self.address = address
         self._configured_id = id
         self.meta = meta
-        self._executor = caller
+        self._executor = executor
         self._calls = calls
         self._ttl = ttl
-        self._entry = AsyncInstanceEntry(caller, service)
+        self._entry = AsyncInstanceEntry(executor, service)
         self._kept_lease: AsyncKeptLease | None = None
 
     @cached_property
     def id(self) -> str:
-        """The id of the instance. A random one is drawn at its first use, so forked workers get their own."""
+        """The instance id. A random id is generated on first use, so that forked workers get their own."""
         return self._configured_id or secrets.token_hex(8)
 
     @property
     def listed(self) -> bool:
         """Whether the instance is registered, as far as this process can know."""
-        kept = self._kept_lease
-        return kept is not None and not kept.lost and not self._entry.is_missing
+        lease = self._kept_lease
+        return lease is not None and not lease.lost and not self._entry.is_missing
 
     async def start(self, *, timeout: Duration | None = None) -> None:
-        """Register the instance and keep it registered, as the beginning of its block does.
+        """Register the instance and keep it registered. Entering its block calls this.
 
         Args:
-            timeout: The time limit of each request, in seconds. None means the client's.
+            timeout: The time limit of each request, in seconds. Defaults to the client's timeout.
 
         Raises:
             WorkBudgetExceeded: The service has too many instances, or too much data.
@@ -162,19 +170,20 @@ class AsyncRegistration(BackgroundService):
 
     async def _deregister(self, timeout: Duration | None) -> None:
         await super().stop()
-        kept, self._kept_lease = self._kept_lease, None
-        if kept is not None:
-            await kept.stop(timeout=timeout)
+        lease, self._kept_lease = self._kept_lease, None
+        if lease is not None:
+            await lease.stop(timeout=timeout)
 
     async def _register(self, timeout: Duration | None = None) -> None:
-        kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, self.service)
-        async with start_with_rollback(kept, timeout):
+        lease = AsyncKeptLease(self._runtime, self._calls, self._ttl, self.service)
+        async with start_with_rollback(lease, timeout):
             instance = {"id": self.id, "address": self.address, "meta": self.meta}
-            await self._entry.register(kept, instance, timeout)
-        self._kept_lease = kept
+            await self._entry.register(lease, instance, timeout)
+        self._kept_lease = lease
 
     async def _maintain_registration(self) -> None:
-        with self._executor.new_retry_state(f"the instance {self.id!r} of {self.service!r}") as setbacks:
+        """Register the instance with a new lease whenever the current lease is lost."""
+        with self._executor.new_retry_state(f"the instance {self.id!r} of {self.service!r}") as retry_state:
             while self._kept_lease is not None:
                 await self._kept_lease.wait_lost()
                 while self._kept_lease.lost:
@@ -182,5 +191,5 @@ class AsyncRegistration(BackgroundService):
                         await self._kept_lease.stop()
                         await self._register()
                     except RaftkvError as error:
-                        await self._runtime.sleep(setbacks.record_failure(error))
-                setbacks.record_success()
+                        await self._runtime.sleep(retry_state.record_failure(error))
+                retry_state.record_success()

@@ -1,4 +1,4 @@
-"""The file from which a view starts while the cluster is unavailable."""
+"""A view's on-disk cache, which lets the view start while the cluster is unavailable."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ class ViewCache:
         self._is_failing = False
 
     def read(self) -> ViewState | None:
-        """Returns the stored state, or None if there is no usable file."""
+        """Return the stored state, or None if there is no usable file."""
         try:
             document = json.loads(self._path.read_bytes())
             if (document["format"], document["prefix"]) != (_FORMAT_VERSION, self._prefix):
                 raise ValueError("it is of another prefix, or of another release")
-            items = [Item(**each | {"value": base64.b64decode(each["value"])}) for each in document["items"]]
+            items = [Item(**item | {"value": base64.b64decode(item["value"])}) for item in document["items"]]
             return ViewState({item.key: item for item in items}, int(document["revision"]))
         except (OSError, ValueError, KeyError, TypeError) as error:
             logger.warning(
@@ -49,8 +49,8 @@ class ViewCache:
             return None
 
     def write(self, items: Mapping[str, Item], revision: int) -> None:
-        listed = [asdict(item) | {"value": base64.b64encode(item.value).decode()} for item in items.values()]
-        document = {"format": _FORMAT_VERSION, "prefix": self._prefix, "revision": revision, "items": listed}
+        encoded = [asdict(item) | {"value": base64.b64encode(item.value).decode()} for item in items.values()]
+        document = {"format": _FORMAT_VERSION, "prefix": self._prefix, "revision": revision, "items": encoded}
         try:
             _write_atomically(self._path, json.dumps(document).encode())
         except OSError as error:
@@ -62,16 +62,16 @@ class ViewCache:
 
 
 def _write_atomically(path: Path, content: bytes) -> None:
-    """Replaces a file atomically, even if the machine crashes. Only the owner can read the new file."""
-    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    """Replace a file atomically, even if the machine crashes. Only the owner can read the new file."""
+    descriptor, temp_path = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         # The file is unbuffered, because a forked process would inherit the buffer and might write it again.
         with os.fdopen(descriptor, "wb", buffering=0) as file:
-            rest = memoryview(content)
-            while rest:
-                rest = rest[file.write(rest) :]
+            remaining = memoryview(content)
+            while remaining:
+                remaining = remaining[file.write(remaining) :]
             os.fsync(descriptor)
-        Path(name).replace(path)
+        Path(temp_path).replace(path)
     except BaseException:
-        Path(name).unlink(missing_ok=True)
+        Path(temp_path).unlink(missing_ok=True)
         raise

@@ -1,4 +1,5 @@
-"""Time, waiting and background work. ``event_loop`` and ``threads`` both implement ``interface``.
+"""Client runtimes, which provide clocks, waits and background tasks.
 
-``native_threads`` has what ``threads`` needs under gevent.
+``interface`` defines the ``Runtime`` protocol. ``event_loop`` implements it with asyncio, and ``threads``
+with blocking calls. ``native_threads`` adds gevent support to ``threads``.
 """

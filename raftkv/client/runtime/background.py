@@ -1,4 +1,4 @@
-"""The base of objects that work in the background, such as a lease that is renewed."""
+"""The base class for objects with a background task, such as an automatically renewed lease."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class BackgroundService(ABC):
     async def start(self) -> None: ...
 
     async def stop(self) -> None:
-        """Cancel the task, and wait until it has ended."""
+        """Cancel the background task, and wait for it to finish."""
         task, self._task = self._task, None
         if task is not None:
             await self._runtime.cancel_and_wait(task)
@@ -30,6 +30,9 @@ class BackgroundService(ABC):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         await self.stop()

@@ -1,8 +1,10 @@
-"""The runtime of ``AsyncClient``: whichever event loop is running. A client can be used in several
-``asyncio.run`` calls, one after the other.
+"""The asyncio runtime of ``AsyncClient``.
 
-asyncio cancels a task once, so its ``finally`` blocks can still send requests. anyio, and so Starlette and
-FastAPI, cancel it again at each ``await``. So each release runs in a task of its own (decision 88).
+It uses whichever event loop is running, so a client can be reused across consecutive ``asyncio.run`` calls.
+
+asyncio cancels a task once, so the task's ``finally`` blocks can still send requests. anyio, which Starlette
+and FastAPI use, cancels it again at every ``await``. Each cleanup, such as releasing a lock, therefore runs
+in a separate task (decision 88).
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from raftkv.client.runtime.suspends import Instant, suspend_aware_sleep
 
 T = TypeVar("T")
 
-# Closing a client waits this long for the releases of cancelled tasks.
+# How long closing a client waits for the cleanups of cancelled tasks.
 _CLEANUP_TIMEOUT_S = 5.0
 
 
@@ -31,7 +33,7 @@ class EventLoopRuntime:
 
     def __init__(self) -> None:
         self._cleanups: set[asyncio.Task[None]] = set()
-        # Each task is mapped to its latest cleanup, while that runs.
+        # Maps a task to its latest cleanup, while that cleanup is running.
         self._latest_cleanups: dict[object, asyncio.Task[None]] = {}
 
     def time(self) -> float:
@@ -55,11 +57,13 @@ class EventLoopRuntime:
     def spawn_periodic(self, step: PeriodicStep, pause: StepDelay) -> asyncio.Task[None]:
         return self.spawn(self._run_periodic_loop(step, pause, Instant()))
 
-    async def _run_periodic_loop(self, step: PeriodicStep, first: StepDelay, began: Instant) -> None:
-        # The program may have blocked the event loop before this task had its first turn.
-        await suspend_aware_sleep(self, max(0.0, first.delay_s - began.age_s))
-        while (pause := await step()) is not None:
-            await suspend_aware_sleep(self, pause.delay_s)
+    async def _run_periodic_loop(
+        self, step: PeriodicStep, initial_delay: StepDelay, spawned_at: Instant
+    ) -> None:
+        # Subtract the elapsed time, because the event loop may have been blocked before this task first ran.
+        await suspend_aware_sleep(self, max(0.0, initial_delay.delay_s - spawned_at.age_s))
+        while (delay := await step()) is not None:
+            await suspend_aware_sleep(self, delay.delay_s)
 
     def current_task(self) -> object:
         return asyncio.current_task()
@@ -67,12 +71,12 @@ class EventLoopRuntime:
     def make_threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
         loop = asyncio.get_running_loop()
 
-        def call() -> None:
+        def schedule_callback() -> None:
             # ``RuntimeError`` means that the event loop is closed.
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(callback)
 
-        return call
+        return schedule_callback
 
     def can_handle_signals(self) -> bool:
         is_simulated = hasattr(asyncio.get_running_loop(), "client_transport")
@@ -108,44 +112,45 @@ class EventLoopRuntime:
         task.result()
 
     def _start_cleanup(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a cleanup task, which first waits for the calling task's previous cleanup."""
         try:
-            caller = asyncio.current_task()
+            calling_task = asyncio.current_task()
         except RuntimeError:
             # The caller is being garbage-collected, after its event loop has ended.
             work.close()
             raise
-        earlier = self._latest_cleanups.get(caller)
+        previous_cleanup = self._latest_cleanups.get(calling_task)
 
         async def run() -> None:
             # The order matters: a schedule must record its run before it gives up its leadership.
-            if earlier is not None:
-                await asyncio.wait([earlier])
+            if previous_cleanup is not None:
+                await asyncio.wait([previous_cleanup])
             await work
 
-        def forget(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             self._cleanups.discard(task)
-            if self._latest_cleanups.get(caller) is task:
-                del self._latest_cleanups[caller]
+            if self._latest_cleanups.get(calling_task) is task:
+                del self._latest_cleanups[calling_task]
 
-            # Otherwise, Python would warn of work that hasn't begun, or of an error that no caller has read.
+            # Avoid Python's warnings about a coroutine never awaited or an exception never retrieved.
             work.close()
             if not task.cancelled():
                 task.exception()
 
-        task = self._latest_cleanups[caller] = asyncio.create_task(run())
+        task = self._latest_cleanups[calling_task] = asyncio.create_task(run())
         self._cleanups.add(task)
-        task.add_done_callback(forget)
+        task.add_done_callback(on_done)
         return task
 
     async def wait_for_cleanups(self) -> None:
         # The caller may itself be a cleanup, and two such callers must not wait for each other.
         self._cleanups -= {asyncio.current_task()}
-        if others := list(filter(self.owns_task, self._cleanups)):
-            await asyncio.wait(others, timeout=_CLEANUP_TIMEOUT_S)
+        if pending := list(filter(self.owns_task, self._cleanups)):
+            await asyncio.wait(pending, timeout=_CLEANUP_TIMEOUT_S)
 
 
 async def _wait_if_cancelled_by_anyio(task: asyncio.Task[None]) -> None:
-    """Waits for a cleanup within a cancelled scope of anyio, because the program may end after that scope."""
+    """Wait for a cleanup if inside a cancelled anyio scope, because the program may exit after the scope."""
     anyio = sys.modules.get("anyio")
     if anyio is not None and anyio.current_effective_deadline() == -inf:
         with anyio.CancelScope(shield=True):

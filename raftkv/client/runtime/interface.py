@@ -1,8 +1,10 @@
-"""What the client's coroutines need besides HTTP: a clock, time limits, and work in the background.
+"""The ``Runtime`` protocol: the clock, timeouts and background tasks that the client's coroutines use.
 
-They await nothing else, and don't import asyncio. So the same code runs on an event loop for ``AsyncClient``,
-and in the caller's thread for ``Client``. The small protocols are the parts of asyncio's classes that it
-uses. Times are in seconds.
+These coroutines await only the runtime and the HTTP transport, and don't import asyncio. The same code can
+therefore run on an event loop for ``AsyncClient``, and in the caller's thread for ``Client``.
+
+``Task``, ``Timeout``, ``Timer`` and ``Event`` are the subsets of asyncio's classes that the client needs.
+Times are in seconds.
 """
 
 from __future__ import annotations
@@ -47,10 +49,10 @@ class Event(Protocol):
 
 
 class StepDelay(NamedTuple):
-    """The time before the next step of a repeated task. A suspend of the machine counts toward it.
+    """The delay before the next step of a periodic task. System suspends count toward the delay.
 
-    The step may have to wait for others of its ``pool_key``, but only until ``max_delay_s`` have passed. A step that
-    begins after that time must not wait for anything.
+    The step is due after ``delay_s``. It may queue behind other steps with the same ``pool_key``, but only
+    until ``max_delay_s`` has elapsed. A step that starts later than that must not block.
     """
 
     delay_s: float
@@ -58,78 +60,88 @@ class StepDelay(NamedTuple):
     pool_key: Hashable
 
 
+# One iteration of a periodic task. Returns the delay before the next step, or None to finish.
 PeriodicStep = Callable[[], Coroutine[Any, Any, StepDelay | None]]
 
 
 class Runtime(Protocol):
+    """The concurrency primitives that ``EventLoopRuntime`` and ``ThreadRuntime`` implement."""
+
     has_threads: bool
-    """Whether each task is a thread, and so worth avoiding."""
+    """Whether each task is a thread, which makes tasks expensive."""
 
     def time(self) -> float:
-        """Returns the time of a monotonic clock."""
+        """Return the time of a monotonic clock."""
 
     async def sleep(self, delay_s: float) -> None: ...
 
     def timeout(self, delay_s: float | None) -> AbstractAsyncContextManager[Timeout]:
-        """Returns a block that raises ``TimeoutError`` if it still waits after ``delay_s``, unless None."""
+        """Return a context manager that raises ``TimeoutError`` if its block is waiting after ``delay_s``.
+
+        None means no deadline. Such a block can still be interrupted with ``expire_now``.
+        """
 
     def call_at(self, when: float, callback: Callable[[], object]) -> Timer:
-        """Calls ``callback`` if the current task waits at ``when``. Cancel the timer before the task ends."""
+        """Schedule ``callback`` for the time ``when``.
+
+        The timer is only guaranteed to fire while the current task is waiting. Cancel it before the task
+        finishes.
+        """
 
     def create_event(self) -> Event:
-        """Returns an event for one wait of the current task."""
+        """Create a single-use event that only the current task may wait for."""
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
     def spawn_periodic(self, step: PeriodicStep, pause: StepDelay) -> Task[None]:
-        """Runs ``step`` in the background after ``pause``, and again after each pause that it returns."""
+        """Run ``step`` in the background after an initial delay, and after each delay that it returns."""
 
     def current_task(self) -> object:
-        """Returns an object that identifies the caller's task or thread."""
+        """Return an object that identifies the caller's task or thread."""
 
     def make_threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
-        """Returns a function that any thread or signal handler may call.
+        """Wrap ``callback`` so that any thread or signal handler may call it.
 
-        That function has ``callback`` called in a place from which tasks can be woken.
+        The wrapper runs ``callback`` where it can safely wake tasks, such as on the event loop.
         """
 
     def can_handle_signals(self) -> bool:
-        """Whether the caller may handle the signals of this process."""
+        """Return whether the caller may install signal handlers."""
 
     async def call_blocking(self, function: Callable[[], T]) -> T:
-        """Call a function that may block, such as one that writes a file, without holding up other tasks."""
+        """Call a blocking function, such as a file write, without blocking other tasks."""
 
     def owns_task(self, task: Task[object]) -> bool:
-        """Whether the task belongs here, and not to another event loop or to the parent process."""
+        """Return whether the task belongs to this process and event loop."""
 
     def cancel(self, task: Task[object]) -> bool:
-        """Cancels a task. Returns False if its event loop is closed, so that it can't run or call back."""
+        """Cancel a task. Return False if its event loop is closed, so neither it nor its callbacks run."""
 
     async def cancel_and_wait(self, task: Task[object]) -> None:
-        """Cancels a task, and waits until it has ended."""
+        """Cancel a task, and wait for it to finish."""
 
     async def run_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work`` while an error is handled. It continues if the caller is interrupted."""
+        """Run a cleanup while handling an exception. The cleanup continues if the caller is interrupted."""
 
     async def shield(self, work: Coroutine[Any, Any, None]) -> None:
-        """Runs ``work``, which releases something. It continues however often the caller's task is cancelled.
+        """Run a coroutine that releases a resource, shielded from repeated cancellation of the caller.
 
-        NB: The caller's next ``await`` may be cancelled, too. So shield all steps of a release together.
+        NB: The caller's next ``await`` may be cancelled too, so shield all steps of a release together.
         """
 
     async def wait_for_cleanups(self) -> None:
-        """Waits a few seconds at most for the work of ``shield`` and ``run_cleanup`` that has begun."""
+        """Wait up to a few seconds for the cleanups started by ``shield`` and ``run_cleanup``."""
 
 
 def expire_now(timeout: Timeout) -> None:
-    """Makes the block of ``timeout`` raise ``TimeoutError`` now."""
+    """Interrupt the block that ``timeout`` guards, making it raise ``TimeoutError``."""
     if not timeout.expired():
         timeout.reschedule(-inf)
 
 
 class Notifier:
-    """Tells other tasks that some state has changed. Change the state first, and then call ``notify``."""
+    """Notifies other tasks of state changes. Change the state first, and then call ``notify``."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -141,7 +153,7 @@ class Notifier:
 
     @contextmanager
     def subscribe(self, listener: Callable[[], object]) -> Iterator[None]:
-        """Call ``listener`` after each change within the block, in the task that has made it."""
+        """Call ``listener`` on each ``notify`` during the block. The listener runs in the notifying task."""
         self._listeners[listener] = None
         try:
             yield
@@ -149,38 +161,38 @@ class Notifier:
             del self._listeners[listener]
 
     async def wait_until(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
-        """Wait until ``condition`` holds. Returns False if it doesn't within ``timeout_s``."""
+        """Wait until ``condition`` holds. Return False on timeout."""
         runtime = self._runtime
-        is_over = False
+        timed_out = False
         timer = None
 
         def expire() -> None:
-            nonlocal is_over
-            is_over = True
-            woken.set()
+            nonlocal timed_out
+            timed_out = True
+            wakeup.set()
 
         if timeout_s is not None and timeout_s < inf:
             timer = runtime.call_at(runtime.time() + timeout_s, expire)
         try:
             while True:
-                woken = runtime.create_event()
+                wakeup = runtime.create_event()
                 # The listener is added before the check, or another thread's change could be missed.
-                with self.subscribe(woken.set):
+                with self.subscribe(wakeup.set):
                     if condition():
                         return True
-                    if is_over:
+                    if timed_out:
                         return False
-                    await woken.wait()
+                    await wakeup.wait()
         finally:
             if timer is not None:
                 timer.cancel()
 
 
 async def wait_for_task(runtime: Runtime, task: Task[object], timeout_s: float | None = None) -> bool:
-    """Waits until the task has ended. Returns False if it doesn't end within ``timeout_s``."""
-    ended = Notifier(runtime)
-    task.add_done_callback(ended.notify)
+    """Wait for the task to finish. Return False on timeout."""
+    task_done = Notifier(runtime)
+    task.add_done_callback(task_done.notify)
     try:
-        return await ended.wait_until(task.done, timeout_s)
+        return await task_done.wait_until(task.done, timeout_s)
     finally:
-        task.remove_done_callback(ended.notify)
+        task.remove_done_callback(task_done.notify)

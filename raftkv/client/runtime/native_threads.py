@@ -1,4 +1,4 @@
-"""Starts and ends the threads of ``ThreadRuntime``, which are the operating system's even under gevent."""
+"""Starts and stops the threads of ``ThreadRuntime``, which are native OS threads even under gevent."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from weakref import WeakSet
 from raftkv.client.forks import call_after_fork
 from raftkv.client.native import get_gevent_monkey, get_unpatched
 
-# An ending thread waits this long for its sockets to be closed, and an ending program for such threads.
+# How long an exiting thread waits for its sockets to close, and an exiting program waits for such threads.
 _EXIT_TIMEOUT_S = 1.0
 
-# No lock can tell that a thread has closed its event loop of gevent, so that is checked this often.
+# Polling is needed because no lock can signal that a thread has closed its gevent event loop.
 _POLL_INTERVAL_S = 0.001
 
 
 class TaskOwner(Protocol):
+    """The ``ThreadRuntime`` methods that the exit handler uses."""
+
     def interrupt_tasks(self) -> None: ...
 
     def join(self) -> None: ...
@@ -30,19 +32,19 @@ class TaskOwner(Protocol):
 
 _runtimes: WeakSet[TaskOwner] = WeakSet()
 
-# Under gevent, these threads are closing their event loops. Python must not shut down meanwhile.
+# Tokens of the threads that are closing their gevent event loops. Python must not shut down meanwhile.
 _exiting_threads: set[object] = set()
 call_after_fork(_exiting_threads.clear)
 
 
 def start_thread(run: Callable[[], object]) -> None:
-    """Call ``run`` in a thread of the operating system, which doesn't keep the program from ending.
+    """Call ``run`` in a native daemon thread.
 
-    gevent turns threads into greenlets, which stand still while the program computes. So its original
-    functions are used.
+    gevent turns threads into greenlets, which don't run during CPU-bound work, so the unpatched thread
+    functions are used under gevent.
 
-    It is enough that gevent is imported: gunicorn --preload patches a worker while its views are starting,
-    and a ``threading.ThreadExecutor`` that is starting or running then fails.
+    That applies as soon as gevent is imported, even before it patches anything: gunicorn --preload patches a
+    worker while its views are starting, which breaks a starting or running ``threading.Thread``.
     """
     if get_gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
@@ -52,7 +54,7 @@ def start_thread(run: Callable[[], object]) -> None:
 
 
 def _load_gevent_settings() -> None:
-    """Makes gevent import now what it would import for its first event loop.
+    """Trigger the lazy imports that gevent would perform when creating its first event loop.
 
     A thread must not wait for another thread's import while it creates its event loop: once gevent has
     patched the locks, that wait needs an event loop itself.
@@ -62,31 +64,38 @@ def _load_gevent_settings() -> None:
 
 
 def _run_with_event_loop(run: Callable[[], object]) -> None:
-    # With gevent, this gives the thread an event loop. Without one, it would let the main thread's loop take
-    # locks for it, such as those of ``logging``. A forked child would then take them, too, for good.
+    """Call ``run`` with a gevent event loop for this thread, and destroy the loop afterwards.
+
+    ``run`` may return a token, which is removed from ``_exiting_threads`` at the very end.
+    """
+    # Under gevent, sleeping creates this thread's event loop. Without one, the main thread's loop would
+    # acquire locks, such as those of ``logging``, on this thread's behalf. A forked child would then acquire
+    # them too, and never release them.
     time.sleep(0)
-    name = None
+    thread_token = None
     try:
-        name = run()
+        thread_token = run()
     finally:
         try:
-            # gevent doesn't close the files of an event loop by itself.
+            # gevent doesn't close an event loop's file descriptors automatically.
             if get_gevent_monkey().is_anything_patched():
                 sys.modules["gevent"].get_hub().destroy_group(destroy_loop=True)
         finally:
-            _exiting_threads.discard(name)
+            _exiting_threads.discard(thread_token)
 
 
 class NativeThreadPool:
-    """The threads of one runtime under gevent. They are reused, and only end when the runtime is closed.
+    """A runtime's thread pool under gevent. Threads are reused, and exit only when the runtime is closed.
 
-    A TLS socket of gevent can't even be closed without the event loop of the thread that has made it.
+    Threads must stay alive because a gevent TLS socket can't even be closed without the event loop of the
+    thread that created it.
     """
 
     def __init__(self) -> None:
         # Each idle thread is represented by the queue on which it waits for work.
         self._idle_queues: list[Any] = []
         self._all_queues: set[Any] = set()
+        # None until ``shutdown`` is called.
         self._are_sockets_closed: Callable[[], bool] | None = None
 
     def submit(self, run: Callable[[], object]) -> None:
@@ -99,6 +108,7 @@ class NativeThreadPool:
         queue.put(run)
 
     def shutdown(self, are_sockets_closed: Callable[[], bool]) -> None:
+        """Make each thread exit once it is idle, after waiting briefly for ``are_sockets_closed``."""
         self._are_sockets_closed = are_sockets_closed
         self._stop_idle_threads()
 
@@ -115,9 +125,9 @@ class NativeThreadPool:
                 queue.put(None)
 
     def _run_worker(self, queue: Any) -> object:
-        """Does the work from ``queue``, and returns the thread's name in ``_exiting_threads``."""
+        """Run functions from ``queue`` until None arrives. Return the thread's ``_exiting_threads`` token."""
         while (run := queue.get()) is not None:
-            # gevent may have patched the program since the thread began.
+            # Ensure an event loop exists: gevent may have patched the program since the thread started.
             time.sleep(0)
             run()
             # The function refers to its client, which an idle thread must not keep alive.
@@ -136,13 +146,13 @@ def poll_until(condition: Callable[[], bool], deadline: float) -> None:
 
 
 def register_exit_cleanup(runtime: TaskOwner) -> None:
-    """Ends the tasks of ``runtime`` when the program exits under gevent, if it still exists then."""
+    """Have the tasks of ``runtime`` stopped at exit under gevent. Only a weak reference is kept."""
     _runtimes.add(runtime)
 
 
 @atexit.register
 def _stop_gevent_tasks_at_exit() -> None:
-    """Ends the background tasks at exit, if gevent has patched threads.
+    """Stop the background tasks at exit, if gevent has patched ``threading``.
 
     A thread that waits in gevent while Python shuts down can crash the process (greenlet 3.5.6). The clients
     stay open, for other exit handlers.

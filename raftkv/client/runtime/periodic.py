@@ -1,12 +1,12 @@
-"""Lets repeated tasks, such as the renewals of leases, share a few threads (decision 126).
+"""A scheduler that lets periodic tasks, such as lease renewals, share a few threads (decision 126).
 
-Rules:
+- A task occupies a worker thread only during a *step* (one iteration). A single timer thread waits for the
+  next due step, and exits when no tasks remain.
+- Steps are grouped into *pools* by ``StepDelay.pool_key``. Each pool has its own thread limit, so hung steps
+  don't delay other pools.
+- A step that gets no thread by its deadline moves to the overdue pool, whose steps don't block.
 
-- A task has no thread during its pauses. One thread waits for all of them, as long as there are any.
-- Each lane has its own limit of threads, so steps that hang hold up no other lane.
-- A task that hasn't got a thread by its latest time moves to a lane whose steps don't wait.
-
-Threads share all this without a lock, because a signal handler may stop a task at any time.
+Threads share this state without a lock, because a signal handler may stop a task at any time.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from typing import NamedTuple, Protocol
 from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay
 from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_boot_s
 
-# This limit is for each lane.
+# Per pool.
 MAX_THREADS = 16
 
-# This is the lane of the tasks whose latest time has passed.
+# The pool key for steps whose deadline has passed.
 _OVERDUE_POOL = object()
 
-# The pauses are checked at most this often, because there may be thousands.
+# The minimum interval between scans of the scheduled tasks, because there may be thousands.
 _MIN_WAIT_S = 0.01
 
 
 class PeriodicTask(Protocol):
     def run_step(self) -> None:
-        """Runs the next step in this thread. Unless that was the last one, it calls ``PeriodicScheduler.add``."""
+        """Run the next step in this thread, then call ``PeriodicScheduler.add`` unless it was the last."""
 
 
 class _ScheduledStep(NamedTuple):
-    """The end of a pause. The times are those of ``time_since_boot_s``."""
+    """When and in which pool a task's next step runs. Times are ``time_since_boot_s`` values."""
 
     due_at: float
     deadline: float
@@ -45,18 +45,18 @@ class _ScheduledStep(NamedTuple):
 
 
 class PeriodicScheduler:
-    """Holds tasks during their pauses. Threads may share it."""
+    """Holds periodic tasks between steps, and runs due steps on worker threads. Thread-safe."""
 
     def __init__(self, runtime: Runtime, start_thread: Callable[[Callable[[], object]], None]) -> None:
         self._runtime = runtime
         self._start_thread = start_thread
-        # Whoever removes a task from here decides what becomes of it.
+        # The thread that removes a task from this dict owns the task, and either runs or cancels it.
         self._scheduled: dict[PeriodicTask, _ScheduledStep] = {}
-        # These are the due tasks of each lane, with the most urgent one last.
+        # The due tasks of each pool, most urgent last.
         self._ready: dict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]] = {}
-        # Each thread that takes steps has its lane here.
+        # Maps each worker thread's token to its pool key.
         self._workers: dict[object, Hashable] = {}
-        # A race may start a second waiting thread, which is harmless.
+        # Tokens of the timer threads. A race may start a second timer thread, which is harmless.
         self._timer_threads: set[object] = set()
         self._next_check_at = inf
         self._is_check_needed = False
@@ -64,94 +64,96 @@ class PeriodicScheduler:
 
     @property
     def has_unneeded_thread(self) -> bool:
-        """Whether the waiting thread has yet to notice that all tasks have ended."""
+        """Whether the timer thread is still running although all tasks have finished."""
         return bool(self._timer_threads) and not self._scheduled and not self._workers
 
-    def add(self, task: PeriodicTask, pause: StepDelay) -> None:
-        """Has ``task`` take its next step after ``pause``. Raises ``RuntimeError`` if no thread can start."""
+    def add(self, task: PeriodicTask, delay: StepDelay) -> None:
+        """Schedule the task's next step after ``delay``. Raises ``RuntimeError`` if no thread can start."""
         now = time_since_boot_s()
-        due = self._scheduled[task] = _ScheduledStep(
-            now + pause.delay_s, now + pause.max_delay_s, pause.pool_key
-        )
-        if due.due_at < self._next_check_at:
+        step = _ScheduledStep(now + delay.delay_s, now + delay.max_delay_s, delay.pool_key)
+        self._scheduled[task] = step
+        if step.due_at < self._next_check_at:
             self._is_check_needed = True
             self._task_added.notify()
         if not self._timer_threads:
-            name = object()
+            thread_token = object()
             try:
-                self._timer_threads.add(name)
-                self._runtime.spawn(self._run_timer_loop(name))
+                self._timer_threads.add(thread_token)
+                self._runtime.spawn(self._run_timer_loop(thread_token))
             except BaseException:
-                self._timer_threads.discard(name)
+                self._timer_threads.discard(thread_token)
                 self.remove(task)
                 raise
 
     def remove(self, task: PeriodicTask) -> bool:
-        """Returns whether ``task`` was in a pause. If so, it takes no further step."""
+        """Unschedule the task's next step. Return False if no step was scheduled."""
         return self._scheduled.pop(task, None) is not None
 
-    async def _run_timer_loop(self, name: object) -> None:
+    async def _run_timer_loop(self, thread_token: object) -> None:
         while True:
             try:
                 while self._scheduled or self._workers:
                     self._start_workers()
                     await self._wait_until_due()
             finally:
-                self._timer_threads.discard(name)
+                self._timer_threads.discard(thread_token)
 
-            # NB: Either this check sees a new task, or ``add`` sees that no thread waits.
+            # NB: In a race, either this check sees the new task, or ``add`` sees that no timer thread runs.
             if not self._scheduled:
                 return
-            self._timer_threads.add(name)
+            self._timer_threads.add(thread_token)
 
     async def _wait_until_due(self) -> None:
         await self._runtime.sleep(_MIN_WAIT_S)
         self._next_check_at, self._is_check_needed = inf, False
         now = time_since_boot_s()
 
-        # No wait is long, because the time of a suspend doesn't count for it.
-        at = self._next_check_at = min(
-            [now + SUSPEND_CHECK_INTERVAL_S, *(due.due_at for due in self._scheduled.copy().values())]
+        # Cap the wait, because timers don't advance during a system suspend.
+        check_at = self._next_check_at = min(
+            [now + SUSPEND_CHECK_INTERVAL_S, *(step.due_at for step in self._scheduled.copy().values())]
         )
-        await self._task_added.wait_until(lambda: self._is_check_needed, max(0.0, at - now))
+        await self._task_added.wait_until(lambda: self._is_check_needed, max(0.0, check_at - now))
 
     def _start_workers(self) -> None:
         now = time_since_boot_s()
-        due_tasks = [(task, due) for task, due in self._scheduled.copy().items() if due.due_at <= now]
+        due_tasks = [(task, step) for task, step in self._scheduled.copy().items() if step.due_at <= now]
         ready = defaultdict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]](list)
-        for task, due in sorted(due_tasks, key=lambda each: (each[1].deadline, each[1].due_at), reverse=True):
-            ready[_OVERDUE_POOL if due.deadline <= now else due.pool_key].append((task, due))
+        for task, step in sorted(
+            due_tasks, key=lambda pair: (pair[1].deadline, pair[1].due_at), reverse=True
+        ):
+            ready[_OVERDUE_POOL if step.deadline <= now else step.pool_key].append((task, step))
         self._ready = dict(ready)
-        workers = Counter(self._workers.copy().values())
-        for lane, tasks in ready.items():
-            for _ in range(min(len(tasks), MAX_THREADS - workers[lane])):
-                self._start_worker(lane)
+        worker_counts = Counter(self._workers.copy().values())
+        for pool_key, tasks in ready.items():
+            for _ in range(min(len(tasks), MAX_THREADS - worker_counts[pool_key])):
+                self._start_worker(pool_key)
 
-    def _start_worker(self, lane: Hashable) -> None:
-        if (first := self._pop_due_task(lane)) is None:
+    def _start_worker(self, pool_key: Hashable) -> None:
+        if (first_task := self._pop_due_task(pool_key)) is None:
             return
-        name = object()
-        self._workers[name] = lane
+        thread_token = object()
+        self._workers[thread_token] = pool_key
         with suppress(RuntimeError):
-            self._start_thread(partial(self._run_worker, name, lane, first))
+            self._start_thread(partial(self._run_worker, thread_token, pool_key, first_task))
             return
 
-        # The process can't start another thread, so the other lanes have to wait.
-        self._run_worker(name, lane, first)
+        # The process can't start another thread, so use the timer thread. This delays the other pools.
+        self._run_worker(thread_token, pool_key, first_task)
 
-    def _run_worker(self, name: object, lane: Hashable, task: PeriodicTask | None) -> None:
+    def _run_worker(self, thread_token: object, pool_key: Hashable, task: PeriodicTask | None) -> None:
         try:
             while task is not None:
                 task.run_step()
-                task = self._pop_due_task(lane)
+                task = self._pop_due_task(pool_key)
         finally:
-            del self._workers[name]
+            del self._workers[thread_token]
 
-    def _pop_due_task(self, lane: Hashable) -> PeriodicTask | None:
-        """Removes and returns the most urgent due task of a lane, if there is one."""
+    def _pop_due_task(self, pool_key: Hashable) -> PeriodicTask | None:
+        """Remove and return the pool's most urgent due task, if any."""
         with suppress(IndexError):
             while True:
-                task, due = self._ready.get(lane, []).pop()
-                if self._scheduled.get(task) is due and self.remove(task):
+                task, step = self._ready.get(pool_key, []).pop()
+                # Skip tasks that were removed or rescheduled since ``_ready`` was built.
+                if self._scheduled.get(task) is step and self.remove(task):
                     return task
         return None

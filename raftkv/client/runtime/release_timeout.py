@@ -1,4 +1,4 @@
-"""How long an orderly stop waits for a cluster that doesn't answer (decision 88)."""
+"""Limits how long a client's graceful shutdown waits for an unresponsive cluster (decision 88)."""
 
 from __future__ import annotations
 
@@ -18,16 +18,18 @@ _NO_RESPONSE_DETAIL = "the cluster has not answered in time, and this process is
 
 
 class ReleaseTimeoutPolicy:
-    """Limits the time of the requests with which a client ends its work and gives up its leases."""
+    """Applies a shutdown timeout to the requests that finish a client's work and release its leases."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._is_stopping = False
         self._stop_callbacks: dict[Callable[[], object], None] = {}
-        self._failing_since = self._failed_at = -inf
+        # When the timeout of the failing cleanup started, and when its latest request failed.
+        self._failing_since = -inf
+        self._failed_at = -inf
 
     def begin_shutdown(self) -> None:
-        """Limit the running requests, and all later ones. Any thread or signal handler may call this."""
+        """Apply the timeout to in-flight and future requests. Safe in any thread or signal handler."""
         self._is_stopping = True
         for callback in self._stop_callbacks.copy():
             callback()
@@ -38,40 +40,41 @@ class ReleaseTimeoutPolicy:
 
     @asynccontextmanager
     async def apply_timeout(self, not_before: Callable[[], float] = lambda: -inf) -> AsyncIterator[None]:
-        """Limits a block of requests once the client is stopping.
+        """Apply a timeout to the block's requests once the client is shutting down.
 
-        The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``, or at ``not_before()`` if that is later.
-        Blocks that fail one after the other share that time.
+        The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``, or at ``not_before()`` if that is
+        later. Consecutive failing blocks share one timeout.
         """
         now = self._runtime.time
-        since = inf
+        # ``inf`` until the timeout starts.
+        started_at = inf
         is_running = True
 
-        def begin_limit() -> None:
-            nonlocal since
-            if is_running and since == inf:
-                since = self._failing_since if self._is_cleanup_failing else now()
-                timeout.reschedule(max(since + RELEASE_TIMEOUT_S, not_before()))
+        def start_timeout() -> None:
+            nonlocal started_at
+            if is_running and started_at == inf:
+                started_at = self._failing_since if self._is_cleanup_failing else now()
+                timeout.reschedule(max(started_at + RELEASE_TIMEOUT_S, not_before()))
 
         if self._is_cleanup_failing and max(self._failing_since + RELEASE_TIMEOUT_S, not_before()) <= now():
             raise Unreachable(_NO_RESPONSE_DETAIL)
-        callback = self._runtime.make_threadsafe(begin_limit)
+        callback = self._runtime.make_threadsafe(start_timeout)
         try:
             async with self._runtime.timeout(None) as timeout:
                 self._stop_callbacks[callback] = None
                 if self._is_stopping:
-                    begin_limit()
+                    start_timeout()
                 yield
         except TimeoutError:
             if not timeout.expired():
                 raise
-            self._failing_since, self._failed_at = since, now()
+            self._failing_since, self._failed_at = started_at, now()
             raise Unreachable(
                 f"{_NO_RESPONSE_DETAIL}. The request may be applied", outcome=Outcome.UNKNOWN
             ) from None
         except RaftkvError as error:
-            if since < inf and is_outage(error):
-                self._failing_since, self._failed_at = since, now()
+            if started_at < inf and is_outage(error):
+                self._failing_since, self._failed_at = started_at, now()
             raise
         finally:
             is_running = False

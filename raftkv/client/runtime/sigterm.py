@@ -1,4 +1,4 @@
-"""SIGTERM as an orderly stop, in programs that don't handle it themselves."""
+"""Turns SIGTERM into a graceful shutdown, in programs that don't handle the signal themselves."""
 
 from __future__ import annotations
 
@@ -9,18 +9,20 @@ from contextlib import contextmanager, suppress
 
 from raftkv.client.runtime.interface import Runtime
 
-# An event loop may go on for this long after SIGTERM has stopped its activities.
+# How long an event loop may keep running after SIGTERM has stopped its activities (such as workers).
 LINGER_S = 5.0
 
 
 class _SigtermHandler:
+    """The signal handler shared by all active ``stop_on_sigterm`` blocks."""
+
     def __init__(self) -> None:
         self.stop_callbacks: list[Callable[[], None]] = []
         self.was_called = False
         self._pid = os.getpid()
 
     def __call__(self, *_: object) -> None:
-        # A child that C code has forked has the handler, but not the activities.
+        # A child forked by C code inherits the handler but not the activities, so use the default action.
         if self.is_inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             _raise_sigterm()
@@ -39,7 +41,10 @@ class _SigtermHandler:
 
 @contextmanager
 def stop_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None]:
-    """Makes SIGTERM call ``stop`` during the block, in the main thread of a program without a handler."""
+    """Make SIGTERM call ``stop`` during the block.
+
+    This has no effect outside the main thread, or if the program has its own handler.
+    """
     handler = _get_or_install_handler() if runtime.can_handle_signals() else None
     if handler is None:
         yield
@@ -56,15 +61,16 @@ def stop_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None
             with suppress(ValueError, RuntimeError):
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-                # The activities may have been background tasks of a program that relies on SIGTERM to end it.
+                # Raise the signal again later, because the activities may have been background tasks of a
+                # program that relies on SIGTERM to terminate.
                 if handler.was_called and not runtime.has_threads:
                     runtime.call_at(runtime.time() + LINGER_S, _raise_sigterm)
 
 
 def _get_or_install_handler() -> _SigtermHandler | None:
-    """Returns this module's handler, and installs it if necessary.
+    """Return this module's handler, installing it if necessary.
 
-    Returns None if the program has its own handler, or ignores the signal.
+    Return None if the program has its own handler, or ignores the signal.
     """
     handler = signal.getsignal(signal.SIGTERM)
     if handler is signal.SIG_DFL or (isinstance(handler, _SigtermHandler) and handler.is_inherited):
@@ -80,7 +86,7 @@ def _raise_sigterm() -> None:
 
 
 def _remove_inherited_handler() -> None:
-    """Lets SIGTERM end a forked child at once. A handler would only run after a long call of C code."""
+    """Let SIGTERM kill a forked child immediately. A Python handler would be delayed by long C calls."""
     if isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler):
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

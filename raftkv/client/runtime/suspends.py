@@ -1,8 +1,8 @@
-"""Time that includes a suspend of the machine. The cluster's time goes on while a laptop sleeps.
+"""Clocks and timeouts that count system suspends, because cluster time advances while a laptop sleeps.
 
-On Linux and macOS, ``time.monotonic`` stands still during a suspend, and so do all timers. So whatever
-decides that something is still held or fresh measures from an ``Instant``. The date isn't used, because it
-can be set (decision 88).
+On Linux and macOS, ``time.monotonic`` and all timers stop during a suspend. Code that decides whether
+something is still held or fresh therefore measures from an ``Instant``. The wall clock isn't used, because it
+can be adjusted (decision 88).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 
 from raftkv.client.runtime.interface import Runtime, Timer
 
-# A wait notices a suspend this long after the machine has woken, at the latest.
+# A wait detects a suspend at most this long after the machine resumes.
 SUSPEND_CHECK_INTERVAL_S = 1.0
 
 # A smaller difference between the two clocks comes from rounding.
@@ -22,7 +22,7 @@ _MIN_SUSPEND_S = 0.001
 
 
 def time_since_boot_s() -> float:
-    """Returns the time of a monotonic clock that goes on during a suspend."""
+    """Return the time of a monotonic clock that keeps running during a suspend."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     elif sys.platform == "darwin":  # noqa: RET505 - mypy only understands this form
@@ -33,48 +33,49 @@ def time_since_boot_s() -> float:
 
 
 class Instant:
-    """The moment at which this object was created."""
+    """A suspend-aware timestamp of this object's creation."""
 
     __slots__ = ("_monotonic_s", "_since_boot_s")
 
     def __init__(self) -> None:
-        # NB: In this order, and the opposite one below, a delay between the readings is no suspend.
+        # NB: ``suspended_s`` reads the clocks in the opposite order, so that a delay between the two readings
+        # is never mistaken for a suspend.
         self._monotonic_s = time.monotonic()
         self._since_boot_s = time_since_boot_s()
 
     @property
     def suspended_s(self) -> float:
-        """How long the machine has been suspended since then."""
-        passed_s = time_since_boot_s() - self._since_boot_s
+        """How long the machine has been suspended since this instant."""
+        elapsed_s = time_since_boot_s() - self._since_boot_s
         awake_s = time.monotonic() - self._monotonic_s
-        return passed_s - awake_s if passed_s - awake_s >= _MIN_SUSPEND_S else 0.0
+        return elapsed_s - awake_s if elapsed_s - awake_s >= _MIN_SUSPEND_S else 0.0
 
     @property
     def monotonic_s(self) -> float:
-        """The moment as a ``time.monotonic()``. Each suspend moves it back by its length."""
+        """This instant as a ``time.monotonic()`` value, moved back by the duration of later suspends."""
         return self._monotonic_s - self.suspended_s
 
     @property
     def age_s(self) -> float:
-        """The time that has passed since then, including suspends."""
+        """The time elapsed since this instant, including suspends."""
         return time.monotonic() - self.monotonic_s
 
 
 @asynccontextmanager
 async def suspend_aware_timeout(runtime: Runtime, delay_s: float) -> AsyncIterator[None]:
     """Like ``runtime.timeout``, but suspends count toward ``delay_s``."""
-    began = Instant()
-    ends_at = runtime.time() + delay_s
+    started_at = Instant()
+    deadline = runtime.time() + delay_s
     timer: Timer
 
-    def check() -> None:
+    def adjust_for_suspend() -> None:
         nonlocal timer
-        if (suspended_s := began.suspended_s) and not timeout.expired():
-            timeout.reschedule(ends_at - suspended_s)
-        timer = runtime.call_at(runtime.time() + SUSPEND_CHECK_INTERVAL_S, check)
+        if (suspended_s := started_at.suspended_s) and not timeout.expired():
+            timeout.reschedule(deadline - suspended_s)
+        timer = runtime.call_at(runtime.time() + SUSPEND_CHECK_INTERVAL_S, adjust_for_suspend)
 
     async with runtime.timeout(delay_s) as timeout:
-        timer = runtime.call_at(runtime.time() + SUSPEND_CHECK_INTERVAL_S, check)
+        timer = runtime.call_at(runtime.time() + SUSPEND_CHECK_INTERVAL_S, adjust_for_suspend)
         try:
             yield
         finally:

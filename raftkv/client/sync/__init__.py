@@ -1,9 +1,9 @@
 """The blocking ``Client``, which runs the coroutines of ``AsyncClient`` without an event loop.
 
 - ``runner`` runs the coroutines, and ``wrapper`` turns them into blocking methods.
-- ``iterators``, ``locks``, ``view``, ``recipes`` and ``calls`` have the objects that a client returns.
-- ``client`` has ``Client``.
+- ``iterators``, ``locks``, ``view``, ``recipes`` and ``calls`` define the objects that a client returns.
+- ``client`` defines ``Client``.
 
 An object that was started before a fork belongs to the parent process. In the child process, its methods
-raise an error and change nothing. Only a view starts again there.
+raise an error and change nothing. Only views restart in the child.
 """

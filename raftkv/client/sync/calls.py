@@ -1,4 +1,4 @@
-"""The blocking versions of ``client.txn()``, ``client.users`` and the other groups of calls."""
+"""The blocking versions of ``client.txn()`` and of API namespaces such as ``client.users``."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ class TxnBuilder(BaseTxnBuilder):
 class History(BlockingWrapper[AsyncHistory]):
     """``client.history``: earlier versions of keys, and rollbacks.
 
-    A *moment* is a ``datetime``, an age as a ``timedelta``, a revision, or text such as ``"10m"`` or
-    ``"2026-12-27 09:00"``. A time without a zone is in this machine's.
+    A *point in time* is a ``datetime``, an age as a ``timedelta``, a revision, or text such as ``"10m"`` or
+    ``"2026-12-27 09:00"``. A time without a zone is local time.
     """
 
     versions = make_blocking(AsyncHistory.versions)
@@ -57,7 +57,7 @@ class History(BlockingWrapper[AsyncHistory]):
 
 
 class Users(BlockingWrapper[AsyncUsers]):
-    """``client.users``: who may use the cluster."""
+    """``client.users``: user management."""
 
     list = make_blocking(AsyncUsers.list)
     get = make_blocking(AsyncUsers.get)
@@ -67,7 +67,7 @@ class Users(BlockingWrapper[AsyncUsers]):
 
 
 class Roles(BlockingWrapper[AsyncRoles]):
-    """``client.roles``: what users may do."""
+    """``client.roles``: roles and their permissions."""
 
     list = make_blocking(AsyncRoles.list)
     get = make_blocking(AsyncRoles.get)
@@ -86,7 +86,7 @@ class Tokens(BlockingWrapper[AsyncTokens]):
 
 
 class Shards(BlockingWrapper[AsyncShards]):
-    """``client.shards``: the groups of a sharded store, and the moves between them."""
+    """``client.shards``: the groups of a sharded store, and shard moves between them."""
 
     table = make_blocking(AsyncShards.table)
     poll = make_blocking(AsyncShards.poll)
@@ -108,14 +108,14 @@ class Nodes(BlockingWrapper[AsyncNodes]):
 
 
 class Locks(BlockingWrapper[AsyncLocks]):
-    """``client.locks``: the single steps of a lock, for a lease that the program renews itself."""
+    """``client.locks``: low-level lock operations, for a lease that you renew yourself."""
 
     acquire = make_blocking(AsyncLocks.acquire)
     release = make_blocking(AsyncLocks.release)
 
 
 class Elections(BlockingWrapper[AsyncElections]):
-    """``client.elections``: the single steps of an election, for a lease that the program renews itself."""
+    """``client.elections``: low-level election operations, for a lease that you renew yourself."""
 
     info = make_blocking(AsyncElections.info)
     acquire = make_blocking(AsyncElections.acquire)
@@ -132,7 +132,7 @@ class ImportApi(BlockingWrapper[AsyncImportApi]):
 
 
 class SnapshotDownload(BlockingWrapper[AsyncSnapshotDownload]):
-    """A snapshot that is still arriving. Read it to its end, and close it.
+    """A streaming snapshot download. Read it to the end, and close it.
 
     Attributes:
         endpoint: The node that sends it.

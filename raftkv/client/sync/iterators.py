@@ -1,4 +1,4 @@
-"""Blocking iterators whose items take a while to arrive, such as the changes of a watch."""
+"""Blocking iterators over streams, such as the events of a watch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
-    """An iterator whose items may take a while to arrive. Close it, or use it in a ``with`` block.
+    """An iterator that blocks until an item arrives. Close it, or use it in a ``with`` block.
 
     If the wait for an item is interrupted, for example by Ctrl-C, the next call continues that wait.
     """
@@ -38,14 +38,15 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
     def __iter__(self) -> Iterator[T]:
         """Iterate over the items. The loop ends without an error after ``close`` or the client's ``stop``."""
 
-        async def step() -> T:
-            await wait_for_task(self._runner.runtime, task := self._ensure_fetch_started())
+        async def next_item() -> T:
+            task = self._ensure_fetch_started()
+            await wait_for_task(self._runner.runtime, task)
             self._fetch_task = None
             if task.cancelled():
                 raise StopAsyncIteration
             return self._deliver_item(task)
 
-        return self._runner.iterate(self._runner.lifecycle.repeat_until_stopped(step))
+        return self._runner.iterate(self._runner.lifecycle.repeat_until_stopped(next_item))
 
     def __next__(self) -> T:
         try:
@@ -54,13 +55,13 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             raise StopIteration from None
 
     def poll(self, timeout: Duration) -> T | None:
-        """Wait for the next item, but only for a limited time.
+        """Wait for the next item, with a timeout.
 
         Args:
             timeout: How long to wait, in seconds.
 
         Returns:
-            The next item, or None if there was none in time. No item is lost by that.
+            The next item, or None on timeout. A timeout loses no item.
 
         Raises:
             RuntimeError: The iteration has ended, or was closed.
@@ -74,26 +75,27 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
     def _ensure_fetch_started(self) -> Task[T]:
         self._bind_to_process()
         runtime = self._runner.runtime
-        step = self._fetch_task = self._fetch_task or ThreadTask(await_next(self._inner))
-        # NB: The step must be stored first, because Ctrl-C may come while its thread starts.
-        runtime.start_task(step)
-        return step
+        task = self._fetch_task or ThreadTask(await_next(self._inner))
+        self._fetch_task = task
+        # NB: Store the task before starting it, because Ctrl-C may arrive while its thread starts.
+        runtime.start_task(task)
+        return task
 
     def _wait_for_fetch(self, timeout: Duration | None) -> Task[T]:
-        step = self._ensure_fetch_started()
-        self._runner.run(wait_for_task(self._runner.runtime, step, to_timeout_s(timeout)))
-        return step
+        task = self._ensure_fetch_started()
+        self._runner.run(wait_for_task(self._runner.runtime, task, to_timeout_s(timeout)))
+        return task
 
     def _next_item(self) -> T:
-        step = self._wait_for_fetch(None)
+        task = self._wait_for_fetch(None)
         self._fetch_task = None
-        if step.cancelled():
+        if task.cancelled():
             raise RuntimeError(CLIENT_CLOSED_MESSAGE if self._runner.runtime.is_closed else "this was closed")
-        return self._deliver_item(step)
+        return self._deliver_item(task)
 
-    def _deliver_item(self, step: Task[T]) -> T:
-        """Returns the item of a step, which may have ended long before the program asks for it."""
-        item = step.result()
+    def _deliver_item(self, task: Task[T]) -> T:
+        """Return the fetched item, and only now report it as delivered: it may have arrived long ago."""
+        item = task.result()
         self._on_delivery(item)
         return item
 
@@ -101,10 +103,11 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         """End the iteration, and close its connection if it has one."""
         if self._belongs_to_parent:
             return
-        step, self._fetch_task = self._fetch_task, None
-        if step is not None:
-            self._runner.runtime.start_task(step)
-            self._runner.run_cleanup(self._runner.runtime.cancel_and_wait(step))
+        task, self._fetch_task = self._fetch_task, None
+        if task is not None:
+            # Ctrl-C may have left the task without a thread, in which case it would never finish.
+            self._runner.runtime.start_task(task)
+            self._runner.run_cleanup(self._runner.runtime.cancel_and_wait(task))
         if self._owner_pid is not None and isinstance(self._inner, AsyncGenerator):
             self._runner.run_cleanup(self._inner.aclose())
 
@@ -112,7 +115,10 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.close()
 
@@ -141,9 +147,9 @@ class Watch(BlockingIterator[Event]):
 
     @property
     def revision(self) -> int:
-        """You have got all changes up to this revision. A transaction only counts with its last change.
+        """The revision up to which all changes were delivered. A transaction counts after its last change.
 
-        Once you have handled them, a new watch from ``revision + 1`` misses nothing.
+        Once you have handled those changes, a new watch from ``revision + 1`` misses nothing.
         """
         return self._watch.revision
 

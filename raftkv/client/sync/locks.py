@@ -1,4 +1,4 @@
-"""Blocking locks and leaderships, and the leases on which they depend."""
+"""Blocking wrappers for locks, leader elections and automatically renewed leases."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ K = TypeVar("K", bound=BaseLock | AsyncKeptLease)
 class _LeaseBackedWrapper(BlockingContextWrapper[K]):
     @property
     def lost(self) -> bool:
-        """Whether the lock isn't held, or no longer, as far as this process can know."""
+        """Whether the lock or lease isn't held, as far as this process knows."""
         return self._belongs_to_parent or self._inner.lost
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until it is lost or given up.
+        """Wait until the lock or lease is lost or released.
 
         Args:
             timeout: How long to wait, in seconds. None means no limit.
 
         Returns:
-            True if it is lost or given up, and False if it is still held after that time.
+            True if it is lost or released, and False on timeout.
         """
         return self._belongs_to_parent or self._runner.run(self._inner.wait_lost(timeout))
 
@@ -36,12 +36,11 @@ class _LeaseBackedWrapper(BlockingContextWrapper[K]):
 class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
     """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
-    It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
-    was *sent*. That is never later than the cluster ends it, however slow the network is. It is also lost
+    The lease counts as lost when the cluster reports so, or one TTL after the last confirmed renewal was
+    *sent*. That is never later than its expiry in the cluster, however slow the network is. It is also lost
     as soon as the client switches to a restored or recovered cluster.
 
-    A call into C code that doesn't release the interpreter lock stops the renewals, so the TTL must be longer
-    than any such call.
+    A C call that holds the GIL blocks renewals, so the TTL must be longer than any such call.
     """
 
     _fork_error_type = LeaseLost
@@ -58,17 +57,17 @@ class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
 
     @property
     def valid_until(self) -> float:
-        """The ``time.monotonic()`` until which the lease certainly lives, or ``-inf`` if it is lost."""
+        """The ``time.monotonic()`` until which the lease is guaranteed, or ``-inf`` if it is lost."""
         return self._inner.valid_until
 
     @property
     def renewed_until(self) -> float:
-        """The ``time.monotonic()`` at which the last confirmed renewal ends, even if the lease is lost."""
+        """The ``time.monotonic()`` at which the last confirmed renewal expires, even if the lease is lost."""
         return self._inner.renewed_until
 
     @property
     def why_lost(self) -> str:
-        """If the lease is lost, a text that says when and why."""
+        """If the lease is lost, a description of when and why."""
         return self._inner.why_lost
 
     check = make_blocking(AsyncKeptLease.check)
@@ -88,20 +87,20 @@ class _BaseBlockingLock(_LeaseBackedWrapper[H]):
 
     @property
     def fencing_token(self) -> int:
-        """A number that grows with each new holder. Reading this raises ``LockLost`` unless it was acquired.
+        """A number that increases with each new holder. Raises ``LockLost`` unless the lock was acquired.
 
-        Pass it to whatever the lock protects, and let that reject tokens below the largest one it has seen.
+        Pass it to the protected resource, which should reject tokens below the largest it has seen.
         """
         return self._inner.fencing_token
 
     @property
     def lease(self) -> int:
-        """The id of its lease. Reading this raises ``LockLost`` unless it was acquired."""
+        """The id of the lock's lease. Raises ``LockLost`` unless the lock was acquired."""
         return self._inner.lease
 
     @property
     def valid_until(self) -> float:
-        """The ``time.monotonic()`` until which it is held at least. It moves on with each renewal."""
+        """The ``time.monotonic()`` until which the lock is guaranteed. Each renewal extends it."""
         return float("-inf") if self._belongs_to_parent else self._inner.valid_until
 
     check = make_blocking(BaseLock.check)

@@ -1,4 +1,4 @@
-"""Runs the coroutines of one blocking client, and ends its threads and connections with it."""
+"""Runs a blocking client's coroutines, and shuts down its threads and connections when it closes."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ T = TypeVar("T")
 
 
 class CoroutineRunner:
-    """Runs coroutines for a blocking client, and owns its runtime and its transport.
+    """Runs coroutines for a blocking client, and owns its runtime and transport.
 
-    Only the client and the objects that it returns refer to the runner, and its threads don't. So a client
-    that is no longer used closes itself.
+    Only the client and the objects that it returns reference the runner; background threads don't. An
+    unreferenced client is therefore garbage-collected, which closes it.
     """
 
     def __init__(self) -> None:
         self.runtime = ThreadRuntime()
         self.transport = Urllib3Transport(self.runtime)
-        # A client replaces this life cycle with its own.
+        # A default, which ``Client`` replaces with its own lifecycle.
         self.lifecycle = ClientLifecycle(self.runtime)
         self.run = self.runtime.run
         weakref.finalize(self, _close_resources, self.runtime, self.transport).atexit = False
 
     def iterate(self, items: AsyncIterator[T]) -> Generator[T]:
-        """Iterates over an asynchronous iterator, and waits for each item in the caller's thread."""
+        """Iterate over an asynchronous iterator, waiting for each item in the caller's thread."""
         try:
             while True:
                 yield self.run(await_next(items))
@@ -40,7 +40,7 @@ class CoroutineRunner:
                 self.run_cleanup(items.aclose())
 
     def run_cleanup(self, work: Coroutine[Any, Any, object]) -> None:
-        """Runs a cleanup, such as the end of a block. It does nothing if the client is or gets closed."""
+        """Run a cleanup, such as ``__aexit__``. If the client is or gets closed, return without an error."""
         try:
             self.run(work)
         except RuntimeError:
@@ -48,7 +48,7 @@ class CoroutineRunner:
                 raise
 
     def close(self) -> None:
-        """Interrupt all calls, and wait until the threads have ended. This may be repeated."""
+        """Interrupt all calls, close the connections, and wait briefly for the threads. Idempotent."""
         try:
             self.runtime.interrupt_calls()
         finally:

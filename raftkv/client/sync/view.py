@@ -1,4 +1,7 @@
-"""The blocking view. Unlike all other objects, it starts again in a forked child process."""
+"""``View``, the blocking wrapper of ``AsyncView``.
+
+Unlike the other blocking wrappers, a view restarts automatically in a forked child process.
+"""
 
 from __future__ import annotations
 
@@ -28,22 +31,22 @@ F = TypeVar("F", bound=ChangeCallback)
 
 
 class View(BlockingWrapper[AsyncView], LiveMapping):
-    """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
+    """A continuously updated local copy of the keys under a prefix. Create it with the client's ``view``.
 
-    It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
-    be slightly behind the cluster: to see your own write, call ``wait_for`` with its revision.
+    A view is an unordered mapping of keys to items. Reads send no request and are thread-safe. They may lag
+    slightly behind the cluster: to read your own write, call ``wait_for`` with its revision.
 
-    ``copy``, ``items`` and ``values`` show one revision. ``dict(view)`` and ``for key in view: view[key]``
-    don't, and raise ``KeyError`` if a key is deleted just before they look it up.
+    ``copy``, ``items`` and ``values`` reflect a single revision. ``dict(view)`` and
+    ``for key in view: view[key]`` don't, and raise ``KeyError`` if a key is deleted concurrently.
 
-    It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
-    restored or recovered. Once it has started, no error ends it: see ``is_current``.
+    The view reloads all keys if changes were compacted while it was disconnected, or if the cluster was
+    restored or recovered. Once started, it survives all errors: see ``is_current``.
 
-    In a sharded store, a prefix without a ``{tag}`` is polled every second, or every 2 to 10 seconds from
-    1,000 keys on. Such a view isn't atomic across groups or pages, and its ``revision`` is a lower bound.
+    In a sharded store, a prefix without a ``{tag}`` is polled every second, or every 2 to 10 seconds with
+    1,000 or more keys. Such a view isn't atomic across groups or pages, and ``revision`` is a lower bound.
 
-    It starts with its ``with`` block, or else when it is first used, so it can be a global variable. It
-    starts again in a forked process. The first use waits for the cluster, and can fail as ``start`` does.
+    The view starts in its ``with`` block or on first use, so it can be a global variable. It restarts in a
+    forked process. The first use waits for the cluster, and can raise the same errors as ``start``.
     """
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncView) -> None:
@@ -68,7 +71,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     start.__doc__ = AsyncView.start.__doc__
 
     def close(self) -> None:
-        """Stop following the keys, as the end of its block does. The view keeps its last state."""
+        """Stop updating the view, like leaving its ``with`` block. The view keeps its last state."""
         self._must_start, self._is_closed = False, True
         _views_with_callbacks.pop(id(self), None)
         self._runner.run_cleanup(self._inner_unchecked.stop())
@@ -80,7 +83,10 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.close()
 
@@ -90,18 +96,19 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
 
     def _restart(self) -> None:
         self._must_start = not self._is_closed and not self._runner.runtime.is_closed
-        # A view with callbacks starts at once, because this process may never read it.
+        # Start a view with callbacks immediately, because this process may never read from it.
         if self._must_start and self._inner_unchecked._callbacks:
-            # Without a thread for that, it starts at its first use, and the other views are still reset.
+            # If no thread can be started, fall back to starting on first use. Raising would prevent the
+            # remaining views from being reset.
             with suppress(RuntimeError):
                 self._runner.runtime.spawn(self._inner_unchecked.start())
 
     @property
     def is_current(self) -> bool:
-        """Whether the view receives changes now. If not, it shows the last state that it knows.
+        """Whether the view is currently receiving changes. If not, it shows the last known state.
 
-        A broken connection is noticed at once, and a silent one after 30 seconds. A polling view notices an
-        outage when its request times out. A view that can't start isn't current.
+        A broken connection is detected immediately, and a silent one after 30 seconds. A polling view detects
+        an outage when its request times out. A view that can't start isn't current.
         """
         try:
             return self._inner.is_current
@@ -109,22 +116,22 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
             return False
 
     def on_change(self, callback: F, *, time_limit: Duration | None = None) -> F:
-        """Call a function with the state of the view: at once, and again after each change.
+        """Call a function with the view's state, immediately and again after each change.
 
-        The calls are made in a thread of their own, one at a time, until the view or its client is closed. If
-        changes arrive faster than the function returns, it only gets the latest state. If it fails, that is
-        logged, and it is called again with the next change, or else after a growing delay. In a forked
-        process, the calls begin anew. When the program ends, a running call gets one second to finish.
+        Calls run one at a time in a dedicated thread, until the view or its client is closed. If changes
+        arrive faster than the callback returns, it gets only the latest state. A failed call is logged, and
+        retried on the next change or after a backoff delay. Callbacks restart in a forked process. At program
+        exit, a running call gets one second to finish.
 
         Args:
-            callback: A function that gets a new dict with all items of one revision.
-            time_limit: A call that takes more than so many seconds has failed.
+            callback: A function that receives a new dict with all items at one revision.
+            time_limit: Seconds after which a call counts as failed.
 
         Returns:
             ``callback``, so that this can be a decorator.
 
         Raises:
-            TypeError: It is a coroutine function, which needs the view of an ``AsyncClient``.
+            TypeError: ``callback`` is a coroutine function, which needs an ``AsyncClient``'s view.
             RaftkvError: The view couldn't start.
         """
         if inspect.iscoroutinefunction(callback):
@@ -132,7 +139,8 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self._inner.on_change(callback, time_limit=time_limit)
         _views_with_callbacks[id(self)] = self
 
-        # A resting view has no thread for the first call, but the workers are to inherit its effects.
+        # A dormant view (in uWSGI's master process) has no callback thread. Make the first call here, so that
+        # forked workers inherit its effects.
         if self._inner_unchecked._is_dormant:
             try:
                 callback(self.copy())
@@ -171,38 +179,38 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     changed = make_blocking(AsyncView.changed)
 
     def changes(self) -> BlockingIterator[dict[str, Item]]:
-        steps = BlockingIterator(self._runner, self._inner._iter_states())
-        retain(self, as_long_as=steps)
-        return steps
+        iterator = BlockingIterator(self._runner, self._inner._iter_states())
+        retain(self, as_long_as=iterator)
+        return iterator
 
     changes.__doc__ = AsyncView.changes.__doc__
 
 
-# Views are stored by id, because mappings have no hash. A view that is dropped stops, unless it has
-# callbacks.
+# Keyed by ``id()``, because mappings aren't hashable. A view stops when it is garbage collected, so views
+# with callbacks are also held by strong references.
 _views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
 _views_with_callbacks: dict[int, View] = {}
 
 
 def restart_views(runner: CoroutineRunner) -> None:
-    """Lets the views of a reopened client start again."""
-    for each in list(_views.values()):
-        if each._runner is runner:
-            each._restart()
+    """Allow the views of a reopened client to restart."""
+    for view in list(_views.values()):
+        if view._runner is runner:
+            view._restart()
 
 
 @atexit.register
 def _stop_callbacks_at_exit() -> None:
-    """Ends the callbacks before Python shuts down. The views go on, for other exit handlers.
+    """Stop all callbacks before interpreter shutdown. The views keep running, for other exit handlers.
 
-    Python ends daemon threads wherever they are, and not every extension module survives that.
+    Python kills daemon threads at arbitrary points during shutdown, which can crash extension modules.
     """
-    join_tasks([task for each in list(_views.values()) for task in each._inner_unchecked._stop_callbacks()])
+    join_tasks([task for view in list(_views.values()) for task in view._inner_unchecked._stop_callbacks()])
 
 
 def _restart_all_views() -> None:
-    for each in list(_views.values()):
-        each._after_fork()
+    for view in list(_views.values()):
+        view._after_fork()
 
 
 # NB: This is registered after the imported modules' handlers, so their threads and sockets are reset first.

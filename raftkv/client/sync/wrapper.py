@@ -1,4 +1,4 @@
-"""Turns the methods of asynchronous objects into blocking methods, without repeating their signatures."""
+"""Helpers that derive the blocking client API from the asynchronous one, without repeating signatures."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ A_co = TypeVar("A_co", covariant=True)
 
 
 class BlockingWrapper(Generic[A_co]):
-    """The blocking version of an asynchronous object.
+    """Base class for the blocking wrapper of an asynchronous object.
 
-    Once it is started, it belongs to its process. In a forked child, its methods raise ``_fork_error_type``.
+    Starting the object binds it to the current process. In a forked child, its methods then raise
+    ``_fork_error_type``.
     """
 
     _fork_error_type: type[Exception] = RuntimeError
@@ -34,7 +35,7 @@ class BlockingWrapper(Generic[A_co]):
 
     @property
     def _inner(self) -> A_co:
-        """The asynchronous object. Use ``_inner_unchecked`` only for what is also safe in a forked child."""
+        """The wrapped object, after a fork check. Use ``_inner_unchecked`` only for fork-safe operations."""
         self._check_not_forked()
         return self._inner_unchecked
 
@@ -64,13 +65,18 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
-        # The parent process ends the object. A child only learns that it never held the lock or lease.
+        # In a forked child, leave the cleanup to the parent. Locks and leases override ``_fork_error_type``:
+        # unless the block has already failed, ``_inner`` raises it below to report that the child never held
+        # them.
         if self._belongs_to_parent and (error is not None or self._fork_error_type is RuntimeError):
             return
         inner: Any = self._inner
-        self._runner.run(inner.__aexit__(kind, error, trace))
+        self._runner.run(inner.__aexit__(exc_type, error, traceback))
 
 
 @overload
@@ -95,39 +101,44 @@ def make_blocking(
     *,
     starts: bool = False,
 ) -> Callable[..., Any]:
-    """Create a method of a ``BlockingWrapper`` that has the parameters and the docstring of ``method``.
+    """Create a ``BlockingWrapper`` method with the same parameters and docstring as ``method``.
 
     Args:
-        method: A method of the wrapped object. If it is a coroutine function, the new method waits for it.
-        convert: Turns the result into its blocking version, such as an ``AsyncLock`` into a ``Lock``.
-        starts: Whether a call starts the object, so that it belongs to the calling process.
+        method: A method of the wrapped object. If it is async, the new method blocks until it finishes.
+        convert: Wraps the result in its blocking version, such as an ``AsyncLock`` in a ``Lock``.
+        starts: Whether a call starts the object, which binds it to the calling process.
     """
     is_coroutine = inspect.iscoroutinefunction(method)
 
     @functools.wraps(method)
-    def call(self: BlockingWrapper[Any], /, *args: Any, **kwargs: Any) -> Any:
+    def blocking_method(self: BlockingWrapper[Any], /, *args: Any, **kwargs: Any) -> Any:
         if starts:
             self._bind_to_process()
         try:
             result = method(self._inner, *args, **kwargs)
         except TypeError as error:
-            # Python's message about wrong arguments names the asynchronous class, which the caller never saw.
-            inner = f"{method.__qualname__}()"
-            outer = f"{type(self).__name__}.{method.__name__}()"
-            if str(error).startswith(inner):
-                error.args = (outer + str(error).removeprefix(inner),)
+            # Python's message for invalid arguments names the async class. Name the class that the caller
+            # used instead.
+            async_name = f"{method.__qualname__}()"
+            blocking_name = f"{type(self).__name__}.{method.__name__}()"
+            if str(error).startswith(async_name):
+                error.args = (blocking_name + str(error).removeprefix(async_name),)
             raise
         if is_coroutine:
             result = self._runner.run(result)
         return result if convert is None else convert(self._runner, result)
 
     if convert is not None:
-        vars(call)["__signature__"] = _build_blocking_signature(method, get_origin(convert) or convert)
-    return call
+        vars(blocking_method)["__signature__"] = _build_blocking_signature(
+            method, get_origin(convert) or convert
+        )
+    return blocking_method
 
 
 def _build_blocking_signature(method: Callable[..., Any], convert: object) -> inspect.Signature:
-    """Returns the signature that ``help`` and the reference show, with the blocking type of the result."""
+    """Return the signature for ``help`` and the API reference, with the blocking return type."""
     signature = inspect.signature(method)
-    name = convert.__name__ if isinstance(convert, type) else r"\1"
-    return signature.replace(return_annotation=re.sub(r"Async(\w+)", name, signature.return_annotation))
+    replacement = convert.__name__ if isinstance(convert, type) else r"\1"
+    return signature.replace(
+        return_annotation=re.sub(r"Async(\w+)", replacement, signature.return_annotation)
+    )

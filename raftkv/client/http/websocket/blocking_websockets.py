@@ -1,7 +1,9 @@
-"""The WebSockets of a blocking client. Each call takes a socket for itself, so no thread reads for another.
+"""The WebSocket pool of the blocking client.
 
-No thread opens them, either. An idle REST connection gets the handshake, and a later call finds the response.
-Threads share the sockets without a lock, because a signal handler may make a call at any time.
+- Each call has exclusive use of a socket, so no thread ever reads another thread's response.
+- Opening a socket needs no background thread: one call sends the handshake on an idle REST connection, and a
+  later call reads the response.
+- Threads share the pool without a lock, because a signal handler may make a call at any time.
 """
 
 from __future__ import annotations
@@ -29,20 +31,21 @@ from raftkv.client.http.websocket.protocol import WebSocketProtocol
 from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
 
-# These limits are for each endpoint. Each call of a full lane needs a socket: REST takes several times the
-# CPU time, so the client would be slowest when it has a backlog.
+# Limits per endpoint. There must be a socket for every call that an ``AdaptiveLimiter`` can admit. Falling
+# back to REST takes several times the CPU time, which would make the client slowest when it has a backlog.
 MAX_SOCKETS = MAX_CALLS
 _MAX_OPENING = 8
 
-# A server that keeps sending without being asked must not hold up a call.
+# Bounds the reads on an idle socket, so that a server that keeps sending unsolicited data can't delay a call.
 _MAX_IDLE_READS = 16
 
-# A socket that has had an answer within this time isn't checked: it could just as well break during the call.
+# A socket that received a response this recently isn't checked, as it is just as likely to break during the
+# call.
 _RECENTLY_USED_S = 0.0005
 
 
 class _SocketFreeList:
-    """The sockets that carry no call. Once ``is_retired``, they are closed instead of kept."""
+    """The sockets that aren't carrying a call. Once ``is_retired`` is set, returned sockets are closed."""
 
     def __init__(self) -> None:
         self.idle: list[_BlockingWebSocket] = []
@@ -50,9 +53,13 @@ class _SocketFreeList:
         self.is_retired = False
 
     def put(self, socket: _BlockingWebSocket) -> None:
-        (self.idle if socket.websocket.max_calls else self.opening).append(socket)
+        # ``max_calls`` is 0 until the socket has finished opening.
+        if socket.websocket.max_calls:
+            self.idle.append(socket)
+        else:
+            self.opening.append(socket)
 
-        # NB: This check comes last, because another thread may be retiring the sockets.
+        # Check after appending, because another thread may be retiring the list concurrently.
         if self.is_retired:
             self.abort_all()
 
@@ -64,23 +71,23 @@ class _SocketFreeList:
 
 
 class _BlockingWebSocket:
-    """A socket, and the ``socket_calls.WebSocketCall`` that it carries."""
+    """A WebSocket that carries one call at a time, and also serves as that call's ``WebSocketCall``."""
 
     was_sent = True
 
     def __init__(
-        self, connection: InterruptibleSocket, handshake: HandshakeParams, unused: _SocketFreeList
+        self, connection: InterruptibleSocket, handshake: HandshakeParams, free_list: _SocketFreeList
     ) -> None:
         self.websocket = WebSocketProtocol(handshake)
         self.last_used_s = time.monotonic()
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
-        self._free_list = unused
+        self._free_list = free_list
         self._call_number = 0
         connection.send(self.websocket.data_to_send())
 
     def is_usable(self) -> bool:
-        """Reads what has arrived while the socket was idle. Returns whether it can carry a call."""
+        """Process data that arrived while the socket was idle, and return whether it can carry a call."""
         if self._call_number and time.monotonic() - self.last_used_s < _RECENTLY_USED_S:
             return True
         for _ in range(_MAX_IDLE_READS):
@@ -101,7 +108,10 @@ class _BlockingWebSocket:
             self._read(min(waiter.check_interrupts(), TICK_S))
 
     def close(self) -> None:
-        """Ends the call. Without an answer, the socket is closed, which also ends a wait at the node."""
+        """Finish the call, and return the socket to the free list if it is reusable.
+
+        If the call has no result yet, the socket is closed, which also cancels any wait on the node.
+        """
         if self.result is None or self.websocket.is_closed or self.websocket.is_retired:
             self.abort()
         else:
@@ -112,16 +122,16 @@ class _BlockingWebSocket:
         self._connection.abort()
 
     def _read(self, wait_s: float) -> bool:
-        """Returns whether anything has arrived within ``wait_s``."""
+        """Process the data that arrives within ``wait_s``, and return whether there was data or EOF."""
         websocket = self.websocket
         if (data := self._connection.receive(wait_s)) is None:
             return False
         if not data:
             websocket.is_closed = True
         else:
-            for answer in websocket.receive(data):
-                if answer.number == self._call_number:
-                    self.result = websocket.convert_response(answer)
+            for response in websocket.receive(data):
+                if response.number == self._call_number:
+                    self.result = websocket.convert_response(response)
             if unsent := websocket.data_to_send():
                 self._connection.send(unsent)
         if websocket.is_closed and self.result is None:
@@ -130,23 +140,23 @@ class _BlockingWebSocket:
 
 
 class BlockingWebSocketPool:
-    """A ``socket_calls.WebSocketPool``. ``take_idle`` removes an idle connection from the pool of REST."""
+    """The blocking ``WebSocketPool``. It upgrades idle REST connections from ``pop_idle_connection``."""
 
     def __init__(
-        self, handshake: HandshakeParams, take_idle: Callable[[], InterruptibleSocket | None]
+        self, handshake: HandshakeParams, pop_idle_connection: Callable[[], InterruptibleSocket | None]
     ) -> None:
         self._handshake = handshake
-        self._pop_idle_connection = take_idle
+        self._pop_idle_connection = pop_idle_connection
         self._backoff_until = -inf
         self._sockets: WeakSet[_BlockingWebSocket] = WeakSet()
         self._free_list = _SocketFreeList()
         register_fork_listener(self)
 
-        # If the client is garbage, its sockets must be closed before they are finalized, or they would warn.
+        # If the client is garbage-collected, close its sockets before their finalizers emit a warning.
         finalize(self, self._free_list.abort_all)
 
     def after_fork(self) -> None:
-        """Forgets the sockets. The transport disconnects those that are in use."""
+        """Discard the inherited sockets. The transport detaches the sockets that are in use."""
         self._sockets = WeakSet()
         self._free_list.abort_all()
 
@@ -164,16 +174,16 @@ class BlockingWebSocketPool:
             socket.abort()
 
     def open(self) -> None:
-        unused = self._free_list
-        if len(unused.opening) >= _MAX_OPENING or len(self._sockets) >= MAX_SOCKETS:
+        free_list = self._free_list
+        if len(free_list.opening) >= _MAX_OPENING or len(self._sockets) >= MAX_SOCKETS:
             return
         if (
             time.monotonic() >= self._backoff_until
             and (connection := self._pop_idle_connection()) is not None
         ):
-            socket = _BlockingWebSocket(connection, self._handshake, unused)
+            socket = _BlockingWebSocket(connection, self._handshake, free_list)
             self._sockets.add(socket)
-            unused.put(socket)
+            free_list.put(socket)
 
     @property
     def is_in_use(self) -> bool:
@@ -187,10 +197,12 @@ class BlockingWebSocketPool:
         self.retire()
 
     def _finish_opening(self) -> None:
+        """Poll the oldest opening socket for its handshake response, and back off if opening has failed."""
         try:
             socket = self._free_list.opening.pop(0)
         except IndexError:
             return
+        # Called only for its side effect of processing the received data.
         socket.is_usable()
         has_failed = socket.websocket.is_closed or time.monotonic() - socket.last_used_s >= CONNECT_TIMEOUT_S
         if has_failed and not socket.websocket.max_calls:

@@ -1,15 +1,15 @@
-"""Decides which requests are sent as calls over a WebSocket, and when one is opened (decision 130).
+"""Decides which requests are sent as WebSocket calls, and when to open a WebSocket (decision 130).
 
-Rules:
+- Only frequent, small, repeatable requests use a socket, and only for their first attempt or for an attempt
+  that had to wait for a REST permit. Other attempts use REST, so a broken socket costs one attempt.
+- No call waits for a socket to open. A node *offers* a socket with a header in its REST response to an
+  eligible request. The socket is opened if another eligible request follows soon.
+- A socket is bound to the credentials and certificate with which it was opened, so it is replaced when they
+  change.
+- A socket stays connected to one node, even behind a load balancer, so it is *retired* if that node has no
+  quorum. A retired socket accepts no new calls, and closes once its current calls finish.
 
-- A socket only carries requests that are frequent, small and repeatable: their first attempt, and an attempt
-  that had to wait for its turn with REST. Other attempts use REST, so a socket that breaks costs one attempt.
-- No call waits for a socket to open. A node offers one in its response to such a request. It is opened if the
-  next such request follows within a short time.
-- A socket has the credentials and the certificate with which it was opened. If they change, it is replaced.
-- A socket stays with one node, also behind a load balancer. So it is given up if that node has no quorum.
-
-This module does no I/O itself, and imports no library: a client without sockets must start quickly.
+This module does no I/O and imports no WebSocket library, so that a client without sockets starts quickly.
 """
 
 from __future__ import annotations
@@ -38,29 +38,30 @@ from raftkv.client.runtime.interface import Runtime
 
 IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 
-# The path, the query, the headers and the body of a call may together have this size.
+# The maximum combined size of a call's path, query, headers and body.
 MAX_CALL_BYTES = 16 << 10
 
-# A call notices this soon that its first wait is over.
+# The resolution of the deadline in ``WebSocketCall.wait``.
 TICK_S = 0.05
 
-# After a socket has failed to open, the next attempt follows after this time.
+# The delay before the next attempt after a socket fails to open.
 OPEN_BACKOFF_S = 60.0
 
 # After ``WebSocketDispatcher.retire_and_back_off``, no socket is opened for this long.
 _REOPEN_DELAY_S = 1.0
 
 _OFFERS_SOCKET = SOCKET_OFFER_HEADER.lower()
+# The module and class names of OpenTelemetry's instrumentors.
 _URLLIB3_INSTRUMENTOR = "opentelemetry.instrumentation.urllib3", "URLLib3Instrumentor"
 _AIOHTTP_INSTRUMENTOR = "opentelemetry.instrumentation.aiohttp_client", "AioHttpClientInstrumentor"
 
 
 class RestFallbackRequired(RequestNotSent):
-    """The call wasn't executed, and the node is fine: it must get the call as a request."""
+    """The call wasn't executed, and must be resent to the same node over REST. The node isn't at fault."""
 
 
 class HandshakeParams(NamedTuple):
-    """What a socket is opened with."""
+    """The parameters for opening a WebSocket."""
 
     endpoint: str
     headers: Mapping[str, str]
@@ -68,9 +69,12 @@ class HandshakeParams(NamedTuple):
 
 
 class WebSocketCall(Protocol):
-    """A call on a socket. Call ``close`` when done. Without a result, that cancels it, and is repeatable."""
+    """A call in progress on a WebSocket.
 
-    # This is None until the call has ended.
+    Call ``close`` when done. Closing a call that has no result cancels it, and is then safe to repeat.
+    """
+
+    # None until the call finishes.
     result: BufferedResponse | RequestNotSent | NoResponse | None
 
     @property
@@ -79,19 +83,22 @@ class WebSocketCall(Protocol):
         ...
 
     def wait(self, until: float = inf) -> Awaitable[None]:
-        """Waits until the call has ended, or for up to ``TICK_S`` beyond ``until``. This needs no timer."""
+        """Wait until the call finishes, or until the time ``until``.
+
+        The wait may overshoot by up to ``TICK_S``, which avoids a timer per call.
+        """
 
     def close(self) -> None: ...
 
 
 class WebSocketPool(Protocol):
-    """The sockets of one ``HandshakeParams``."""
+    """The WebSockets that were opened with the same ``HandshakeParams``."""
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> WebSocketCall | None:
-        """Sends ``request`` with this target and these headers. Returns None if no socket is ready."""
+        """Send ``request`` with the given target and headers. Return None if no socket is ready."""
 
     def open(self) -> None:
-        """Begins to open a socket, unless that is of no use now."""
+        """Start opening a socket, unless another socket is currently unnecessary or not allowed."""
 
     @property
     def is_in_use(self) -> bool:
@@ -99,24 +106,26 @@ class WebSocketPool(Protocol):
         ...
 
     def retire(self) -> None:
-        """Closes the sockets once their calls have ended."""
+        """Close the sockets once their current calls finish."""
 
     async def close(self) -> None: ...
 
 
 class ClientTransport(Transport, Protocol):
-    def import_websockets(self) -> None:
-        """Imports what ``create_websocket_pool`` needs, so that no call has to.
+    """A ``Transport`` that also supports WebSockets."""
 
-        In a call, an import could fail after the write has succeeded. And a fork or a signal handler could
-        find the module half done.
+    def import_websockets(self) -> None:
+        """Import the modules that ``create_websocket_pool`` needs, so that no call triggers an import.
+
+        During a call, an import could fail after the write has succeeded, and a fork or signal handler could
+        see a partially initialized module.
         """
 
     def create_websocket_pool(self, handshake: HandshakeParams) -> WebSocketPool: ...
 
 
 class _CachedPool(NamedTuple):
-    """The sockets of an endpoint, and what they were opened with."""
+    """An endpoint's pool, and the settings with which it was created."""
 
     pool: WebSocketPool
     credentials: Mapping[str, str]
@@ -125,7 +134,7 @@ class _CachedPool(NamedTuple):
 
 
 class WebSocketDispatcher:
-    """The WebSockets of one client. Threads may share it: at worst, a race opens a socket in vain."""
+    """Manages one client's WebSocket pools. Thread-safe: at worst, a race opens an unneeded socket."""
 
     def __init__(
         self, runtime: Runtime, transport: ClientTransport, tls: TlsContextProvider, *, enabled: bool
@@ -138,28 +147,37 @@ class WebSocketDispatcher:
         self._pools: dict[str, _CachedPool] = {}
         self._retired_pools: list[WebSocketPool] = []
 
-        # This is when each endpoint has last offered a socket. An offer is only taken up once.
+        # When each endpoint last offered a socket. Each offer is used only once.
         self._offered_at: dict[str, float] = {}
 
-        # No socket is opened to these endpoints before this time.
+        # By endpoint, the earliest time at which a socket may be opened.
         self._backoff_until: dict[str, float] = {}
         self._is_closed = False
         if enabled:
             transport.import_websockets()
 
     def can_send(self, request: Request) -> bool:
-        """Whether the request is of a kind that sockets carry, and any endpoint has offered one."""
+        """Return whether the request is eligible for a WebSocket, and any endpoint has offered a socket."""
         return request.allows_websocket and request.repeatable and bool(self._pools or self._offered_at)
 
     def send(
-        self, request: Request, limits: QueryParams, endpoint: str, credentials: Credentials, cluster_id: str
+        self,
+        request: Request,
+        timeout_params: QueryParams,
+        endpoint: str,
+        credentials: Credentials,
+        cluster_id: str,
     ) -> WebSocketCall | None:
-        """Sends a request with its time ``limits`` as a call. Returns None if it must use REST."""
+        """Send a request as a WebSocket call, or return None if it must use REST.
+
+        If no socket is ready and the endpoint recently offered one, start opening it for later requests.
+        """
+        # OpenTelemetry instruments the HTTP library, so it wouldn't see a WebSocket call.
         if self._instrumentor[0] in sys.modules and self._is_traced():
             return None
         if allowed_endpoints.current is not None and not allowed_endpoints.is_allowed(endpoint):
             return None
-        target = build_request_target(request, limits)
+        target = build_request_target(request, timeout_params)
         headers = (
             request.headers
             if request.idempotency_key is None
@@ -167,37 +185,38 @@ class WebSocketDispatcher:
         )
         size_bytes = len(target) + len(request.body or b"")
         for value in headers.values():
-            # HTTP rejects or changes other values, and a caller must not see a difference.
+            # HTTP would reject or alter such a value, so use REST to keep the behavior the same.
             if not (value.isascii() and value.isprintable() and value == value.strip()):
                 return None
             size_bytes += len(value)
         if size_bytes > MAX_CALL_BYTES:
             return None
-        known = self._pools.get(endpoint)
-        if known is not None and not self._is_current(known, credentials, cluster_id):
-            known = None
-        if known is not None and (sent := known.pool.send(request, target, headers)) is not None:
-            return sent
+        cached = self._pools.get(endpoint)
+        if cached is not None and not self._is_current(cached, credentials, cluster_id):
+            cached = None
+        if cached is not None and (call := cached.pool.send(request, target, headers)) is not None:
+            return call
         now = self._runtime.time()
         is_offered = now - self._offered_at.pop(endpoint, -inf) < MAX_IDLE_S
         if is_offered and now >= self._backoff_until.get(endpoint, -inf) and not self._is_closed:
-            known = known or self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
-            if known is not None:
-                known.pool.open()
+            if cached is None:
+                cached = self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
+            if cached is not None:
+                cached.pool.open()
         return None
 
-    def on_rest_response(self, request: Request, reply: BufferedResponse) -> None:
-        """Records a successful response over REST."""
+    def on_rest_response(self, request: Request, response: BufferedResponse) -> None:
+        """Record the socket offer in a successful REST response, if there is one."""
         if (
             self.enabled
             and request.allows_websocket
             and request.repeatable
-            and _OFFERS_SOCKET in reply.headers
+            and _OFFERS_SOCKET in response.headers
         ):
-            self._offered_at[reply.endpoint] = self._runtime.time()
+            self._offered_at[response.endpoint] = self._runtime.time()
 
     def retire_and_back_off(self, endpoint: str) -> None:
-        """Gives up the sockets of an endpoint, so that a load balancer can choose another node."""
+        """Retire an endpoint's sockets and delay reopening, so that a load balancer can pick another node."""
         self._backoff_until[endpoint] = self._runtime.time() + _REOPEN_DELAY_S
         self._retire_pool(endpoint)
 
@@ -206,44 +225,45 @@ class WebSocketDispatcher:
         self._is_closed = False
 
     async def close(self) -> None:
-        closed = [*self._retired_pools, *(each.pool for each in self._pools.values())]
+        pools = [*self._retired_pools, *(cached.pool for cached in self._pools.values())]
         self._pools, self._retired_pools, self._is_closed = {}, [], True
-        for each in closed:
-            await each.close()
+        for pool in pools:
+            await pool.close()
 
     def _retire_pool(self, endpoint: str) -> None:
-        if (former := self._pools.pop(endpoint, None)) is not None:
-            former.pool.retire()
-            self._retired_pools = [each for each in (*self._retired_pools, former.pool) if each.is_in_use]
+        if (cached := self._pools.pop(endpoint, None)) is not None:
+            cached.pool.retire()
+            self._retired_pools = [pool for pool in (*self._retired_pools, cached.pool) if pool.is_in_use]
 
-    def _is_current(self, known: _CachedPool, credentials: Credentials, cluster_id: str) -> bool:
+    def _is_current(self, cached: _CachedPool, credentials: Credentials, cluster_id: str) -> bool:
+        """Return whether the pool was created with the current cluster id, credentials and TLS context."""
         return (
-            known.cluster_id == cluster_id
-            and known.credentials == credentials.get_headers()
-            and (known.tls is None or known.tls is self._get_tls_context())
+            cached.cluster_id == cluster_id
+            and cached.credentials == credentials.get_headers()
+            and (cached.tls is None or cached.tls is self._get_tls_context())
         )
 
     def _replace_pool(
         self, endpoint: str, credentials: Mapping[str, str], cluster_id: str
     ) -> _CachedPool | None:
-        """Replaces the sockets of an endpoint. Returns None if it can't have any."""
+        """Replace an endpoint's pool. Return None if a proxy or non-ASCII credentials rule out WebSockets."""
         self._retire_pool(endpoint)
         if _has_proxy(endpoint) or not all(map(str.isascii, credentials.values())):
             self._backoff_until[endpoint] = self._runtime.time() + OPEN_BACKOFF_S
             return None
         tls = self._get_tls_context() if endpoint.startswith("https:") else None
-        sockets = self._transport.create_websocket_pool(
+        pool = self._transport.create_websocket_pool(
             HandshakeParams(endpoint, {**credentials, CLUSTER_HEADER: cluster_id}, tls)
         )
-        return self._pools.setdefault(endpoint, _CachedPool(sockets, credentials, cluster_id, tls))
+        return self._pools.setdefault(endpoint, _CachedPool(pool, credentials, cluster_id, tls))
 
     def _is_traced(self) -> bool:
-        """Whether OpenTelemetry may record the caller's request. It doesn't in a trace that isn't sampled.
+        """Return whether OpenTelemetry may record the current request. It skips unsampled traces.
 
-        This imports nothing that the program hasn't.
+        Only modules that the application has already imported are used.
         """
-        module, name = self._instrumentor
-        instrumentor = getattr(sys.modules.get(module), name, None)
+        module_name, class_name = self._instrumentor
+        instrumentor = getattr(sys.modules.get(module_name), class_name, None)
         if instrumentor is None or not instrumentor().is_instrumented_by_opentelemetry:
             return False
         context = sys.modules["opentelemetry.trace"].get_current_span().get_span_context()

@@ -1,4 +1,4 @@
-"""The client's side of a WebSocket that carries calls (``base/socket_messages.py``). It does no I/O."""
+"""The sans-I/O client side of the WebSocket call protocol, which ``base/socket_messages.py`` defines."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.client.http.websocket.dispatcher import HandshakeParams, RestFallbackRequired
 from raftkv.client.requests import BufferedResponse
 
-# At the level DEBUG, the library would log credentials and values. This logger belongs to no hierarchy.
+# A disabled logger outside the logging hierarchy, because at DEBUG level the websockets library would log
+# credentials and values.
 _NULL_LOGGER = logging.Logger(__name__, logging.CRITICAL + 1)
 
 # A server that sends more than this before its first message is complete isn't a node.
@@ -34,16 +35,16 @@ _decode = msgspec.msgpack.Decoder(list[CallResponse]).decode
 
 
 class WebSocketProtocol:
-    """Turns calls into bytes, and bytes into answers. It begins with the bytes of the handshake."""
+    """Encodes calls and decodes responses for one connection. The constructor queues the handshake."""
 
     def __init__(self, handshake: HandshakeParams) -> None:
-        # This is 0 until the node's first message has arrived, which opens the socket.
+        # The node's limit on in-flight calls. It is 0 until ``ServerHello`` arrives, which opens the socket.
         self.max_calls = 0
 
-        # The node has refused or closed the socket, or something else has answered.
+        # Whether the node rejected or closed the socket, or the server isn't a node.
         self.is_closed = False
 
-        # The node is stopping, so the socket should get no further calls.
+        # Whether the socket should get no further calls, for example because the node is shutting down.
         self.is_retired = False
         self._endpoint = handshake.endpoint
         self._fragments: list[bytes] = []
@@ -55,19 +56,19 @@ class WebSocketProtocol:
         self._protocol.send_request(request)
 
     def encode(self, calls: Sequence[CallRequest | int]) -> bytes:
-        """Returns the bytes of a message. A number cancels its call."""
+        """Encode ``calls`` as one message. An integer item cancels the call with that number."""
         self._protocol.send_binary(_encode(calls))
         return self.data_to_send()
 
     def data_to_send(self) -> bytes:
-        """Returns the bytes that must be sent: the handshake, or the answer to a ping."""
+        """Return the pending outgoing bytes, such as the handshake or a pong."""
         return b"".join(self._protocol.data_to_send())
 
     def receive(self, data: bytes) -> list[CallResponse]:
-        """Returns the answers that ``data`` completes."""
+        """Process received bytes, and return the responses that are now complete."""
         protocol = self._protocol
         protocol.receive_data(data)
-        answers: list[CallResponse] = []
+        responses: list[CallResponse] = []
         try:
             for event in protocol.events_received():
                 if isinstance(event, Frame) and (
@@ -75,16 +76,18 @@ class WebSocketProtocol:
                 ):
                     self._fragments.append(event.data)  # type: ignore[arg-type]
                     if event.fin:
-                        answers += self._decode_message()
+                        responses += self._decode_message()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             self.is_closed = True
         if protocol.state is not State.OPEN or not self.max_calls:
             self._opening_bytes += len(data)
             has_failed = protocol.state in (State.CLOSING, State.CLOSED) or protocol.handshake_exc is not None
-            self.is_closed |= has_failed or self._opening_bytes > _MAX_OPENING_BYTES
-        return answers
+            if has_failed or self._opening_bytes > _MAX_OPENING_BYTES:
+                self.is_closed = True
+        return responses
 
     def _decode_message(self) -> list[CallResponse]:
+        """Decode the buffered fragments. The first message is ``ServerHello``, and has no responses."""
         message = b"".join(self._fragments)
         self._fragments = []
         if self.max_calls:
@@ -92,11 +95,12 @@ class WebSocketProtocol:
         self.max_calls = msgspec.msgpack.decode(message, type=ServerHello).max_calls
         return []
 
-    def convert_response(self, answer: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
-        if answer.status == STATUS_USE_REST:
+    def convert_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
+        """Convert a response into the call's result. A ``connection: close`` header retires the socket."""
+        if response.status == STATUS_USE_REST:
             return RestFallbackRequired()
-        if answer.status == STATUS_CANCELLED:
+        if response.status == STATUS_CANCELLED:
             return NoResponse("the node has given up the call")
-        if "connection" in answer.headers:
+        if "connection" in response.headers:
             self.is_retired = True
-        return BufferedResponse(self._endpoint, answer.status, answer.headers, answer.body)
+        return BufferedResponse(self._endpoint, response.status, response.headers, response.body)

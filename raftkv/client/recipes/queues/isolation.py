@@ -1,6 +1,7 @@
-"""Lets a job that may crash its process run alone, so that it takes no other job with it.
+"""Job isolation: a job that may crash its process runs alone, so that a crash affects no other job.
 
-All workers of a client share one lock. A worker holds it while it waits for a job, and while it runs one.
+All workers of a client share one ``WorkerLock``. They hold it in shared mode while waiting for or running a
+job, and upgrade it to exclusive mode to run a job alone.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from raftkv.client.runtime.interface import Notifier, Runtime, Timeout, expire_n
 
 T = TypeVar("T")
 
-# The wait is limited, because another job may hang, or wait for a job that the exclusive lock holds back.
+# An upgrade times out because another job may hang, or may wait for a job that the exclusive lock blocks.
 _UPGRADE_TIMEOUT_S = 600.0
 
 
 class WorkerLock:
-    """A shared lock of the active workers, which one of them can upgrade to run alone. Threads may share it.
+    """A shared lock held by active workers, which one holder can upgrade to exclusive mode. Thread-safe.
 
-    A ``holder`` is any object that stands for one acquisition of the lock.
+    A ``holder`` is any object that identifies one acquisition of the lock.
     """
 
     def __init__(self, runtime: Runtime) -> None:
@@ -32,7 +33,7 @@ class WorkerLock:
 
     def after_fork(self) -> None:
         self._holders: set[object] = set()
-        # These holders have tried to upgrade the lock. The first of them has succeeded.
+        # The holders that have requested an upgrade. Only the first succeeds.
         self._upgraders: list[object] = []
         self._changed = Notifier(self._runtime)
 
@@ -41,9 +42,10 @@ class WorkerLock:
         return not self._upgraders
 
     async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T:
-        """Acquires the lock once it is shared, and returns the result of ``wait``.
+        """Acquire the lock in shared mode, then call ``wait`` and return its result.
 
-        An upgrade cancels ``wait``, which is called again when the lock is shared again.
+        Another holder's upgrade cancels ``wait`` and releases this hold. Both steps are retried once the lock
+        is shared again.
         """
         while True:
             await self._changed.wait_until(lambda: not self._upgraders)
@@ -60,9 +62,9 @@ class WorkerLock:
             expire_now(timeout)
 
     async def upgrade(self, holder: object) -> bool:
-        """Makes the lock exclusive, and waits until the other holders have released it.
+        """Make the lock exclusive, and wait up to ``_UPGRADE_TIMEOUT_S`` for other holders to release it.
 
-        Returns False if another holder has upgraded it first.
+        Return False only if another holder upgraded first.
         """
         # Appending is atomic, so threads need no lock.
         self._upgraders.append(holder)
@@ -73,7 +75,7 @@ class WorkerLock:
         return True
 
     def release(self, holder: object) -> None:
-        """Removes a holder, and ends its upgrade, if any. This may be repeated."""
+        """Remove a holder, and end its upgrade, if any. Idempotent."""
         self._holders.discard(holder)
         with suppress(ValueError):
             self._upgraders.remove(holder)

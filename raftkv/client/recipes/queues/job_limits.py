@@ -1,4 +1,4 @@
-"""Limits on taking another job: the length of a queue's turn, and the worker's ``max_jobs``."""
+"""Limits on claiming another job: the length of a burst, and the worker's ``max_jobs``."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from raftkv.client.recipes.lifecycle import StoppableActivity
 from raftkv.client.recipes.queues.isolation import WorkerLock
 from raftkv.client.runtime.interface import Runtime
 
-# With several queues, a turn ends after this many jobs, or with the first job that ends after this time.
+# With several queues, a burst ends after this many jobs, or with the first job to finish after this time.
 MAX_BURST_JOBS = 32
 MAX_BURST_S = 0.25
 
 
 class JobBurst:
-    """Consecutive jobs of one queue in one slot. The turn holds the workers' lock for them."""
+    """A series of consecutive jobs from one queue in one slot. The burst holds the ``WorkerLock``."""
 
     def __init__(
         self,
@@ -31,14 +31,14 @@ class JobBurst:
         self._is_only_queue = queue_count == 1
         self._deadline = 0.0
 
-        # A worker that ends after ``max_jobs`` must get to each queue before that.
+        # A worker that exits after ``max_jobs`` must serve every queue before then.
         self._max_jobs = min(MAX_BURST_JOBS, max_jobs / queue_count)
 
     def start_timer(self) -> None:
         self._deadline = self._runtime.time() + MAX_BURST_S
 
     def release_lock(self) -> None:
-        """Release the workers' lock. This is idempotent, and never affects the slot's later turns."""
+        """Release the worker lock. This is idempotent, and never affects the slot's later bursts."""
         self._lock.release(self)
 
     @property
@@ -48,7 +48,7 @@ class JobBurst:
 
     @property
     def can_continue(self) -> bool:
-        """Whether the current job's acknowledgement may take another job."""
+        """Whether the current job's acknowledgement may prefetch another job."""
         return not self.is_preempted and self._is_within_limits
 
     @property
@@ -75,7 +75,11 @@ class JobBudget:
 
 
 class JobPermit:
-    """Permission to start one job. Both an acknowledgement and the worker's loop ask, but it counts once."""
+    """Permission to start one job.
+
+    Both the previous job's acknowledgement and the worker loop may acquire the same permit, but the budget is
+    charged only once.
+    """
 
     def __init__(self, budget: JobBudget) -> None:
         self._budget = budget

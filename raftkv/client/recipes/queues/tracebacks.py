@@ -1,4 +1,4 @@
-"""The tracebacks that are stored with failed jobs. They never have local variables."""
+"""Formats the tracebacks that are stored with failed jobs. They never include local variables."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from traceback import format_exception, format_stack
 
 from raftkv.base.queues import MAX_TRACEBACK_CHARACTERS, escape_surrogates
 
-# In an exception group, each line has a margin.
+# Matches the start of a stack frame, including the "|" margin inside an exception group.
 _FRAME_PATTERN = re.compile(r'[ |]+File "')
 
 # A long message keeps this many characters at each end.
@@ -17,7 +17,7 @@ _KEPT_CHARACTERS = 500
 
 
 def format_user_traceback(error: BaseException) -> str:
-    """Returns the traceback from the user's function on, or "" if raftkv alone has raised the error.
+    """Return the traceback starting at the user's function, or "" if all frames are in raftkv.
 
     A job stores only the end of an oversized traceback, so its messages are shortened to keep the frames.
     """
@@ -46,6 +46,6 @@ def _truncate_middle(message: str) -> str:
 
 
 def format_thread_stack(thread_id: int) -> str:
-    """Returns where a thread is now, or "" if that is unknown, as for a greenlet."""
+    """Return a thread's current stack, or "" if it is unavailable, as for a greenlet."""
     frame = sys._current_frames().get(thread_id)
     return "" if frame is None else "".join(["Stack (most recent call last):\n", *format_stack(frame)])

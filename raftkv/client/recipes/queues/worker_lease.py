@@ -1,11 +1,13 @@
-"""The lease with which a process holds its jobs of one queue.
+"""Worker leases, with which a process holds the jobs that it has claimed from a queue.
 
-A response can be lost, and a node that hangs can claim a job long after it was asked. Such a job would stay
-with a lease that lives on. So the lease is *checked* every few seconds: the jobs that the cluster has given
-it, but that this process doesn't work on, are released.
+A response can be lost, and a hung node can claim a job long after the request. Such an *orphaned* job would
+stay attached to a live lease although nobody runs it. Each lease is therefore *reconciled* every few seconds:
+jobs that the cluster has assigned to the lease, but that this process isn't running, are released.
 
-A lease gets no new jobs after a pause, or after it had such a job. Otherwise copies of the process from a
-memory snapshot would share it, and release each other's jobs. Threads share a lease without a lock.
+A lease is *retired*, and gets no new jobs, once it has been idle or has had an orphaned job. Otherwise,
+processes cloned from one memory snapshot would share the lease and release each other's jobs.
+
+Threads share a lease without a lock.
 """
 
 from __future__ import annotations
@@ -25,37 +27,38 @@ from raftkv.client.requests import Request, build_query
 from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay, Task
 from raftkv.errors import JobLost, RaftkvError
 
-# A job that was never received is released by the second check that finds it.
+# A job that was never received is released by the second reconciliation that finds it.
 RECONCILE_INTERVAL_S = 2.0
 _RECONCILE_DELAY = StepDelay(RECONCILE_INTERVAL_S, inf, "worker leases")
 
 
 def get_worker_name() -> str:
-    """Returns ``host:pid`` of this process."""
+    """Return this process's ``host:pid``."""
     return f"{escape_surrogates(socket.gethostname())[:50]}:{os.getpid()}"
 
 
 class WorkerLease:
-    """One lease and its deliveries. It ends by itself when nothing uses it."""
+    """A lease and its deliveries. The lease is revoked automatically once it is unused."""
 
-    def __init__(self, owner: WorkerLeasePool, kept: AsyncKeptLease) -> None:
-        self.kept_lease = kept
-        self._pool = owner
-        self._calls = owner.calls
+    def __init__(self, pool: WorkerLeasePool, kept_lease: AsyncKeptLease) -> None:
+        self.kept_lease = kept_lease
+        self._pool = pool
+        self._calls = pool.calls
 
-        # Requests for jobs include the worker's name, until a node of 0.2.0 rejects that field.
+        # Claim requests include the worker's name, until a node running 0.2.0 rejects that field.
         self.name_field = {"worker": get_worker_name()}
 
-        # Each request for a job, and each job, is a user.
+        # The lease's *users*: a token for each in-flight claim request, and the receipt of each held job.
         self._users: set[object] = set()
         self._last_used_s = time.time()
         self._is_retired = False
 
-        # Each receipt is mapped to whether this process works on its job. Otherwise it has given the job up.
+        # True if this process is working on the delivery, False if it has abandoned the delivery.
         self._is_held_by_receipt: dict[str, bool] = {}
 
-        # The attempts of these deliveries count, although they must still be released.
+        # Abandoned deliveries to release as crashed, so that their attempts count.
         self._crashed_receipts: set[str] = set()
+        # Deliveries that the last reconciliation found, but that this process hadn't received.
         self._unknown_receipts: set[str] = set()
         self._reconcile_task: Task[None] | None = None
 
@@ -64,16 +67,17 @@ class WorkerLease:
 
     @property
     def is_reconciling(self) -> bool:
-        """Whether the lease still belongs here, and not to the parent process or to another event loop."""
-        checking = self._reconcile_task
-        return checking is not None and self._pool.runtime.owns_task(checking) and not checking.done()
+        """Whether the reconciliation task is running in this process and event loop."""
+        task = self._reconcile_task
+        return task is not None and self._pool.runtime.owns_task(task) and not task.done()
 
     def try_add_user(self, user: object) -> bool:
-        """Adds a user, unless the lease gets no new jobs. Returns whether it did."""
+        """Add a user unless the lease is retired. Return whether the user was added."""
         if self._is_idle or self.kept_lease.lost:
             self._is_retired = True
 
-        # NB: The user is added before the check, so either this sees the end, or the end sees the user.
+        # NB: Add the user before checking. In a race, either this method sees the retirement, or
+        # ``revoke_if_unused`` sees the user.
         self._users.add(user)
         if self._is_retired:
             self._users.discard(user)
@@ -87,26 +91,26 @@ class WorkerLease:
         self._users.discard(user)
 
     def try_hold_delivery(self, receipt: str) -> bool:
-        """Records a delivery that has arrived. Returns False if a check has given it up already."""
+        """Record a received delivery. Return False if reconciliation has already abandoned it."""
         self._users.add(receipt)
         if not self._is_held_by_receipt.setdefault(receipt, True):
             self._users.discard(receipt)
         return receipt in self._users
 
     def on_delivery_ended(self, receipt: str) -> None:
-        """Records that the cluster has ended a delivery."""
+        """Record that the cluster has ended a delivery."""
         self._is_held_by_receipt.pop(receipt, None)
         self.remove_user(receipt)
 
     def abandon_delivery(self, receipt: str, *, is_crash: bool) -> None:
-        """Leaves a delivery to the next check, because a request may have failed to end it."""
+        """Mark a delivery for release by the next reconciliation, because the cluster may still have it."""
         if is_crash:
             self._crashed_receipts.add(receipt)
         self._is_held_by_receipt[receipt] = False
         self.remove_user(receipt)
 
     async def release_orphaned_jobs(self) -> None:
-        """Releases all jobs that this process doesn't work on, if a node answers soon."""
+        """Release the lease's jobs that this process isn't running. Best effort, with a time limit."""
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
             async with self._pool.lease_calls._limit_release_time():
@@ -116,10 +120,11 @@ class WorkerLease:
         if self._users:
             return
         self._is_retired = True
+        # Check again, because another thread may have just added a user (see ``try_add_user``).
         if self._users:
             return
         try:
-            # The mere end of the lease would use up an attempt of each job that it still has.
+            # Release first, because revoking the lease would use up an attempt of each remaining job.
             await self.release_orphaned_jobs()
         finally:
             with suppress(RuntimeError):
@@ -131,10 +136,11 @@ class WorkerLease:
 
     @property
     def _is_idle(self) -> bool:
-        # The monotonic clock may stand still while a process is saved.
+        # Use the wall clock, because the monotonic clock may stop while a process is in a memory snapshot.
         return not self._users and abs(time.time() - self._last_used_s) >= SNAPSHOT_PAUSE_S
 
     async def _run_maintenance(self) -> StepDelay | None:
+        """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
         if self._is_idle or self._is_retired:
             await self.revoke_if_unused()
         if self.kept_lease.lost:
@@ -147,19 +153,22 @@ class WorkerLease:
         return _RECONCILE_DELAY
 
     async def _reconcile_deliveries(self, *, skip_new: bool) -> None:
-        """With ``is_patient``, a delivery that may be on its way is left to the next check."""
+        """Fetch the lease's deliveries from the cluster, and release the orphaned ones.
+
+        With ``skip_new``, an unknown delivery that is seen for the first time is left for the next
+        reconciliation, because its response may still be in flight.
+        """
         timeout_s = min(self._calls.executor.timeout_s, inf if skip_new else self.kept_lease.ttl_s)
         request = Request(
             "GET", "/jobs", build_query(lease=self.kept_lease.id), allows_websocket=True, is_release=True
         )
-        found = await self._calls.send(request, timeout_s)
-        receipts = [each["receipt"] for each in found["jobs"]]
-        earlier, self._unknown_receipts = (
-            self._unknown_receipts,
-            {each for each in receipts if each not in self._is_held_by_receipt},
-        )
+        response = await self._calls.send(request, timeout_s)
+        receipts = [job["receipt"] for job in response["jobs"]]
+        previously_unknown = self._unknown_receipts
+        self._unknown_receipts = {receipt for receipt in receipts if receipt not in self._is_held_by_receipt}
         for receipt in receipts:
-            is_new = receipt in self._unknown_receipts and receipt not in earlier
+            is_new = receipt in self._unknown_receipts and receipt not in previously_unknown
+            # ``setdefault`` marks an unknown delivery as abandoned, so that a late response can't start it.
             if (skip_new and is_new) or self._is_held_by_receipt.setdefault(receipt, False):
                 continue
             with suppress(JobLost):
@@ -169,7 +178,7 @@ class WorkerLease:
 
 
 class WorkerLeasePool:
-    """The leases of one client for one queue. Only the latest one gets new jobs."""
+    """A client's worker leases for one queue. Only the latest lease gets new jobs."""
 
     def __init__(self, runtime: Runtime, leases: LeaseClient, calls: QueueApiClient, ttl_s: float) -> None:
         self.runtime = runtime
@@ -178,17 +187,20 @@ class WorkerLeasePool:
         self._ttl_s = ttl_s
         self._latest_lease: WorkerLease | None = None
 
-        # These users need a new lease. The first one gets it for all.
+        # Users waiting for a new lease. The first waiter requests it on behalf of all.
         self._waiters: list[object] = []
         self._changed = Notifier(runtime)
 
     async def acquire(self, user: object) -> WorkerLease:
-        """Returns a lease that may get a job. The caller must ``remove_user`` it. Raises ``RaftkvError``."""
+        """Add ``user`` to a lease that accepts new jobs, and return that lease.
+
+        The caller must call the lease's ``remove_user`` afterwards. Raises ``RaftkvError``.
+        """
         if (latest := self._try_acquire_latest(user)) is not None:
             return latest
         self._waiters.append(user)
         try:
-            # The wait is limited, because the first user may belong to the parent process.
+            # The wait has a timeout, because after a fork the first waiter may belong to the parent process.
             await self._changed.wait_until(
                 lambda: self._waiters[0] is user or self._try_acquire_latest(user), RECONCILE_INTERVAL_S
             )
@@ -200,17 +212,17 @@ class WorkerLeasePool:
             self._changed.notify()
 
     async def _grant_lease(self) -> None:
-        kept = AsyncKeptLease(self.runtime, self.lease_calls, self._ttl_s, self.calls.prefix)
+        kept_lease = AsyncKeptLease(self.runtime, self.lease_calls, self._ttl_s, self.calls.prefix)
         with annotate_permission_error("read,write", self.calls.prefix):
-            await kept.start()
-        lease = WorkerLease(self, kept)
+            await kept_lease.start()
+        lease = WorkerLease(self, kept_lease)
         lease.start_reconciling()
 
-        # If another task was faster, its lease ends by itself.
+        # This may replace a lease that another task just obtained, which is revoked once it is unused.
         self._latest_lease = lease
 
     async def revoke_unused(self) -> None:
-        """Ends the latest lease now, unless something uses it."""
+        """Revoke the latest lease now, unless it is in use."""
         if (latest := self._latest_lease) is not None and latest.is_reconciling:
             await latest.revoke_if_unused()
             await latest.stop_reconciling_if_lost()
