@@ -1,1 +1,5 @@
-"""Plug-ins for other projects. Each needs its extra. All but Django's tasks use only the public client."""
+"""Integrations with APScheduler, Celery and Django.
+
+Each integration requires its own package extra. Except for the Django task backend, they use only the public
+client API.
+"""

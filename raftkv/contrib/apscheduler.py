@@ -1,10 +1,13 @@
 """A job store for APScheduler 3 that any number of schedulers can share. See docs/guide/schedulers.md.
 
-Under ``apscheduler/{NAME}/``, ``jobs/ID`` has a job's due time and its pickled state. The empty keys
-``due/MICROSECONDS/ID`` are an index, which lacks paused jobs. One transaction writes both.
+Each job has up to two keys under ``apscheduler/{NAME}/``, which are written in one transaction:
 
-A scheduler *claims* a due job by moving its due time ahead, while ``next_run_time`` stays. It finishes the
-claim when it has submitted the run. If it dies before that, the job becomes due again.
+- ``jobs/ID`` holds the job's due time and its pickled state.
+- ``due/MICROSECONDS/ID`` is empty, and indexes the job by due time. Paused jobs have no index entry.
+
+A scheduler *claims* a due job by postponing its due time, leaving ``next_run_time`` unchanged. After
+submitting the run to an executor, it *completes* the claim by storing the next run time. If the scheduler
+crashes in between, the job becomes due again and another scheduler takes over.
 """
 
 from __future__ import annotations
@@ -29,16 +32,17 @@ import raftkv
 logger = logging.getLogger(__name__)
 
 JobState = dict[str, Any]
-# This is a key and the revision of its last change.
+# A key and its ``mod_revision``.
 _KeyVersion = tuple[str, int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-# Due times are text of a fixed width, so that they sort. This one sorts after all others.
+# Due times are encoded as fixed-width digit strings, so that they sort chronologically. This sentinel sorts
+# last.
 _NEVER = "never"
-# A scheduler claims only as many jobs at a time as it can finish long before the claims run out.
+# Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
-# A claim reserves room for the next run time. Otherwise, a full store could accept each claim and refuse its
-# end, which would repeat the run again and again. Unpickling ignores these bytes.
+# Reserves space for the next run time. Without it, a full store could accept every claim but reject its
+# completion, repeating the run indefinitely. Unpickling ignores the trailing bytes.
 _CLAIM_PADDING = b" " * 200
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
 # A run that starts later than this counts as overdue.
@@ -47,15 +51,15 @@ _RETRY_DELAY = timedelta(seconds=1)
 
 
 class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
-    """Keeps jobs in raftkv, and gives each run to one of the schedulers that share them.
+    """A job store that keeps jobs in raftkv and assigns each run to one of the schedulers sharing it.
 
-    Jobs are pickled: whoever can write the store's keys can run code in its schedulers. Calls such as the
-    scheduler's ``start`` and ``add_job`` raise ``RaftkvError`` if the cluster is unavailable.
+    Jobs are pickled, so anyone who can write the store's keys can run code in its schedulers. Calls such as
+    the scheduler's ``start`` and ``add_job`` raise ``RaftkvError`` if the cluster is unavailable.
 
     Args:
         name: Stores with the same name share their jobs.
-        client: The client to use. None means a client of its own, which the environment configures.
-        takeover_s: If a scheduler dies with a claim, another one runs the job after so many seconds.
+        client: The client to use. If None, the store creates one from the environment.
+        takeover_s: Seconds until another scheduler runs a job that a crashed scheduler had claimed.
     """
 
     def __init__(
@@ -70,15 +74,18 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._jobs_prefix = f"{self._prefix}jobs/"
         self._index_prefix = f"{self._prefix}due/"
         self._resources = ExitStack()
-        # The scheduler's loop has claimed these jobs, at this time. It holds the scheduler's lock meanwhile.
+        # The jobs claimed by the scheduler's main loop, and the time of the claim. The loop holds the
+        # scheduler's lock while it has claims.
         self._claims: dict[str, _StoredJob] = {}
         self._claimed_at = _EPOCH
-        # The last ``add_job`` was refused for this job, so the scheduler may go on to replace the stored one.
+        # The job that ``add_job`` last rejected as a duplicate. With ``replace_existing``, the scheduler
+        # passes it to ``update_job`` next.
         self._conflicting_job: Job | None = None
-        # These are entries of the index: all of them, and those whose jobs this process can't run.
+        # All index entries, and the entries whose jobs this process can't run.
         self._known_entries: set[_KeyVersion] = set()
         self._skipped_entries: set[_KeyVersion] = set()
-        # The loop sleeps until the first of these due times. The second was added since it read the index.
+        # The earliest due time when the main loop last read the index, and the earliest added since then. The
+        # loop sleeps until the earlier of the two.
         self._planned_due = ""
         self._earliest_added_due = _NEVER
 
@@ -93,7 +100,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._resources.close()
         if self._owns_client:
             self._client.close()
-            # The scheduler may start again. A client connects only when it is used.
+            # The scheduler may be restarted. The new client doesn't connect until it is used.
             self._client = raftkv.Client()
 
     def lookup_job(self, job_id: str) -> Job | None:
@@ -117,7 +124,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             return
         while True:
             item = self._client.get(self._jobs_prefix + job.id)
-            # A job that is to be replaced may have had its last run since ``add_job``.
+            # The job being replaced may have been removed after its last run, since ``add_job`` failed.
             if item is None and job is not self._conflicting_job:
                 raise JobLookupError(job.id)
             stored: JobState = {}
@@ -126,7 +133,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 stored = _unpickle_job_state(item) if item else {}
             state = _merge_job_state(stored, job)
             due = _encode_due_time(state["next_run_time"])
-            # The job may be claimed, and must stay so unless it is rescheduled.
+            # Keep the stored due time unless the job is rescheduled, to preserve any active claim.
             if item and stored and due == _encode_due_time(stored["next_run_time"]):
                 due = _read_due_time(item)
             if self._compare_and_set_job(job.id, item, state, due):
@@ -143,16 +150,16 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._client.delete_prefix(self._prefix)
 
     def get_due_jobs(self, now: datetime) -> list[Job]:
-        """Claims due jobs, and returns those that this scheduler has got."""
+        """Try to claim a batch of due jobs, and return the jobs that were claimed."""
         self._skipped_entries &= self._known_entries
-        began = datetime.now(UTC)
+        started_at = datetime.now(UTC)
         jobs: list[_StoredJob] = []
         try:
             for due, job_id, entry in self._iter_index_entries():
-                is_enough = (
-                    len(jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > began + self._takeover_delay / 4
+                is_batch_complete = (
+                    len(jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > started_at + self._takeover_delay / 4
                 )
-                if due > _encode_due_time(now) or (jobs and is_enough):
+                if due > _encode_due_time(now) or (jobs and is_batch_complete):
                     break
                 item = self._client.get(self._jobs_prefix + job_id)
                 job = self._load_job(item) if item and _read_due_time(item) == due else None
@@ -166,7 +173,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                         job_id,
                         item,
                         job.original_state,
-                        _encode_due_time(began + self._takeover_delay),
+                        _encode_due_time(started_at + self._takeover_delay),
                         _CLAIM_PADDING,
                     ):
                         jobs.append(job)
@@ -174,12 +181,13 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                     logger.error("Can't run the job %r. Give it smaller arguments: %s", job_id, error)
                     self._skipped_entries.add((entry.key, entry.mod_revision))
         except raftkv.RaftkvError:
-            # The scheduler logs this error, and tries again later.
+            # Raising is safe here: the scheduler logs the error and retries later.
             if not jobs:
                 raise
 
-        # After a slow response, another scheduler could take over before the claims are finished.
-        if datetime.now(UTC) > began + self._takeover_delay / 2:
+        # Abandon the claims after a slow response, because another scheduler could take over before they are
+        # completed.
+        if datetime.now(UTC) > started_at + self._takeover_delay / 2:
             jobs.clear()
         self._claims = {job.id: job for job in jobs}
         self._claimed_at = now
@@ -191,7 +199,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         try:
             self._planned_due = next((due for due, _, _ in self._iter_index_entries()), _NEVER)
         except raftkv.RaftkvError as error:
-            # NB: An error would end the scheduler's thread.
+            # NB: Raising would kill the scheduler's thread.
             logger.warning("Can't read when the next job is due, and will try again: %s", error)
             return datetime.now(UTC) + _RETRY_DELAY
         due = min(self._planned_due, self._earliest_added_due)
@@ -210,7 +218,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         while next_run_time is not None and next_run_time <= restore.time:
             next_run_time = job.trigger.get_next_fire_time(next_run_time, restore.time)
 
-        # The old cluster may have outlived ``restore.time``, and started a run that is overdue here.
+        # The old cluster may have kept running after ``restore.time``, and already started this overdue run.
         if next_run_time is not None and next_run_time < datetime.now(UTC) - _MAX_LATENESS:
             logger.warning(_MAY_REPEAT_WARNING, job.id)
         if job.next_run_time > restore.time:
@@ -233,12 +241,13 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return True
 
     def _can_submit(self, job: Job) -> bool:
-        """Says whether an executor would take the job. If none did, the scheduler would drop the run."""
+        """Return whether the job's executor would accept it. If not, the scheduler would drop the run."""
         if self._scheduler is None:
             return True
         try:
             if isinstance(self._scheduler._lookup_executor(job.executor), BasePoolExecutor):
-                # While Python waits for the last jobs before it exits, all pools refuse new ones.
+                # Probe for interpreter shutdown: while Python waits for running jobs, all pools reject new
+                # jobs.
                 with ThreadPoolExecutor() as pool:
                     pool.submit(int)
         except (KeyError, RuntimeError) as error:
@@ -247,13 +256,13 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return bool(self._scheduler.running)
 
     def _complete_claim(self, job_id: str, next_run_time: datetime | None) -> None:
-        """Ends a claim: stores the next run time, or removes a job that has none. It raises no error."""
-        claimed_run = _encode_due_time(self._claims.pop(job_id).original_state["next_run_time"])
+        """Complete a claim by storing the next run time, or removing the job if it has none. Never raises."""
+        claimed_run_time = _encode_due_time(self._claims.pop(job_id).original_state["next_run_time"])
         try:
             while item := self._client.get(self._jobs_prefix + job_id):
                 state = _unpickle_job_state(item)
                 # Another process has paused or rescheduled the job, or has taken the run over.
-                if _encode_due_time(state["next_run_time"]) != claimed_run:
+                if _encode_due_time(state["next_run_time"]) != claimed_run_time:
                     break
                 state["next_run_time"] = next_run_time
                 if self._compare_and_set_job(
@@ -261,16 +270,17 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 ):
                     break
         except Exception as error:
-            # NB: An error would end the scheduler's thread.
+            # NB: Raising would kill the scheduler's thread.
             logger.warning("The run of the job %r may be repeated: can't record it: %s", job_id, error)
             return
         if datetime.now(UTC) >= self._claimed_at + self._takeover_delay:
             logger.warning("The run of the job %r may be repeated: it was recorded too late", job_id)
 
     def _wake_if_earlier(self, index: dict[str, raftkv.Item]) -> None:
-        known = {(key, entry.mod_revision) for key, entry in index.items()}
-        added = known - self._known_entries
-        self._known_entries = known
+        """Wake the scheduler if a new index entry is due before its planned wakeup."""
+        entries = {(key, entry.mod_revision) for key, entry in index.items()}
+        added = entries - self._known_entries
+        self._known_entries = entries
         if added:
             first_key, _ = min(added)
             due = first_key.removeprefix(self._index_prefix).partition("/")[0]
@@ -279,7 +289,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 self._scheduler.wakeup()
 
     def _iter_index_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
-        """Yields the due time, the job's id and the entry for the index's entries that aren't skipped."""
+        """Yield ``(due time, job id, entry)`` for each index entry that isn't skipped, earliest first."""
         start = self._index_prefix
         while True:
             page = self._client.page(start=start, end=self._index_prefix + _NEVER, limit=_MAX_BATCH_JOBS)
@@ -305,7 +315,10 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         due: str = _NEVER,
         padding: bytes = b"",
     ) -> bool:
-        """Replaces a job if it is still ``old``, and says whether it was. No state removes it."""
+        """Update a job and its index entry if the stored job is still ``old``. Return whether it was.
+
+        If ``old`` is None, the job must not exist. If ``state`` is None, the job is deleted.
+        """
         key = self._jobs_prefix + job_id
         txn = self._client.txn()
         txn.when(raftkv.absent(key) if old is None else raftkv.ModRevision(key) == old.mod_revision)
@@ -334,47 +347,53 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
 
 class _StoredJob(Job):  # type: ignore[misc]
+    """A job that remembers its state as loaded from the store, so that later changes can be detected."""
+
     original_state: JobState
 
 
 def _merge_job_state(stored: JobState, job: Job) -> JobState:
-    """Returns the state with which a user's call replaces ``stored``, without undoing or repeating a run."""
+    """Merge a user's update of ``job`` into the ``stored`` state, without dropping or repeating a run."""
     state = _get_job_state(job)
     if isinstance(job, _StoredJob):
         changes = {name: value for name, value in state.items() if value is not job.original_state[name]}
         return state | stored | changes
 
-    # Each process that starts adds its jobs again. That must neither drop a due run, nor bring one back.
-    old = stored.get("next_run_time")
-    new = state["next_run_time"]
+    # Every process re-adds its jobs at startup. Keep the stored run time, so that this neither drops a due
+    # run nor repeats a finished one.
+    stored_run_time = stored.get("next_run_time")
+    new_run_time = state["next_run_time"]
     is_periodic = not isinstance(job.trigger, DateTrigger)
     if (
-        old
-        and new
+        stored_run_time
+        and new_run_time
         and is_periodic
         and repr(stored["trigger"]) == repr(job.trigger)
         and _is_scheduled_by_trigger(job)
     ):
-        state["next_run_time"] = old
+        state["next_run_time"] = stored_run_time
     return state
 
 
 def _is_scheduled_by_trigger(job: Job) -> bool:
-    """Says whether a new job's first run is the trigger's next one, and not one that the user has chosen."""
+    """Return whether a new job's first run time comes from its trigger, rather than from the user."""
     trigger = copy(job.trigger)
     jitter = timedelta(seconds=getattr(job.trigger, "jitter", None) or 0)
     if jitter:
         trigger.jitter = None
-    first = job.next_run_time.astimezone(UTC)
-    regular = trigger.get_next_fire_time(None, min(first - jitter, datetime.now(UTC)))
+    first_run_time = job.next_run_time.astimezone(UTC)
+    regular = trigger.get_next_fire_time(None, min(first_run_time - jitter, datetime.now(UTC)))
     upcoming = trigger.get_next_fire_time(None, datetime.now(UTC))
-    return any(each and timedelta(0) <= first - each <= jitter for each in (regular, upcoming))
+    return any(
+        fire_time and timedelta(0) <= first_run_time - fire_time <= jitter
+        for fire_time in (regular, upcoming)
+    )
 
 
 def _encode_due_time(time: datetime | None) -> str:
     if time is None:
         return _NEVER
-    # A float would lose the last digits.
+    # Use integer division, because a float would lose precision.
     microseconds = (time - _EPOCH) // timedelta(microseconds=1)
     return f"{max(0, microseconds):018d}"
 

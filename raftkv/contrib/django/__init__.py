@@ -1,6 +1,6 @@
-"""The app for Django: a client from the settings, a rate limit, tasks, schedules and system checks.
+"""Django integration: a shared client, rate limiting, a task backend, schedules and system checks.
 
-See docs/guide/django.md. Only tasks need Django 6, and every module can be imported without it.
+See docs/guide/django.md. Only tasks require Django 6. Every module can be imported with older versions.
 """
 
 from raftkv.contrib.django.conf import client

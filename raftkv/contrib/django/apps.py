@@ -1,4 +1,4 @@
-"""What Django loads for ``raftkv.contrib.django`` in ``INSTALLED_APPS``."""
+"""The Django app configuration, which registers raftkv's system checks."""
 
 from django.apps import AppConfig
 from django.core.checks import register

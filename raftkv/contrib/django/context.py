@@ -1,4 +1,4 @@
-"""Keeps a task's language, time zone and context variables from leaking into the next task."""
+"""Context isolation, so that a task's language, time zone and context variables don't leak to the next."""
 
 from contextlib import suppress
 from contextvars import Context, copy_context
@@ -17,7 +17,8 @@ if django.VERSION >= (6,):
 
 def copy_task_context() -> Context:
     """Copy this thread's context for one task or scheduled run. All copies share the thread's connections."""
-    # A backend that was first created in the copy would be discarded with it, and reconnect for each task.
+    # Create the backends before copying. A backend created inside the copy would be discarded with it, so
+    # every task would reconnect.
     for handler in _HANDLERS:
         for alias in handler:
             # A misconfigured backend must only fail the tasks that use it.

@@ -1,4 +1,4 @@
-"""Lets the management commands print failures, unless the project says where they go."""
+"""Fallback logging to stderr for the management commands, if the project hasn't configured a handler."""
 
 import logging
 from collections.abc import Iterator
@@ -10,18 +10,20 @@ from django.utils.log import AdminEmailHandler, RequireDebugTrue
 
 @contextmanager
 def log_failures_to_stderr() -> Iterator[None]:
-    """Prints the warnings and errors of raftkv and of tasks to standard error, during the block."""
+    """Within the block, print raftkv and task warnings and errors to stderr, unless already handled."""
     handler = logging.StreamHandler()
     handler.setLevel(logging.WARNING)
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     loggers = map(logging.getLogger, ("raftkv.client", "raftkv.contrib.django", "django.tasks"))
-    silent = [each for each in loggers if all(map(_is_silent_handler, _iter_effective_handlers(each)))]
-    for logger in silent:
+    silent_loggers = [
+        logger for logger in loggers if all(map(_is_silent_handler, _iter_effective_handlers(logger)))
+    ]
+    for logger in silent_loggers:
         logger.addHandler(handler)
     try:
         yield
     finally:
-        for logger in silent:
+        for logger in silent_loggers:
             logger.removeHandler(handler)
 
 
@@ -32,6 +34,6 @@ def _iter_effective_handlers(logger: logging.Logger) -> Iterator[logging.Handler
 
 
 def _is_silent_handler(handler: logging.Handler) -> bool:
-    """Whether the handler only sends mail, or is off without ``DEBUG``, as Django's default handlers are."""
-    needs_debug = any(isinstance(each, RequireDebugTrue) for each in handler.filters)
+    """Return whether the handler only sends mail or is off without ``DEBUG``, like Django's defaults."""
+    needs_debug = any(isinstance(log_filter, RequireDebugTrue) for log_filter in handler.filters)
     return isinstance(handler, AdminEmailHandler) or (needs_debug and not settings.DEBUG)

@@ -1,4 +1,4 @@
-"""The setting ``RAFTKV_SCHEDULES``, each entry of which is a schedule of the client."""
+"""Parsing of the ``RAFTKV_SCHEDULES`` setting. Each entry becomes a call to ``Client.schedule``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _OPTIONS = ("call", "cron", "timezone", "missed", "retry", "max_attempts", "ttl"
 
 
 def load_schedules() -> dict[str, Callable[[], None]]:
-    """Returns a function for each schedule, which runs it until a stop. Raises ``ImproperlyConfigured``."""
+    """Map each schedule's name to a function that runs the schedule until the client is stopped.
+
+    Raises ``ImproperlyConfigured`` if an entry is invalid.
+    """
     return {
         name: _build_schedule_runner(name, entry)
         for name, entry in getattr(settings, "RAFTKV_SCHEDULES", {}).items()
@@ -27,26 +30,26 @@ def load_schedules() -> dict[str, Callable[[], None]]:
 
 
 def _build_schedule_runner(name: str, entry: dict[str, Any]) -> Callable[[], None]:
-    where = f"RAFTKV_SCHEDULES[{name!r}]"
-    options = {"timezone": settings.TIME_ZONE, "retry": True} | options_to_kwargs(where, entry, _OPTIONS)
+    setting = f"RAFTKV_SCHEDULES[{name!r}]"
+    options = {"timezone": settings.TIME_ZONE, "retry": True} | options_to_kwargs(setting, entry, _OPTIONS)
     if not {"call", "cron"} <= options.keys():
-        raise ImproperlyConfigured(f"{where} needs the options CALL and CRON")
+        raise ImproperlyConfigured(f"{setting} needs the options CALL and CRON")
     if not isinstance(options["call"], str) or not isinstance(options["cron"], str):
-        raise ImproperlyConfigured(f"CALL and CRON of {where} must be text, like 'app.f' and '0 3 * * *'")
+        raise ImproperlyConfigured(f"CALL and CRON of {setting} must be text, like 'app.f' and '0 3 * * *'")
     path = options.pop("call")
     try:
         target = import_string(path)
     except ImportError as error:
-        raise ImproperlyConfigured(f"The CALL of {where} can't be imported: {error}") from error
+        raise ImproperlyConfigured(f"The CALL of {setting} can't be imported: {error}") from error
     is_function = callable(target) and not iscoroutinefunction(target)
     if not is_function and not hasattr(target, "enqueue"):
-        raise ImproperlyConfigured(f"The CALL of {where} must be a task, or a function that isn't async")
+        raise ImproperlyConfigured(f"The CALL of {setting} must be a task, or a function that isn't async")
     if _needs_arguments(target):
-        raise ImproperlyConfigured(f"The CALL of {where} needs arguments, but a schedule passes none")
+        raise ImproperlyConfigured(f"The CALL of {setting} needs arguments, but a schedule passes none")
     try:
         raftkv.check_schedule(**{option: value for option, value in options.items() if option != "retry"})
     except (TypeError, ValueError) as error:
-        raise ImproperlyConfigured(f"{where} is invalid: {error}") from error
+        raise ImproperlyConfigured(f"{setting} is invalid: {error}") from error
 
     def run_isolated(run: raftkv.Run) -> None:
         copy_task_context().run(_run_or_enqueue, name, path, target, run)

@@ -1,4 +1,4 @@
-"""The signals that stop a management command, but keep their usual effect in the processes that it forks."""
+"""Signal handling for the graceful shutdown of management commands."""
 
 import os
 import signal
@@ -9,25 +9,26 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def stop_on_signals(stop: Callable[[], object]) -> None:
-    """Makes SIGINT and SIGTERM call ``stop`` from now on, in this process only."""
+    """Install SIGINT and SIGTERM handlers that call ``stop``. Forked children get the previous handlers."""
 
-    def handle(*_: object) -> None:
+    def handle_signal(*_: object) -> None:
         stop()
 
-    former = {number: signal.signal(number, handle) for number in _SIGNALS}
+    previous_handlers = {signum: signal.signal(signum, handle_signal) for signum in _SIGNALS}
 
-    # Windows has no forks.
+    # Windows doesn't support ``fork``.
     if not hasattr(os, "register_at_fork"):
         return
 
-    # A signal for a new child must wait until the child has the former handlers, or it would be lost.
+    # Block the signals during a fork. Otherwise a signal that reaches the child before it has restored the
+    # previous handlers would be lost.
     block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, _SIGNALS)
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, _SIGNALS)
 
-    def restore() -> None:
-        for number, handler in former.items():
-            if signal.getsignal(number) is handle:
-                signal.signal(number, handler or signal.SIG_DFL)
+    def restore_handlers() -> None:
+        for signum, handler in previous_handlers.items():
+            if signal.getsignal(signum) is handle_signal:
+                signal.signal(signum, handler or signal.SIG_DFL)
         unblock()
 
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore_handlers)

@@ -18,7 +18,7 @@ from raftkv.testing.isolation import isolate_clients
 
 @contextmanager
 def _run_cleanup_watchdog(cluster: LocalCluster) -> Iterator[None]:
-    """Kill the node and delete its data if this process dies in the block, as by an IDE's stop button."""
+    """Kill the node and delete its data if this process dies in the block, e.g. when an IDE stops it."""
     [node] = cluster.nodes
 
     # ``read`` returns when the pipe closes, which also happens after SIGKILL.
@@ -41,10 +41,10 @@ class _ParallelSuite(ParallelTestSuite):
 
 
 class TestRunner(DiscoverRunner):
-    """Runs tests with a temporary node, and blocks requests to real clusters, also in child processes.
+    """A test runner that starts a temporary node and blocks requests to real clusters, even in subprocesses.
 
-    With ``--parallel``, each process has its own namespace on that node. If the node can't start, as without
-    the extra ``server``, setup raises ``RuntimeError`` with the node's log, and no test runs.
+    With ``--parallel``, each process has its own namespace on that node. If the node can't start, for example
+    without the ``server`` extra, setup raises ``RuntimeError`` with the node's log, and no test runs.
     """
 
     parallel_test_suite = _ParallelSuite

@@ -1,1 +1,1 @@
-"""Django looks here for the commands of ``manage.py``."""
+"""The package in which Django discovers management commands."""

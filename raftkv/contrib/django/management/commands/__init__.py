@@ -1,1 +1,1 @@
-"""The commands of ``manage.py``, each in the module with its name."""
+"""Django management commands, one per module."""

@@ -1,4 +1,4 @@
-"""``manage.py raftkv_scheduler``."""
+"""The ``manage.py raftkv_scheduler`` command, which runs each configured schedule in its own thread."""
 
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
@@ -17,19 +17,19 @@ class Command(BaseCommand):
 
     @log_failures_to_stderr()
     def handle(self, *_: Any, **options: Any) -> None:
-        if not (found := load_schedules()):
+        if not (schedules := load_schedules()):
             raise CommandError("There is nothing to run. Add a schedule to the setting RAFTKV_SCHEDULES")
         stop_on_signals(client.stop)
         if options["verbosity"]:
-            self.stdout.write(f"Running the schedules: {', '.join(found)}")
-        with ThreadPoolExecutor(len(found)) as threads:
+            self.stdout.write(f"Running the schedules: {', '.join(schedules)}")
+        with ThreadPoolExecutor(len(schedules)) as executor:
             try:
-                names = {threads.submit(run): name for name, run in found.items()}
-                for ended in as_completed(names):
+                names = {executor.submit(run): name for name, run in schedules.items()}
+                for future in as_completed(names):
                     try:
-                        ended.result()
+                        future.result()
                     except (raftkv.RaftkvError, TypeError, ValueError) as error:
-                        raise CommandError(f"The schedule {names[ended]!r} can't run: {error}") from error
+                        raise CommandError(f"The schedule {names[future]!r} can't run: {error}") from error
             finally:
-                # After an error, the other schedules end, too.
+                # If one schedule fails, stop the others too.
                 client.stop()
