@@ -1,4 +1,4 @@
-"""Fills the data directories of new clusters from a backup."""
+"""``restore``: populates the data directories of a new cluster from a backup."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkv.storage.bootstrap import check_directory_empty, write_seed_data
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 
-# JSON readers that only have floats round integers from this value on.
+# JSON parsers that represent all numbers as floats lose integer precision from this value on.
 _EXACT_FLOAT_LIMIT = 1 << 53
 
 
@@ -39,28 +39,28 @@ def restore(
     dry_run: bool = False,
     progress: Progress | None = None,
 ) -> dict[str, Any]:
-    """Fill the data directory of one initial member of a new cluster from a backup.
+    """Restore a backup into the data directory of one initial member of a new cluster.
 
-    Call it for each member. Only ``data_dir`` and ``node_id`` may differ. It needs Linux or macOS.
+    Call this for each member. Only ``data_dir`` and ``node_id`` may differ. Requires Linux or macOS.
 
     Args:
         source: The path or S3 URL of a backup file, or of a continuous backup.
-        data_dir: The directory for the node's data. It must be empty or missing.
+        data_dir: The node's data directory. It must be empty or missing.
         node_id: The id of the node.
         cluster: The ids and peer addresses of all initial members, as ``n1=HOST:PORT,n2=HOST:PORT``.
-        group: The group to restore, if the store is sharded. None: the first group in the backup.
-        moment: The time to restore from a continuous backup, with a time zone. None: its end.
-        bump_revision: How many revisions to skip: more than were used since the backup. None: derive the
-            first revision from the clock.
+        group: The group to restore, if the store is sharded. Defaults to the backup's first group.
+        moment: The timezone-aware time to restore from a continuous backup. Defaults to the latest.
+        bump_revision: How many revisions to skip: more than were used since the backup. If None, the first
+            revision is derived from the clock.
         dry_run: Whether to check everything without writing.
-        progress: A callback that is told how far the work is.
+        progress: A callback for progress updates.
 
     Returns:
         The ``checksum`` of the node's data, which must be the same on all members, the first ``revision``,
         and a description of the ``backup``.
 
     Raises:
-        BackupError: The backup is damaged, the directory isn't empty, or an argument is invalid.
+        BackupError: The backup is corrupt, the directory isn't empty, or an argument is invalid.
     """
     require_unix("A restore")
     with translate_node_errors():
@@ -69,49 +69,55 @@ def restore(
             check_directory_empty(OsFileSystem(), config.data_dir)
     with open_backup(source, moment, progress) as backup:
         part = find_backup_part(backup.path, backup.file, group)
-        checked = verify_part(part, progress)
-        if group not in (None, checked.group):
-            has = f"contains only group {checked.group}" if checked.group else "is not of a sharded store"
-            raise BackupError(f"{source} has no group {group}: it {has}")
-        revision = choose_first_revision(checked.inventory.revision, bump_revision)
+        verified = verify_part(part, progress)
+        if group not in (None, verified.group):
+            reason = (
+                f"contains only group {verified.group}" if verified.group else "is not of a sharded store"
+            )
+            raise BackupError(f"{source} has no group {group}: it {reason}")
+        revision = choose_first_revision(verified.inventory.revision, bump_revision)
         checksum = None
         if not dry_run:
             checksum = populate_data_dir(
-                config, part, checked.summary, progress, revision=revision, by_clock=bump_revision is None
+                config, part, verified.summary, progress, revision=revision, by_clock=bump_revision is None
             )
     return {
         "node": node_id,
-        "group": checked.group,
+        "group": verified.group,
         "data_dir": str(data_dir),
         "checksum": checksum,
         "revision": revision,
         "dry_run": dry_run,
-        "backup": backup.describe() | checked.describe(),
+        "backup": backup.describe() | verified.describe(),
     }
 
 
 def build_bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
-    """Return as much of a node's configuration as its data directory needs. Raises ``FatalNodeError``."""
+    """Build the minimal ``Config`` needed to initialize a data directory. Raises ``FatalNodeError``."""
     # ``Config`` requires addresses, but a restore doesn't use them.
-    nowhere = Address("127.0.0.1", 1)
+    placeholder = Address("127.0.0.1", 1)
     if not (members := parse_cluster(cluster)):
         raise BadArgument("--cluster names no member: give ID=HOST:PORT for each, separated by commas")
-    return Config(NodeId(node_id), data_dir, nowhere, nowhere, members)
+    return Config(NodeId(node_id), data_dir, placeholder, placeholder, members)
 
 
-def choose_first_revision(known: int, bump_revision: int | None) -> int:
-    """Return the first revision of a new cluster whose data has revision ``known``.
+def choose_first_revision(data_revision: int, bump_revision: int | None) -> int:
+    """Return the first revision for a new cluster whose data is at ``data_revision``.
 
     Raises ``BackupError``.
     """
     if bump_revision is not None and bump_revision < 0:
         raise BackupError(f"bump_revision must not be negative, got {bump_revision}")
-    revision = choose_unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
+    revision = (
+        choose_unused_revision(data_revision, time.time())
+        if bump_revision is None
+        else data_revision + bump_revision
+    )
     if revision > MAX_REVISION:
-        raise BackupError(f"revision {known} can't be raised by {revision - known}")
-    if known < _EXACT_FLOAT_LIMIT <= revision:
+        raise BackupError(f"revision {data_revision} can't be raised by {revision - data_revision}")
+    if data_revision < _EXACT_FLOAT_LIMIT <= revision:
         raise BackupError(
-            f"revision {known} can't be raised to {revision}: JavaScript rounds numbers from 2^53 on"
+            f"revision {data_revision} can't be raised to {revision}: JavaScript rounds numbers from 2^53 on"
         )
     return revision
 
@@ -135,30 +141,31 @@ def populate_data_dir(
     revision: int,
     by_clock: bool,
 ) -> str:
-    """Fill the empty data directory, and return the checksum of the data that the node starts with.
+    """Write a backup part to an empty data directory, and return the checksum of the node's initial data.
 
-    With ``by_clock``, the first ``revision`` differs from member to member, so it isn't part of that data.
-    The initial members agree on a revision when they create the cluster. Raises ``FatalNodeError``.
+    With ``by_clock``, ``revision`` comes from the local clock and differs between members, so it is stored as
+    a minimum, outside the checksummed data. The initial members then agree on a revision when they bootstrap
+    the cluster. Raises ``FatalNodeError``.
     """
-    files = OsFileSystem()
+    file_system = OsFileSystem()
     with (
         track_progress(progress, "bytes written", summary.size_bytes) as advance,
         hold_data_dir_lock(config.data_dir),
     ):
 
-        def chunks() -> Iterator[bytes]:
+        def read_chunks() -> Iterator[bytes]:
             for chunk in read_backup_chunks(part.path, part.open(), summary.digest):
                 yield chunk
                 advance(len(chunk))
 
-        check_directory_empty(files, config.data_dir)
+        check_directory_empty(file_system, config.data_dir)
         identity = write_seed_data(
-            files,
+            file_system,
             config.data_dir,
             config.node_id,
             last=summary.meta,
             cluster_ids=summary.cluster_ids,
-            chunks=convert_for_new_cluster(chunks(), 0 if by_clock else revision),
+            chunks=convert_for_new_cluster(read_chunks(), 0 if by_clock else revision),
             min_revision=revision if by_clock else 0,
         )
     assert identity.starting_data is not None

@@ -1,8 +1,8 @@
-"""Downloads a backup: the snapshot of a cluster, or one of each group of a sharded store.
+"""``save``: downloads a cluster's snapshot, or one snapshot (*part*) per group of a sharded store.
 
-A moving shard is in no part if its target group is read before the move, and its source group afterwards. So
-all groups are asked at once, which leaves a move almost no time. If the parts show that a shard was missed
-anyway, all parts are downloaded again. Moves never wait for a backup.
+Backups never block shard moves, so a backup can miss a shard if the target group is read before the move and
+the source group after it. To make that unlikely, all snapshots are requested concurrently. If a shard is
+missed anyway, all parts are downloaded again.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.requests import Consistency
 from raftkv.errors import FatalNodeError, RaftkvError, Unauthenticated
 
-# At most this many attempts are made to get parts that together have all shards of a store.
+# Maximum number of attempts to download a set of parts that covers every shard.
 ATTEMPTS = 10
 
 _CHUNK_BYTES = 1 << 20
@@ -50,22 +50,22 @@ def save(
     consistency: Consistency = "linearizable",
     progress: Progress | None = None,
 ) -> dict[str, Any]:
-    """Save a backup of the whole store while it is in use, with all groups if it is sharded.
+    """Save an online backup of the whole store, including all groups if it is sharded.
 
     Args:
-        client: A client of any group of the store. Its user needs the permission ``admin``.
-        file: The name of a file, or a URL such as ``s3://BUCKET/NAME``. It appears only when it is complete,
-            and replaces an existing file. Or an open binary file, which you must discard after an error.
-        consistency: ``linearizable``, or ``stale`` for the data of one node, without a quorum.
-        progress: A callback that is told how far the work is.
+        client: A client of any group of the store. Its user needs the ``admin`` permission.
+        file: A path, or a URL such as ``s3://BUCKET/NAME``, which is created or replaced atomically. Can also
+            be an open binary file, which you must discard after an error.
+        consistency: ``linearizable``, or ``stale`` to read one node's data without a quorum.
+        progress: A callback for progress updates.
 
     Returns:
-        What the backup contains, such as its ``keys``, ``bytes`` and ``sha256``. For a sharded store,
+        A summary of the backup, including its ``keys``, ``bytes`` and ``sha256``. For a sharded store,
         ``groups`` describes each part.
 
     Raises:
-        BackupError: The backup arrived incomplete, or can't be written.
-        RaftkvError: A cluster can't be reached, or has rejected the request.
+        BackupError: The download was incomplete, or the backup can't be written.
+        RaftkvError: A cluster is unreachable, or rejected the request.
     """
     name = str(file) if isinstance(file, str | Path) else None
     label = Path((name or "the backup").rpartition("://")[2])
@@ -74,23 +74,26 @@ def save(
         closing(client.snapshots.download(consistency=consistency)) as download,
     ):
         if download.group is not None:
-            # This group's snapshot is taken again, at the same time as the others.
+            # The store is sharded. Discard this snapshot, and request it again together with the other
+            # groups' snapshots.
             download.close()
-            with closing(_ShardedStoreDownloader(client, download.endpoint, download.cluster_id)) as store:
-                done = store.save(consistency, label, sink, progress)
+            with closing(
+                _ShardedStoreDownloader(client, download.endpoint, download.cluster_id)
+            ) as downloader:
+                description = downloader.save(consistency, label, sink, progress)
         else:
-            done = _save_snapshot(download, label, sink, progress)
+            description = _save_snapshot(download, label, sink, progress)
     written = {"file": name, "bytes": sink.size_bytes, "sha256": sink.hash.hexdigest()}
-    return {**written, **done, "endpoint": download.endpoint}
+    return {**written, **description, "endpoint": download.endpoint}
 
 
 # -- the destination -----------------------------------------------------------------------------------------
 
 
 class _BackupSink:
-    """Writes a backup to ``file``, and tracks its size and hash.
+    """A writer for a backup file that tracks the backup's size and hash.
 
-    Temporary files are created in ``directory``, or in the system's directory if that is None.
+    Temporary files are created in ``directory``, or in the system's temporary directory if it is None.
     """
 
     def __init__(self, file: IO[bytes], directory: Path | None) -> None:
@@ -106,7 +109,7 @@ class _BackupSink:
         self.size_bytes += len(data)
 
     def create_temporary_file(self) -> IO[bytes]:
-        """Return a temporary file. It has no name, so nothing is left if this process is killed."""
+        """Create an anonymous temporary file, which leaves nothing behind if this process is killed."""
         with translate_os_errors(f"no temporary file can be created in {self._directory or 'TMPDIR'}"):
             return tempfile.TemporaryFile(dir=self._directory)
 
@@ -122,7 +125,7 @@ def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
         with _write_file_atomically(location) as sink:
             yield sink
     else:
-        # The backup is uploaded afterwards, because a node disconnects a client that reads too slowly.
+        # Buffer the backup on disk before uploading it, because nodes disconnect slow readers.
         with translate_os_errors("the backup can't be written to TMPDIR"), tempfile.TemporaryFile() as file:
             yield _BackupSink(file, None)
             location.upload(file)
@@ -130,7 +133,7 @@ def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
 
 @contextmanager
 def _write_file_atomically(path: Path) -> Iterator[_BackupSink]:
-    """Yield a sink for a new file, which gets its name only after it was read back correctly."""
+    """Yield a sink for a temporary file, which is then synced, read back and renamed to ``path``."""
     temporary = path.with_name(f"{path.name}.tmp")
     try:
         with translate_os_errors(temporary):
@@ -163,42 +166,42 @@ def _open_owner_only(path: str, flags: int) -> int:
 def _save_snapshot(
     download: SnapshotDownload, path: Path, sink: _BackupSink, progress: Progress | None
 ) -> dict[str, Any]:
-    """Copy the snapshot to ``sink``, and check it on the way. Returns its description."""
+    """Copy the snapshot to ``sink`` while verifying it, and return its description."""
     try:
-        checked = verify_snapshot(path, TeeReader(download, sink.write), download.keys, progress)
+        verified = verify_snapshot(path, TeeReader(download, sink.write), download.keys, progress)
     except Unreachable as error:
         raise BackupError(f"{error}. No backup was made. Try again") from error
     except FatalNodeError as error:
         raise BackupError(f"{download.endpoint} sent an incomplete backup: {error}") from error
-    if checked.group is not None:
+    if verified.group is not None:
         raise BackupError(
-            f"{download.endpoint} sent only group {checked.group} of a sharded store, without the header "
+            f"{download.endpoint} sent only group {verified.group} of a sharded store, without the header "
             f"{SNAPSHOT_GROUP_HEADER}. No backup was made. Check that no proxy removes this header"
         )
-    return checked.describe()
+    return verified.describe()
 
 
 # -- a sharded store -----------------------------------------------------------------------------------------
 
 
 class _ShardedStoreDownloader:
-    """Downloads all groups of a sharded store. Call ``close`` when done.
+    """A downloader for the snapshots of all groups in a sharded store. Call ``close`` when done.
 
-    The store is found through the node at ``endpoint``, which belongs to the cluster ``asked_id``.
+    The groups are discovered through the node at ``endpoint``, which belongs to ``initial_cluster_id``.
     """
 
-    def __init__(self, client: Client, endpoint: str, asked_id: str) -> None:
+    def __init__(self, client: Client, endpoint: str, initial_cluster_id: str) -> None:
         self._client = client
         self._endpoint = endpoint
-        self._initial_cluster_id = asked_id
+        self._initial_cluster_id = initial_cluster_id
 
-        # The readers are kept, because they remember which node answers.
+        # Readers are reused across attempts, because they remember which node is reachable.
         self._readers_by_id: dict[str, GroupReader] = {}
 
     def save(
         self, consistency: Consistency, path: Path, sink: _BackupSink, progress: Progress | None
     ) -> dict[str, Any]:
-        """Write the tar file, if its parts cover the store. Returns their description."""
+        """Download until the parts cover every shard, write the tar file, and return its description."""
         for _ in range(ATTEMPTS):
             groups = self._discover_groups()
             with ExitStack() as stack:
@@ -210,27 +213,27 @@ class _ShardedStoreDownloader:
                         raise
 
                     # The groups have changed, so the error may be from a group that was just removed.
-                    problem = str(error)
+                    last_error = str(error)
                     continue
                 parts = [BackupPart(path / name, name, file, 0, file.tell()) for name, file in files.items()]
                 try:
-                    done = describe_store([verify_part(part, progress) for part in parts])
+                    description = describe_store([verify_part(part, progress) for part in parts])
                 except FatalNodeError as error:
                     raise BackupError(f"a group sent an incomplete backup: {error}") from error
                 except IncompleteBackupError as error:
-                    problem = str(error)
+                    last_error = str(error)
                     continue
                 write_tar(parts, cast(IO[bytes], sink))
-                return done
+                return description
         raise BackupError(
-            f"the groups' snapshots didn't cover the store in {ATTEMPTS} attempts: {problem}. No backup was "
-            "made. Check the groups with raftkv shards, and try again"
+            f"the groups' snapshots didn't cover the store in {ATTEMPTS} attempts: {last_error}. No backup "
+            "was made. Check the groups with raftkv shards, and try again"
         )
 
     def _discover_groups(self) -> dict[str, GroupReader]:
-        """Return a reader for each group that the home cluster lists, by name. The asked group is first."""
-        copy = self._get_group_reader(self._initial_cluster_id, ()).fetch_shard_table()
-        home = copy.group(copy.home)
+        """Return a reader per group in the home cluster's shard table, by name, initial cluster first."""
+        local_table = self._get_group_reader(self._initial_cluster_id, ()).fetch_shard_table()
+        home = local_table.group(local_table.home)
         with _add_group_to_errors(home.name):
             table = self._get_group_reader(home.cluster_id, home.urls).fetch_shard_table()
         groups = sorted(table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
@@ -243,37 +246,37 @@ class _ShardedStoreDownloader:
 
     def _get_group_reader(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
         if cluster_id not in self._readers_by_id:
-            first = [self._endpoint] if cluster_id == self._initial_cluster_id else []
-            self._readers_by_id[cluster_id] = GroupReader(self._client, cluster_id, [*first, *urls])
+            preferred = [self._endpoint] if cluster_id == self._initial_cluster_id else []
+            self._readers_by_id[cluster_id] = GroupReader(self._client, cluster_id, [*preferred, *urls])
         return self._readers_by_id[cluster_id]
 
     def close(self) -> None:
-        for group in self._readers_by_id.values():
-            group.close()
+        for reader in self._readers_by_id.values():
+            reader.close()
 
 
 def _download_all_groups(
     groups: Mapping[str, GroupReader], consistency: Consistency, files: Mapping[str, IO[bytes]]
 ) -> None:
-    """Download all groups at once.
+    """Download the snapshots of all groups concurrently.
 
-    The first error is raised only after all downloads have ended, so that they can safely be repeated.
+    The first error is raised only after all downloads have finished, so that the caller can retry safely.
     """
 
-    def copy(name: str) -> None:
+    def download_group(name: str) -> None:
         with _add_group_to_errors(name), translate_os_errors("writing the backup failed"):
             with closing(groups[name].download_snapshot(consistency)) as download:
-                while piece := download.read(_CHUNK_BYTES):
-                    files[name].write(piece)
+                while chunk := download.read(_CHUNK_BYTES):
+                    files[name].write(chunk)
             files[name].flush()
 
-    for ended in list(as_completed([run_in_daemon_thread(copy, name) for name in groups])):
-        ended.result()
+    for future in list(as_completed([run_in_daemon_thread(download_group, name) for name in groups])):
+        future.result()
 
 
 @contextmanager
 def _add_group_to_errors(group: str) -> Iterator[None]:
-    """Make errors within the block name the group, and say that no backup was made."""
+    """Add the group's name and "no backup was made" to any ``RaftkvError`` raised in the block."""
     try:
         yield
     except RaftkvError as error:

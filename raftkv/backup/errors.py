@@ -1,4 +1,4 @@
-"""The errors of backups, and the translation of file and storage errors into them."""
+"""Backup exceptions, and context managers that translate OS and node errors into them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class BackupError(Exception):
 
 
 class DestinationFull(BackupError):
-    """There is no space for an object."""
+    """The backup destination is out of space, or has reached its quota."""
 
 
 class DestinationUnavailable(BackupError):
@@ -25,16 +25,16 @@ class DestinationUnavailable(BackupError):
 
 
 class BadArgument(BackupError):
-    """An error whose message names the library's arguments. ``cli_message`` names the options instead."""
+    """An invalid argument. The message uses Python argument names, and ``cli_message`` uses CLI options."""
 
-    def __init__(self, for_command: str) -> None:
-        super().__init__(_OPTION_PATTERN.sub(lambda option: _ARGUMENT_BY_OPTION[option[0]], for_command))
-        self.cli_message = for_command
+    def __init__(self, cli_message: str) -> None:
+        super().__init__(_OPTION_PATTERN.sub(lambda option: _ARGUMENT_BY_OPTION[option[0]], cli_message))
+        self.cli_message = cli_message
 
 
 @contextmanager
 def translate_os_errors(subject: object) -> Iterator[None]:
-    """Turn an ``OSError`` into a ``BackupError``, whose message is ``subject``, a colon and the reason."""
+    """Translate an ``OSError`` into a ``BackupError`` with the message ``SUBJECT: REASON``."""
     try:
         yield
     except OSError as error:
@@ -43,8 +43,9 @@ def translate_os_errors(subject: object) -> Iterator[None]:
 
 @contextmanager
 def translate_node_errors() -> Iterator[None]:
-    """Turn a ``FatalNodeError`` of the storage or the configuration into a ``BackupError``."""
+    """Translate a ``FatalNodeError`` from storage or configuration code into a ``BackupError``."""
     try:
         yield
     except FatalNodeError as error:
-        raise (BadArgument if _OPTION_PATTERN.search(str(error)) else BackupError)(str(error)) from error
+        error_class = BadArgument if _OPTION_PATTERN.search(str(error)) else BackupError
+        raise error_class(str(error)) from error

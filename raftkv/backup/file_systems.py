@@ -1,4 +1,7 @@
-"""What the file system of a backup may lack. Removable disks and network shares often lack something."""
+"""Handling of file systems without hard links, file locks or directory fsync.
+
+Backups may be stored on removable disks and network shares, which often lack some of these features.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,16 @@ _UNSUPPORTED_ERRNOS = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
 def lacks_hard_links(error: OSError) -> bool:
-    """Return whether ``os.link`` has failed for that reason. Linux reports EPERM on FAT and exFAT."""
+    """Return whether an ``os.link`` error means that hard links are unsupported.
+
+    On FAT and exFAT, Linux reports this as EPERM.
+    """
     return error.errno in {*_UNSUPPORTED_ERRNOS, errno.EPERM}
 
 
 @contextmanager
 def require_file_locks(directory: Path) -> Iterator[None]:
-    """Raise ``BackupError`` if ``flock`` fails within the block, because the file system has no locks."""
+    """Raise ``BackupError`` if ``flock`` fails in the block because the file system doesn't support it."""
     try:
         yield
     except OSError as error:
@@ -33,20 +39,20 @@ def require_file_locks(directory: Path) -> Iterator[None]:
 
 
 def sync_directory(path: Path) -> None:
-    """Like ``sync_open_directory``. It does nothing on Windows, which can't open a directory."""
+    """Fsync the directory at ``path``, if supported. A no-op on Windows, which can't open directories."""
     if not hasattr(os, "O_DIRECTORY"):
         return
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    dir_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        sync_open_directory(directory)
+        sync_open_directory(dir_fd)
     finally:
-        os.close(directory)
+        os.close(dir_fd)
 
 
-def sync_open_directory(directory: int) -> None:
-    """Make the names in a directory durable, if its file system can be asked to. Raises ``OSError``."""
+def sync_open_directory(dir_fd: int) -> None:
+    """Make a directory's entries durable, if the file system supports that. Raises ``OSError``."""
     try:
-        os.fsync(directory)
+        os.fsync(dir_fd)
     except OSError as error:
         if error.errno not in {*_UNSUPPORTED_ERRNOS, errno.EINVAL}:
             raise

@@ -1,4 +1,4 @@
-"""Reads what a backup needs from one cluster, which may be a group of a sharded store."""
+"""``GroupReader`` fetches snapshots, log entries and the shard table from one specific cluster."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ ResponseT = TypeVar("ResponseT", ShardTable, SnapshotDownload, LogExcerpt)
 
 
 class GroupReader:
-    """Reads from exactly one cluster. Call ``close`` when done.
+    """A client wrapper that is pinned to one cluster id. Call ``close`` when done.
 
-    Unlike a plain client, it accepts neither another group of the store, nor a cluster that was restored from
-    this cluster: it drops the endpoints of their nodes. All methods raise ``RaftkvError``.
+    A plain client also accepts responses from another group of the store, or from a cluster restored from
+    this one. This class drops the endpoints of such *foreign* nodes. All methods may raise ``RaftkvError``.
     """
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
@@ -35,14 +35,15 @@ class GroupReader:
         return self._request_from_cluster(lambda client: client.snapshots.download(consistency=consistency))
 
     def read_log(self, after: int) -> bytes:
-        """Return the encoded log entries after the index ``after``.
+        """Return the encoded log entries that follow index ``after``.
 
-        Raises ``RevisionCompacted`` only if no node of the cluster that answers has the entries.
+        Raises ``RevisionCompacted`` only if none of the cluster's reachable nodes has the entries.
         """
         try:
             return self._request_from_cluster(lambda client: client.snapshots.read_log(after)).data
         except RevisionCompacted:
-            # Errors don't say which cluster they are from, so each node is now checked and asked.
+            # Errors carry no cluster id, so this one may come from a foreign node. Query each node directly,
+            # checking its cluster id first.
             error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} answers")
         for endpoint in self._client.endpoints:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node:
@@ -57,21 +58,24 @@ class GroupReader:
         self._client.close()
 
     def _request_from_cluster(self, call: Callable[[Client], ResponseT]) -> ResponseT:
+        """Repeat ``call`` until the expected cluster responds, dropping each foreign node's endpoint."""
         while True:
             try:
-                answer = call(self._client)
+                response = call(self._client)
             except Unreachable as error:
-                error.detail += f". {self._describe_foreign_nodes()}" if self._foreign_nodes else ""
+                if self._foreign_nodes:
+                    error.detail += f". {self._describe_foreign_nodes()}"
                 raise
-            if answer.cluster_id == self._cluster_id:
-                return answer
-            if isinstance(answer, SnapshotDownload):
-                answer.close()
-            self._foreign_nodes.append(answer.endpoint)
-            if not (rest := [each for each in self._client.endpoints if each != answer.endpoint]):
+            if response.cluster_id == self._cluster_id:
+                return response
+            if isinstance(response, SnapshotDownload):
+                response.close()
+            self._foreign_nodes.append(response.endpoint)
+            remaining = [endpoint for endpoint in self._client.endpoints if endpoint != response.endpoint]
+            if not remaining:
                 raise Unreachable(self._describe_foreign_nodes())
-            with self._client as former:
-                self._client = former.with_endpoints(rest)
+            with self._client as old_client:
+                self._client = old_client.with_endpoints(remaining)
 
     def _describe_foreign_nodes(self) -> str:
         return f"{', '.join(self._foreign_nodes)}: not a node of cluster {self._cluster_id}"

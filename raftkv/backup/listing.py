@@ -1,4 +1,4 @@
-"""Lists what can be restored from a directory, or from a path in S3."""
+"""``moments``: lists the restorable points in time in a backup directory or S3 path."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ _SEGMENT_SUFFIX_PATTERN = re.compile(r"-\d{15}\.log$")
 
 
 def moments(source: str | Path, *, progress: Progress | None = None) -> dict[str, Any]:
-    """List the moments that can be restored from a continuous backup, or from scheduled backups.
+    """List the points in time that can be restored from continuous or scheduled backups.
 
-    It relies on the objects' names, so it notices missing objects. To find damaged objects, use ``verify``.
+    This relies on object names, so it detects missing objects. To detect corruption, use ``verify``.
 
     Args:
         source: The directory or URL of the backups.
-        progress: A callback that is told how far the work is.
+        progress: A callback for progress updates.
 
     Returns:
-        The ``periods`` of a continuous backup, each with its ``first`` and ``last`` moment, and the scheduled
-        ``backups``, each with its ``file`` and ``moment``. Both lists begin with the oldest. Moments are in
-        UTC, in the format of ISO 8601.
+        The ``periods`` of a continuous backup, each with its ``first`` and ``last`` time, and the scheduled
+        ``backups``, each with its ``file`` and ``moment``. Both lists are sorted oldest first. Times are ISO
+        8601 strings in UTC.
 
     Raises:
         BackupError: There is no backup, or the backups can't be listed.
@@ -35,18 +35,18 @@ def moments(source: str | Path, *, progress: Progress | None = None) -> dict[str
     if location.is_file():
         raise BackupError(f"{source} is a single backup, with one moment. Give a directory of backups")
     backups = [
-        {"file": str(each), "moment": f"{parse_start_time(each):%Y-%m-%dT%H:%M:%SZ}"}
-        for each in list_backups(location)
+        {"file": str(path), "moment": f"{parse_start_time(path):%Y-%m-%dT%H:%M:%SZ}"}
+        for path in list_backups(location)
     ]
     periods = []
-    if not backups or any(_SEGMENT_SUFFIX_PATTERN.search(each.name) for each in location.iterdir()):
+    if not backups or any(_SEGMENT_SUFFIX_PATTERN.search(path.name) for path in location.iterdir()):
         from raftkv.backup.continuous.bucket import BackupBucket  # noqa: PLC0415 - needs an extra
         from raftkv.backup.continuous.replay import format_timestamp, list_restore_windows  # noqa: PLC0415
 
         with translate_node_errors():
-            found = list_restore_windows(BackupBucket.from_url(str(source)), progress)
+            windows = list_restore_windows(BackupBucket.from_url(str(source)), progress)
         periods = [
-            {"first": format_timestamp(first), "last": format_timestamp(last)} for first, last in found
+            {"first": format_timestamp(first), "last": format_timestamp(last)} for first, last in windows
         ]
     if not backups and not periods:
         raise BackupError(f"{source} has no moment that can be restored. Check that raftkv backup runs")

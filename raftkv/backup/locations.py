@@ -1,4 +1,4 @@
-"""Where single backups are kept: on a disk, or in S3."""
+"""Parsing of backup locations, which are local paths or S3 URLs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BackupLocation: TypeAlias = "Path | S3Path"
 
 
 def parse_location(name: str | Path) -> BackupLocation:
-    """Return the file or directory that a path or an S3 URL names. Raises ``BackupError``."""
+    """Parse a path or an S3 URL into a ``Path`` or an ``S3Path``. Raises ``BackupError``."""
     if "://" not in str(name):
         return Path(name)
     if not str(name).startswith("s3://"):

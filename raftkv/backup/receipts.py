@@ -1,7 +1,11 @@
-"""A small file next to a backup, which says that nodes have restored it with certain options.
+"""Restore receipts, which prevent ``raftkv serve`` from accidentally repeating a restore.
 
-It outlasts the disks of those nodes, so that options that were left in place never restore again. The server
-can't import this package, and runs ``python -m raftkv.backup.receipts BACKUP NAME`` to leave a receipt.
+A receipt is a marker file next to a backup. It records that nodes have restored the backup with particular
+options. Because it survives the loss of those nodes' disks, restore options left in their configuration can't
+trigger a second restore.
+
+The server can't import this package, so it writes a receipt by running
+``python -m raftkv.backup.receipts BACKUP NAME``.
 """
 
 from __future__ import annotations
@@ -20,25 +24,25 @@ _RECEIPT_TEXT = (
 
 
 def write_restore_receipt(source: str, name: str) -> None:
-    """Record that the restore ``name`` of the backup ``source`` is done. Raises ``BackupError``."""
-    place = parse_location(_build_receipt_path(source, name))
-    if not isinstance(place, Path):
-        place.upload(BytesIO(_RECEIPT_TEXT))
+    """Record that ``source`` was restored under the restore name ``name``. Raises ``BackupError``."""
+    location = parse_location(_build_receipt_path(source, name))
+    if not isinstance(location, Path):
+        location.upload(BytesIO(_RECEIPT_TEXT))
         return
-    # All members may write the receipt at once. Only its name counts, so it needs no temporary file.
-    with translate_os_errors(place):
-        place.write_bytes(_RECEIPT_TEXT)
-        sync_directory(place.parent)
+    # Members may write the receipt concurrently. Only its existence matters, so the write needn't be atomic.
+    with translate_os_errors(location):
+        location.write_bytes(_RECEIPT_TEXT)
+        sync_directory(location.parent)
 
 
 def check_not_already_restored(source: str, name: str) -> None:
-    """Raise ``BackupError`` if the restore ``name`` of the backup ``source`` was done before."""
-    place = _build_receipt_path(source, name)
-    with translate_os_errors(place):
-        if not parse_location(place).is_file():
+    """Raise ``BackupError`` if ``source`` was already restored under the restore name ``name``."""
+    receipt = _build_receipt_path(source, name)
+    with translate_os_errors(receipt):
+        if not parse_location(receipt).is_file():
             return
     raise BackupError(
-        f"These options have restored it before, as {place} shows. That receipt also applies to a newer "
+        f"These options have restored it before, as {receipt} shows. That receipt also applies to a newer "
         "backup with the same name. If other members still have their data, start them, because a restore "
         "loses all writes since the backup. Otherwise, check that this is the backup you want, and set "
         "--restore-name (RAFTKV_RESTORE_NAME) to a new value on all members"

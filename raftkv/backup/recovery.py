@@ -1,4 +1,7 @@
-"""Creates a new cluster of one node from the data of a surviving node. It needs the extra "server"."""
+"""Disaster recovery: creates a single-node cluster from a surviving node's data.
+
+Requires the "server" extra.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +45,8 @@ def recover(
 ) -> RecoveryResult:
     """Create a cluster in ``new_data_dir`` from the stopped node in ``data_dir``, which isn't changed.
 
-    ``cluster`` must name only ``node_id``. ``allow_shortened_log`` accepts a log that has lost its end, and
-    with it acknowledged writes. Other arguments are as for ``restore``. Raises ``BackupError``.
+    ``cluster`` must list only ``node_id``. ``allow_shortened_log`` accepts a truncated log that has lost
+    acknowledged writes. Other arguments are as for ``restore``. Raises ``BackupError``.
     """
     with translate_node_errors(), hold_data_dir_lock(data_dir):
         survivor = read_surviving_node(OsFileSystem(), data_dir, allow_shortened_log=allow_shortened_log)
@@ -57,17 +60,22 @@ def recover(
 
 
 def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revision: int) -> str:
-    """Fill the data directory with the survivor's data, and create a cluster there. Returns its id."""
-    files = OsFileSystem()
+    """Bootstrap a cluster from the survivor's data in a new data directory, and return the cluster id."""
+    file_system = OsFileSystem()
     directory = config.data_dir
-    previous = survivor.cluster_ids
-    cluster_id = random_id(files)
+    previous_ids = survivor.cluster_ids
+    cluster_id = random_id(file_system)
     chunks = convert_for_new_cluster(survivor.machine.export(), revision)
     with hold_data_dir_lock(directory):
-        check_directory_empty(files, directory)
+        check_directory_empty(file_system, directory)
         identity = write_seed_data(
-            files, directory, config.node_id, last=survivor.last_applied, cluster_ids=previous, chunks=chunks
+            file_system,
+            directory,
+            config.node_id,
+            last=survivor.last_applied,
+            cluster_ids=previous_ids,
+            chunks=chunks,
         )
-        beginning = build_new_cluster([build_local_member(config, identity)], cluster_id, previous)
-        initialize_log(files, directory, identity, beginning)
+        new_cluster = build_new_cluster([build_local_member(config, identity)], cluster_id, previous_ids)
+        initialize_log(file_system, directory, identity, new_cluster)
     return cluster_id

@@ -1,12 +1,12 @@
-"""Requests to S3 that succeed on a slow link, and fail on a dead one. It needs the extra "backup".
+"""S3 access through obstore, with timeouts that tolerate a slow link but detect a dead one.
 
-- A request may take any time while data arrives. It fails after ``STALL_TIMEOUT_S`` without any.
-- A download that breaks off is repeated, if the server still responds.
-- Servers differ, so neither ranges nor bulk deletions are required.
-- obstore doesn't tell how far an upload is. So a large upload gets much more time, and small requests check
-  meanwhile that the server still responds.
+- A request may continue as long as data keeps arriving. It fails after ``STALL_TIMEOUT_S`` without data.
+- An interrupted download is retried if the server still responds.
+- Range requests and bulk deletes aren't required, because not all S3 servers support them.
+- obstore doesn't report upload progress, so a large upload gets a much longer timeout. Meanwhile, periodic
+  HEAD requests check that the server still responds.
 
-The functions raise obstore's errors, which ``store_errors`` explains.
+Requests raise obstore's exceptions, which ``store_errors`` translates. Requires the "backup" extra.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ STALL_TIMEOUT_S = 30.0
 PART_BYTES = 8 << 20
 DOWNLOAD_ATTEMPTS = 4
 
-# At 0.1 Mbit/s, a small upload ends within ``STALL_TIMEOUT_S``, and the upload of a part within ``_UPLOAD_TIMEOUT_S``.
+# Even at 0.1 Mbit/s, a small upload finishes within ``STALL_TIMEOUT_S``, and one part of a multipart upload
+# within ``_UPLOAD_TIMEOUT_S``.
 _SMALL_UPLOAD_BYTES = 256 << 10
 _UPLOAD_TIMEOUT_S = 1800.0
 _UPLOAD_CONCURRENCY = 2
 
-# obstore retries only briefly, because the callers try again and report each failure.
+# Keep obstore's retries short, because callers have their own retry loops that report each failure.
 _RETRY_CONFIG: RetryConfig = {"retry_timeout": timedelta(seconds=5)}
 
-# NB: obstore ignores these variables as soon as it is given any client option.
+# NB: obstore ignores these ``AWS_*`` variables if it gets any client option, so they are passed explicitly.
 _CLIENT_ENV_VARS = (
     "ALLOW_HTTP",
     "ALLOW_INVALID_CERTIFICATES",
@@ -52,7 +53,7 @@ _CLIENT_ENV_VARS = (
 
 
 def connect(url: str) -> S3Store:
-    """Return the store for ``s3://BUCKET/PATH``, as the environment describes it. Raises ``BackupError``."""
+    """Return the store for ``s3://BUCKET/PATH``, configured from the environment. Raises ``BackupError``."""
     if not urlsplit(url).netloc:
         raise BackupError(f"{url} names no bucket. Use s3://BUCKET/PATH")
     _check_endpoint(url)
@@ -66,7 +67,7 @@ def connect(url: str) -> S3Store:
 
 
 def download(store: ObjectStore, name: str) -> bytes:
-    """Return an object that fits in memory."""
+    """Download a whole object into memory, retrying if the response is interrupted."""
     for _ in range(DOWNLOAD_ATTEMPTS - 1):
         response = store.get(name)
         with suppress(GenericError):
@@ -75,32 +76,40 @@ def download(store: ObjectStore, name: str) -> bytes:
 
 
 def upload(store: ObjectStore, name: str, content: bytes | IO[bytes], mode: PutMode) -> None:
-    """Store an object, which appears only when it is complete."""
+    """Upload an object, which becomes visible only when it is complete."""
     if not isinstance(store, S3Store) or (isinstance(content, bytes) and len(content) <= _SMALL_UPLOAD_BYTES):
         store.put(name, content, mode=mode)
         return
-    patient = S3Store(
+    long_timeout_store = S3Store(
         prefix=store.prefix,
         config=store.config,
         client_options=_build_client_options(_UPLOAD_TIMEOUT_S),
         retry_config=_RETRY_CONFIG,
     )
-    sent = run_in_daemon_thread(
-        patient.put, name, content, mode=mode, chunk_size=PART_BYTES, max_concurrency=_UPLOAD_CONCURRENCY
+    future = run_in_daemon_thread(
+        long_timeout_store.put,
+        name,
+        content,
+        mode=mode,
+        chunk_size=PART_BYTES,
+        max_concurrency=_UPLOAD_CONCURRENCY,
     )
-    while not wait([sent], STALL_TIMEOUT_S).done:
+    while not wait([future], STALL_TIMEOUT_S).done:
         # Any response shows that the link works.
         with suppress(FileNotFoundError, PermissionDeniedError):
             store.head(name)
-    sent.result()
+    future.result()
 
 
-def _build_client_options(stall_s: float) -> Any:
+def _build_client_options(read_timeout_s: float) -> Any:
     """Return the options for obstore's HTTP client.
 
-    NB: obstore's ``read_timeout`` also counts the time in which the request is sent.
+    NB: obstore's ``read_timeout`` includes the time spent sending the request.
     """
-    options: dict[str, object] = {"timeout": timedelta(days=1), "read_timeout": timedelta(seconds=stall_s)}
+    options: dict[str, object] = {
+        "timeout": timedelta(days=1),
+        "read_timeout": timedelta(seconds=read_timeout_s),
+    }
     options |= {name.lower(): value for name in _CLIENT_ENV_VARS if (value := os.environ.get(f"AWS_{name}"))}
     if path := os.environ.get("AWS_CA_BUNDLE"):
         with translate_os_errors(f"AWS_CA_BUNDLE names {path}, which can't be read"):
@@ -111,6 +120,7 @@ def _build_client_options(stall_s: float) -> Any:
 
 
 def _check_endpoint(url: str) -> None:
+    """Validate the first S3 endpoint variable that is set. ``url`` is only used in error messages."""
     for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"):
         if (endpoint := os.environ.get(name)) is None:
             continue

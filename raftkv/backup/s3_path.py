@@ -1,4 +1,4 @@
-"""Single backups in S3. Each is one object, with the same bytes as a backup file."""
+"""A ``pathlib``-style interface for backup files in S3. Each file is stored unchanged as one object."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkv.backup.store_errors import is_missing_object, translate_store_errors
 
 @dataclass(frozen=True, order=True)
 class S3Path:
-    """An object or a folder in a bucket. Its methods behave like the methods of ``Path`` with the same names.
+    """An object or a directory (key prefix) in an S3 bucket, with a subset of ``Path``'s methods.
 
     All methods raise ``BackupError`` if the store can't be used.
     """
@@ -30,7 +30,7 @@ class S3Path:
 
     @staticmethod
     def from_url(url: str) -> S3Path:
-        """Return the path of ``s3://BUCKET/PATH``."""
+        """Create a path from a URL of the form ``s3://BUCKET/PATH``."""
         bucket, _, key = url.removeprefix("s3://").partition("/")
         with translate_store_errors(url):
             return S3Path(bucket, key.strip("/"), s3.connect(f"s3://{bucket}"))
@@ -48,22 +48,23 @@ class S3Path:
     def iterdir(self) -> list[S3Path]:
         with translate_store_errors(str(self)):
             objects = self.store.list_with_delimiter(self.key or None)["objects"]
-        return [S3Path(self.bucket, each["path"], self.store) for each in objects]
+        return [S3Path(self.bucket, metadata["path"], self.store) for metadata in objects]
 
     def is_dir(self) -> bool:
-        """Return whether this is the bucket itself, or other objects are known to be below this path."""
+        """Return whether this is the bucket's root or contains objects. Returns False if listing fails."""
         with suppress(BackupError):
             return not self.key or bool(self.iterdir())
         return False
 
     def is_file(self) -> bool:
-        """Return whether there is such an object that may be read."""
+        """Return whether the object exists and is readable."""
         with translate_store_errors(str(self)):
             try:
-                # This uses GET, because the response to HEAD would have no body with the reason for an error.
+                # Use GET, because a HEAD response has no body that would explain an error.
                 return bool(self.key and self.store.get(self.key).meta)
             except PermissionDeniedError as error:
-                # A policy for PATH/* denies the access to PATH itself.
+                # A policy that only allows PATH/* denies access to PATH itself, so treat that as "not a
+                # file".
                 if "<Code>AccessDenied<" not in str(error):
                     raise
             except FileNotFoundError as error:
@@ -82,7 +83,7 @@ class S3Path:
                     raise
 
     def upload(self, file: IO[bytes]) -> None:
-        """Store all of ``file``. The object appears only when it is complete, and replaces another."""
+        """Upload ``file`` from its start, atomically creating or replacing the object."""
         file.seek(0)
         try:
             with translate_store_errors(str(self)):

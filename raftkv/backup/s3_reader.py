@@ -1,4 +1,4 @@
-"""Reads an object in S3 like a file, with or without the server's support for ranges."""
+"""A seekable file interface for an S3 object, which works even if the server lacks range requests."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ if TYPE_CHECKING:
     from obstore import BytesStream, GetResult
 
 CHUNK_BYTES = 16 << 10
-"""The least that is received at once, which is enough for the header of a backup."""
+"""The minimum size of a streamed chunk, which is large enough for a backup's header."""
 
 
 class S3Reader(io.RawIOBase):
-    """Reads one version of an object. The constructor and all reads raise ``BackupError``.
+    """A seekable reader for one version of an object. The constructor and reads may raise ``BackupError``.
 
-    One response is read for as long as possible. After a jump or a broken connection, the rest of the object
-    is requested as a range. If the server has no ranges, the bytes before that position are read and dropped.
+    A single response is streamed for as long as possible. After a seek or a broken connection, a range
+    request fetches the rest of the object. If the server doesn't support ranges, the bytes before the offset
+    are downloaded and discarded.
     """
 
     def __init__(self, url: str, store: ObjectStore, name: str) -> None:
@@ -34,10 +35,10 @@ class S3Reader(io.RawIOBase):
         self._supports_ranges = True
         self._offset = 0
 
-        # These are the pieces that the response still has, or None if it has broken off.
+        # The remaining chunks of the current response, or None if it was interrupted.
         self._stream: BytesStream | None = None
 
-        # This is the last piece that has arrived, and where it begins in the object.
+        # The most recently received chunk, and its offset in the object.
         self._chunk = memoryview(b"")
         self._chunk_offset = 0
 
@@ -78,16 +79,16 @@ class S3Reader(io.RawIOBase):
         return self._chunk_offset + len(self._chunk)
 
     def _fill_buffer(self) -> None:
-        """Receive pieces until the last one has the byte at the current offset."""
+        """Receive chunks until ``_chunk`` contains the byte at the current offset."""
         failures = 0
         while not self._chunk_offset <= self._offset < self._chunk_end:
             is_behind = self._offset < self._chunk_offset
-            is_far = self._supports_ranges and self._offset > self._chunk_end + CHUNK_BYTES
-            if self._stream is None or is_behind or is_far:
+            is_far_ahead = self._supports_ranges and self._offset > self._chunk_end + CHUNK_BYTES
+            if self._stream is None or is_behind or is_far_ahead:
                 self._open_stream(self._request_object())
                 continue
             try:
-                piece = next(self._stream)
+                chunk = next(self._stream)
             except GenericError:
                 self._stream = None
                 failures += 1
@@ -97,10 +98,10 @@ class S3Reader(io.RawIOBase):
                 raise BackupError(f"{self._url}: the server sent only a part of it. Try again") from None
             else:
                 self._chunk_offset = self._chunk_end
-                self._chunk = memoryview(piece)
+                self._chunk = memoryview(chunk)
 
     def _request_object(self) -> GetResult:
-        """Request the object from the current offset on, or else from its beginning."""
+        """Request the object from the current offset, or from the start if ranges are unsupported."""
         if self._supports_ranges:
             try:
                 return self._store.get(self._name, options={"range": (self._offset, self._size_bytes)})
@@ -111,7 +112,7 @@ class S3Reader(io.RawIOBase):
         return self._store.get(self._name)
 
     def _open_stream(self, response: GetResult) -> None:
-        # The version is compared here, because not every server checks If-Match.
+        # Compare versions on the client, because not every server honors If-Match.
         if (response.meta["size"], response.meta["e_tag"]) != (self._size_bytes, self._e_tag):
             raise BackupError(f"{self._url}: it was replaced during the download. Try again")
         self._chunk = memoryview(b"")

@@ -1,4 +1,4 @@
-"""Opens what a backup is read from: a file, or a moment of a continuous backup."""
+"""Opening any backup source as a seekable file: a local file, an S3 object or a continuous backup."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ _CHUNK_BYTES = 8 << 20
 def extract(
     source: str | Path, file: str | Path, *, moment: datetime | None = None, progress: Progress | None = None
 ) -> dict[str, Any]:
-    """Save one moment of a continuous backup as an ordinary backup file.
+    """Save a point in time from a continuous backup as an ordinary backup file.
 
     Args:
         source: The directory or URL of the continuous backup.
-        file: The file or S3 URL to write. It appears only when it is complete, and replaces an existing file.
-        moment: The time to save, with a time zone. None: the end of the backup.
-        progress: A callback that is told how far the work is.
+        file: The file or S3 URL to write. It is created or replaced atomically.
+        moment: The timezone-aware time to save. Defaults to the latest.
+        progress: A callback for progress updates.
 
     Returns:
         The name of the ``file``, its size in ``bytes``, and its ``moment``.
 
     Raises:
-        BackupError: The moment can't be restored, or the file can't be written.
+        BackupError: That time can't be restored, or the file can't be written.
     """
     with open_backup(source, moment, progress) as backup, open_destination(file) as sink:
         backup.file.seek(0)
@@ -50,9 +50,9 @@ class BackupFile(NamedTuple):
     """A backup file that is open for reading.
 
     Attributes:
-        source: The name that the caller has given.
-        file: The file. For a continuous backup, it is a temporary file with the chosen moment.
-        moment: That moment as text, or None if the backup isn't continuous.
+        source: The path or URL that the caller passed.
+        file: The open file. For a continuous backup, a temporary file with the state at ``point_in_time``.
+        point_in_time: The formatted timestamp, or None if the backup isn't continuous.
     """
 
     source: str
@@ -61,11 +61,11 @@ class BackupFile(NamedTuple):
 
     @property
     def path(self) -> Path:
-        """The name of the file in messages."""
+        """The path to show in messages, without any URL scheme."""
         return Path(self.source.rpartition("://")[2])
 
     def describe(self) -> dict[str, Any]:
-        """Return the source and the moment as JSON."""
+        """Return the source and any point in time as JSON."""
         return {"file": self.source} | ({} if self.point_in_time is None else {"moment": self.point_in_time})
 
 
@@ -76,30 +76,34 @@ def is_continuous(source: str | Path) -> bool:
 
 @contextmanager
 def open_backup(
-    source: str | Path, moment: datetime | None, progress: Progress | None
+    source: str | Path, point_in_time: datetime | None, progress: Progress | None
 ) -> Iterator[BackupFile]:
-    """Open a file or a continuous backup. Raises ``BackupError``, also for a ``FatalNodeError`` in the block."""
+    """Open a backup file, or a continuous backup at ``point_in_time`` (None for the latest).
+
+    Raises ``BackupError``. A ``FatalNodeError`` in the caller's block is also translated to ``BackupError``.
+    """
     source = os.fspath(source)
-    if moment is not None and moment.utcoffset() is None:
-        raise BackupError(f"the moment {moment} has no time zone: give one, such as tzinfo=datetime.UTC")
+    if point_in_time is not None and point_in_time.utcoffset() is None:
+        raise BackupError(
+            f"the moment {point_in_time} has no time zone: give one, such as tzinfo=datetime.UTC"
+        )
     with translate_node_errors():
         location = parse_location(source)
         if is_continuous(source) and not location.is_file():
             from raftkv.backup.continuous.bucket import BackupBucket  # noqa: PLC0415 - needs an extra
             from raftkv.backup.continuous.replay import open_backup_at  # noqa: PLC0415
 
-            with open_backup_at(BackupBucket.from_url(source), moment, progress) as (file, restored):
-                yield BackupFile(source, file, restored)
-        elif moment is not None:
+            with open_backup_at(BackupBucket.from_url(source), point_in_time, progress) as (file, timestamp):
+                yield BackupFile(source, file, timestamp)
+        elif point_in_time is not None:
             raise BackupError(
                 f"{source} is a file, with a single moment: only a continuous backup has others"
             )
+        elif isinstance(location, Path):
+            with open_seekable(location) as file:
+                yield BackupFile(source, file, None)
         else:
-            with (
-                open_seekable(location)
-                if isinstance(location, Path)
-                else _download_to_temp_file(location, progress) as file
-            ):
+            with _download_to_temp_file(location, progress) as file:
                 yield BackupFile(source, file, None)
 
 
@@ -111,7 +115,7 @@ def _download_to_temp_file(path: S3Path, progress: Progress | None) -> Iterator[
             file = stack.enter_context(tempfile.TemporaryFile())
             with track_progress(progress, "bytes downloaded", remote.seek(0, os.SEEK_END)) as advance:
                 remote.seek(0)
-                while piece := remote.read(_CHUNK_BYTES):
-                    advance(file.write(piece))
+                while chunk := remote.read(_CHUNK_BYTES):
+                    advance(file.write(chunk))
             file.flush()
         yield file

@@ -1,4 +1,4 @@
-"""Lets a snapshot be checked and saved in one pass."""
+"""A reader that copies its input, so that a snapshot can be verified and saved in one pass."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.storage.files import ReadableFile
 
 
 class TeeReader:
-    """A ``ReadableFile`` whose bytes also go to ``write`` as they are read."""
+    """A ``ReadableFile`` that also passes all data that is read to ``write``."""
 
     def __init__(self, download: ReadableFile, write: Callable[[bytes], object]) -> None:
         self._download = download

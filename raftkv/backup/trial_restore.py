@@ -1,10 +1,10 @@
-"""Restores a backup to a temporary cluster, and compares the keys and any custom state.
+"""Trial restores: restore a backup to a temporary cluster, and compare its keys and any custom state.
 
-The nodes run in this process, on free ports of the loopback interface. Keys that are attached to a lease
-aren't compared: they may be deleted as soon as the cluster runs.
+The nodes run in this process, on free loopback ports. Keys attached to a lease aren't compared, because they
+may be deleted as soon as the cluster runs.
 
-The groups of a sharded store are restored one after the other. They aren't confirmed, so they contact no
-other group.
+The groups of a sharded store are restored one at a time. They are never confirmed with
+``raftkv shards confirm``, so they don't contact other groups.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from raftkv.storage.files import ReadableFile
 
 NODE_COUNT = 3
 
-# How long the nodes may take to create their cluster.
+# Time limit for the nodes to bootstrap their cluster.
 _TIMEOUT_S = 300.0
 
 
 class ContentDigest(NamedTuple):
-    """The keys without a lease: their number, and a SHA-256 of them with their values and revisions."""
+    """The count and SHA-256 of a snapshot's keys without a lease, including their values and revisions."""
 
     keys: int
     digest: str
@@ -47,7 +47,7 @@ class ContentDigest(NamedTuple):
 
 
 class _OpaqueStateMachine:
-    """Holds custom state in place of the user's state machine, whose code isn't available."""
+    """A stand-in for the user's state machine, whose code isn't available. It stores the state as bytes."""
 
     def __init__(self) -> None:
         self._data = b""
@@ -65,9 +65,9 @@ class _OpaqueStateMachine:
 def restore_to_temporary_cluster(
     part: BackupPart, summary: BackupSummary, progress: Progress | None
 ) -> dict[str, Any]:
-    """Restore a part to a temporary cluster, and return what was compared, as JSON.
+    """Restore a part to a temporary cluster, compare their contents, and return a JSON summary.
 
-    ``summary`` is the result of checking ``part``. Raises ``BackupError``, ``FatalNodeError`` and
+    ``summary`` is the result of verifying ``part``. Raises ``BackupError``, ``FatalNodeError`` and
     ``RaftkvError``.
     """
     expected = _hash_snapshot(part.path, part.open())
@@ -94,15 +94,15 @@ def restore_to_temporary_cluster(
     return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
 
 
-def _run_on_new_loop(work: Coroutine[Any, Any, dict[str, ContentDigest]]) -> dict[str, ContentDigest]:
-    """Run ``work`` on a new event loop. That needs another thread if this thread has a running loop."""
+def _run_on_new_loop(coroutine: Coroutine[Any, Any, dict[str, ContentDigest]]) -> dict[str, ContentDigest]:
+    """Run ``coroutine`` on a new event loop, in another thread if this thread already runs a loop."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         pass
     else:
-        return run_in_daemon_thread(asyncio.run, work).result()
-    return asyncio.run(work)
+        return run_in_daemon_thread(asyncio.run, coroutine).result()
+    return asyncio.run(coroutine)
 
 
 def _build_node_configs(directory: Path) -> list[Config]:
@@ -119,7 +119,7 @@ def _build_node_configs(directory: Path) -> list[Config]:
 
 
 async def _start_nodes_and_hash(configs: list[Config], *, has_custom_state: bool) -> dict[str, ContentDigest]:
-    """Start the nodes, and return the content of each node once the cluster serves."""
+    """Start the nodes, wait until the cluster is ready, and return each node's digest by node id."""
     async with AsyncExitStack() as stack:
         nodes = [Node(config, _OpaqueStateMachine() if has_custom_state else None) for config in configs]
         for node in nodes:
@@ -137,10 +137,10 @@ async def _hash_node_content(node: Node, config: Config) -> ContentDigest:
     backup = await node.database.backup()
     try:
         with path.open("wb") as file:
-            for piece in backup:
-                file.write(piece)
+            for chunk in backup:
+                file.write(chunk)
 
-                # Let the nodes, which share this event loop, do their work.
+                # Yield to the nodes, which share this event loop.
                 await asyncio.sleep(0)
     finally:
         backup.close()
@@ -151,14 +151,16 @@ async def _hash_node_content(node: Node, config: Config) -> ContentDigest:
 
 
 def _hash_snapshot(path: Path, file: ReadableFile) -> ContentDigest:
-    survey = _SnapshotHasher()
-    check_backup(path, file, survey.feed)
-    survey.finish()
-    custom_digest = None if survey.custom_state_bytes is None else survey.custom_hash.hexdigest()
-    return ContentDigest(survey.hashed_keys, survey.hash.hexdigest(), custom_digest)
+    hasher = _SnapshotHasher()
+    check_backup(path, file, hasher.feed)
+    hasher.finish()
+    custom_digest = None if hasher.custom_state_bytes is None else hasher.custom_hash.hexdigest()
+    return ContentDigest(hasher.hashed_keys, hasher.hash.hexdigest(), custom_digest)
 
 
 class _SnapshotHasher(SnapshotChecker):
+    """A snapshot checker that hashes the custom state and all rows except leased keys and shard metadata."""
+
     def __init__(self) -> None:
         super().__init__()
         self.hashed_keys = 0

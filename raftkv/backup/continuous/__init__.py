@@ -1,6 +1,7 @@
-"""Continuous backups: snapshots and the log of each group, in an object store or a directory (decision 66).
+"""Continuous backups for point-in-time recovery (decision 66).
 
-Importing this package raises ``NotInstalled`` if raftkv was installed without the extra "backup".
+Each group's log and periodic snapshots are copied to an object store or a directory. Importing this package
+raises ``NotInstalled`` if raftkv was installed without the "backup" extra.
 """
 
 from importlib.util import find_spec

@@ -1,9 +1,12 @@
-"""The storage of a continuous backup: a path in an object store, or a directory.
+"""Object storage for continuous backups. A *bucket* is a path in an object store, or a local directory.
 
-Object stores differ, so little is asked of them. Names are flat. Each object is written once, by a request
-that must not replace another. Listings are sorted here. Each object has a checksum of its name and content::
+For portability, few object store features are required: names are flat, listings needn't be sorted, and each
+object is written once, with a conditional put that never overwrites. Objects have this format::
 
-    0 magic `raftkvCB`, 8 CRC-32C of the name and all that follows, 12 version u8, 13 the content, by zlib
+    offset  0: the magic bytes "raftkvCB"
+    offset  8: CRC-32C of the object's name and all following bytes
+    offset 12: format version (u8)
+    offset 13: zlib-compressed content
 """
 
 from __future__ import annotations
@@ -29,16 +32,16 @@ _OWNER_OBJECT = "owner.raftkv"
 
 
 class UnreadableObjectError(Exception):
-    """The object ``name`` is missing or damaged."""
+    """The object ``name`` is missing or corrupt."""
 
-    def __init__(self, name: str, what: str) -> None:
-        super().__init__(f"the object {name} is {what}")
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(f"the object {name} is {reason}")
         self.name = name
-        self.is_missing = what == "missing"
+        self.is_missing = reason == "missing"
 
 
 class BackupBucket:
-    """Reads and writes the objects of a continuous backup.
+    """The store for the checksummed, immutable objects of a continuous backup.
 
     All methods are thread-safe, and raise ``BackupError`` if the store can't be used.
     """
@@ -77,10 +80,13 @@ class BackupBucket:
         with translate_store_errors(self.url):
             if self._directory is not None:
                 self._directory.check_available()
-            return {each["path"]: each["size"] for each in self._store.list_with_delimiter()["objects"]}
+            return {
+                metadata["path"]: metadata["size"]
+                for metadata in self._store.list_with_delimiter()["objects"]
+            }
 
     def read(self, name: str) -> bytes:
-        """Return the content of an object. Raises ``UnreadableObjectError`` if it is missing or damaged."""
+        """Return an object's content. Raises ``UnreadableObjectError`` if it is missing or corrupt."""
         with translate_store_errors(self.url):
             try:
                 data = s3.download(self._store, name)
@@ -98,8 +104,8 @@ class BackupBucket:
         return zlib.decompress(body[1:])
 
     def create(self, name: str, content: bytes) -> None:
-        """Store an object durably. It may exist already, but only with the same content."""
-        # If a response is lost, the request is repeated, and finds the object that it has written itself.
+        """Store an object durably. If it already exists, it must have the same content."""
+        # A request that is retried after a lost response finds the object that its first attempt wrote.
         if not self._put_if_absent(name, content) and not self._has_content(name, content):
             raise BackupError(f"{self.url}: {name} exists already, with other content")
 
@@ -118,10 +124,9 @@ class BackupBucket:
             return None
 
     def claim_ownership(self, cluster_id: str) -> bool:
-        """Reserve the bucket for a cluster, unless another cluster owns it.
+        """Claim the bucket for a cluster unless it is already owned. Return whether this cluster owns it.
 
-        Returns whether this cluster is the owner. Also checks that the store lists its objects, and doesn't
-        replace them.
+        Also checks that the store lists new objects and honors conditional puts.
         """
         content = cluster_id.encode()
         try:
@@ -138,7 +143,7 @@ class BackupBucket:
                 "server that lists new objects at once, or a directory"
             )
 
-        # A full bucket is accepted, so that the command can start and delete old objects.
+        # Tolerate a full bucket, so that the backup process can start and delete old objects.
         with suppress(DestinationFull):
             if owner == content and self._put_if_absent(_OWNER_OBJECT, content):
                 raise BackupError(

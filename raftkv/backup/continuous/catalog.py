@@ -1,12 +1,13 @@
-"""What a continuous backup contains. The names of its objects say so, and one listing is enough.
+"""The catalog of a continuous backup: which log segments and snapshots exist, and what they can restore.
 
-Each name begins with the ids of the store's home cluster and of the cluster that the object is from::
+The catalog is encoded in the object names, so a single listing is enough to build it. Each name starts with
+the ids of the store's home cluster and of the object's source cluster::
 
-    HOME-CLUSTER-AFTER-LAST-SINCE-UNTIL.log     a segment of the log
-    HOME-CLUSTER-INDEX-TIME-NUMBER.part         a piece of a snapshot
-    HOME-CLUSTER-INDEX-TIME-NUMBER.snap         its last piece, which is written last
+    HOME-CLUSTER-AFTER-LAST-SINCE-UNTIL.log     a log segment
+    HOME-CLUSTER-INDEX-TIME-NUMBER.part         a snapshot chunk
+    HOME-CLUSTER-INDEX-TIME-NUMBER.snap         a snapshot's final chunk, which is written last
 
-Segments may overlap: a committed entry is the same, whichever process has copied it.
+Segments may overlap. That is safe because committed entries are identical, whichever process copied them.
 """
 
 from __future__ import annotations
@@ -22,36 +23,36 @@ _CHUNK_PATTERN = re.compile(_IDS_PATTERN + r"-(\d{19})-(\d{15})-(\d{6})\.(part|s
 
 
 class LogSegment(NamedTuple):
-    """An object with the log entries after the index ``after`` up to ``last``. It may have no entries.
+    """A stored range of log entries, ``(after_index, last_index]``, which may be empty.
 
-    The times are by the cluster's clock, in milliseconds since 1970.
+    Timestamps are Unix times in milliseconds, from the cluster's clock.
     """
 
     after_index: int
     last_index: int
 
-    # The entries up to ``after`` were committed by this time.
+    # The entries up to ``after_index`` were committed by this time.
     since_ms: int
 
-    # No entry after ``last`` was acknowledged before this time.
+    # No entry after ``last_index`` was acknowledged before this time.
     until_ms: int
 
     size_bytes: int = 0
 
 
 class BackupSnapshot(NamedTuple):
-    """A stored snapshot, which has the state after the entry ``last``."""
+    """A stored snapshot of the state after applying entry ``last_index``."""
 
     last_index: int
 
-    # The time is by the clock of the process that stored the snapshot.
+    # Unix time, from the clock of the process that stored the snapshot.
     taken_ms: int
 
     chunk_count: int
 
 
 class RestoreWindow(NamedTuple):
-    """A range of moments that can be restored, including both ends."""
+    """An inclusive time range in which any point in time can be restored."""
 
     first_ms: int
     last_ms: int
@@ -59,10 +60,10 @@ class RestoreWindow(NamedTuple):
 
 @dataclass
 class BackupChain:
-    """The objects of a continuous backup that are from one cluster.
+    """One cluster's log segments and snapshots in a continuous backup.
 
-    ``segments`` and ``snapshots`` are sorted. A snapshot is listed only if its last piece exists. ``pieces``
-    maps the name of each piece to its snapshot's ``last`` and ``taken_ms``.
+    ``segments`` and ``snapshots`` are sorted. A snapshot is listed only if its final chunk exists. ``chunks``
+    maps each chunk's name to its snapshot's ``(last_index, taken_ms)``.
     """
 
     home_id: str
@@ -76,67 +77,88 @@ class BackupChain:
         return f"{self.home_id}-{self.cluster_id}-{after:019}-{last:019}-{since_ms:015}-{until_ms:015}.log"
 
     def chunk_names(self, snapshot: BackupSnapshot) -> list[str]:
-        last, taken_ms, pieces = snapshot
-        stem = f"{self.home_id}-{self.cluster_id}-{last:019}-{taken_ms:015}"
-        return [f"{stem}-{at:06}.{'snap' if at == pieces else 'part'}" for at in range(1, pieces + 1)]
+        last_index, taken_ms, chunk_count = snapshot
+        stem = f"{self.home_id}-{self.cluster_id}-{last_index:019}-{taken_ms:015}"
+        return [
+            f"{stem}-{number:06}.{'snap' if number == chunk_count else 'part'}"
+            for number in range(1, chunk_count + 1)
+        ]
 
     def discard_object(self, name: str) -> None:
-        """Stop using the object ``name``, because it is damaged or missing."""
-        self.segments = [each for each in self.segments if self.segment_name(each) != name]
-        self.snapshots = [each for each in self.snapshots if name not in self.chunk_names(each)]
+        """Remove the segment or snapshot that needs the corrupt or missing object ``name``."""
+        self.segments = [segment for segment in self.segments if self.segment_name(segment) != name]
+        self.snapshots = [snapshot for snapshot in self.snapshots if name not in self.chunk_names(snapshot)]
 
     @property
     def newest_segment(self) -> LogSegment | None:
         return max(self.segments, key=_segment_end_key, default=None)
 
-    def find_segment_before(self, moment_ms: int) -> LogSegment | None:
-        """Return the last segment that begins by the moment. All earlier entries belong to that moment."""
-        earlier = (each for each in self.segments if 0 < each.since_ms <= moment_ms)
-        return max(earlier, key=lambda each: (each.since_ms, each.after_index), default=None)
+    def find_segment_before(self, time_ms: int) -> LogSegment | None:
+        """Return the last segment that starts at or before ``time_ms``.
 
-    def find_index_bounds(self, moment_ms: int) -> tuple[int, int] | None:
-        """Return the lowest and the highest possible index of the moment's last entry, or None if unknown."""
-        if (begin := self.find_segment_before(moment_ms)) is None:
+        All entries before that segment are part of the state at ``time_ms``.
+        """
+        earlier = (segment for segment in self.segments if 0 < segment.since_ms <= time_ms)
+        return max(earlier, key=lambda segment: (segment.since_ms, segment.after_index), default=None)
+
+    def find_index_bounds(self, time_ms: int) -> tuple[int, int] | None:
+        """Return lower and upper bounds for the last log index at ``time_ms``, or None if unknown."""
+        if (start := self.find_segment_before(time_ms)) is None:
             return None
         later = (
-            each
-            for each in self.segments
-            if each.until_ms >= moment_ms and each.last_index >= begin.last_index
+            segment
+            for segment in self.segments
+            if segment.until_ms >= time_ms and segment.last_index >= start.last_index
         )
-        end = min(later, key=lambda each: (each.until_ms, each.last_index), default=None)
-        return None if end is None else (begin.after_index, end.last_index)
+        end = min(later, key=lambda segment: (segment.until_ms, segment.last_index), default=None)
+        return None if end is None else (start.after_index, end.last_index)
 
     def find_covering_segments(self, after: int, last: int) -> list[LogSegment] | None:
-        """Return segments with all entries after ``after`` up to ``last``, in order, or None after a gap."""
-        found: list[LogSegment] = []
+        """Return segments that cover the indexes ``(after, last]`` in order, or None if there is a gap."""
+        covering: list[LogSegment] = []
         for segment in self.segments:
             if after >= last or segment.after_index > after:
                 break
             if segment.last_index > after:
                 # A segment replaces the shorter segments that begin at the same entry.
-                while found and found[-1].after_index == segment.after_index:
-                    found.pop()
-                found.append(segment)
+                while covering and covering[-1].after_index == segment.after_index:
+                    covering.pop()
+                covering.append(segment)
                 after = segment.last_index
-        return found if after >= last else None
+        return covering if after >= last else None
 
     def plan_restore(self, index: int) -> tuple[BackupSnapshot, list[LogSegment]] | None:
-        """Return the snapshot and the segments that give the state after the entry ``index``.
+        """Return the snapshot to load and the segments to replay to restore the state at ``index``.
 
         Returns None if a needed object is missing.
         """
-        snapshot = max((each for each in self.snapshots if each.last_index <= index), default=None)
-        segments = None if snapshot is None else self.find_covering_segments(snapshot.last_index, index)
-        return None if snapshot is None or segments is None else (snapshot, segments)
+        snapshot = max((stored for stored in self.snapshots if stored.last_index <= index), default=None)
+        if snapshot is None:
+            return None
+        segments = self.find_covering_segments(snapshot.last_index, index)
+        if segments is None:
+            return None
+        return snapshot, segments
 
     def list_restore_windows(self) -> list[RestoreWindow]:
-        """Return the periods that can be restored, oldest first."""
-        found = []
+        """Return the restorable time ranges, oldest first.
+
+        Each gap-free run of segments is restorable from the first segment that follows a snapshot in that
+        run.
+        """
+        windows = []
         for run in split_at_gaps(self.segments):
-            bases = [each.last_index for each in self.snapshots if each.last_index >= run[0].after_index]
-            if first := next((each for each in run if bases and each.after_index >= bases[0]), None):
-                found.append(RestoreWindow(first.since_ms, max(run, key=_segment_end_key).until_ms))
-        return found
+            snapshot_indexes = [
+                snapshot.last_index
+                for snapshot in self.snapshots
+                if snapshot.last_index >= run[0].after_index
+            ]
+            if not snapshot_indexes:
+                continue
+            first = next((segment for segment in run if segment.after_index >= snapshot_indexes[0]), None)
+            if first is not None:
+                windows.append(RestoreWindow(first.since_ms, max(run, key=_segment_end_key).until_ms))
+        return windows
 
 
 def _segment_end_key(segment: LogSegment) -> tuple[int, int]:
@@ -144,19 +166,19 @@ def _segment_end_key(segment: LogSegment) -> tuple[int, int]:
 
 
 def split_at_gaps(segments: Iterable[LogSegment]) -> list[list[LogSegment]]:
-    """Split sorted segments wherever entries are missing."""
-    found: list[list[LogSegment]] = []
-    last = -1
+    """Split sorted segments into runs that have no missing entries."""
+    runs: list[list[LogSegment]] = []
+    last_index = -1
     for segment in segments:
-        if segment.after_index > last:
-            found.append([])
-        found[-1].append(segment)
-        last = max(last, segment.last_index)
-    return found
+        if segment.after_index > last_index:
+            runs.append([])
+        runs[-1].append(segment)
+        last_index = max(last_index, segment.last_index)
+    return runs
 
 
 def is_backup_object(name: str) -> bool:
-    """Whether this is the name of a segment or of a snapshot's piece."""
+    """Return whether ``name`` is the name of a log segment or a snapshot chunk."""
     return bool(_SEGMENT_PATTERN.fullmatch(name) or _CHUNK_PATTERN.fullmatch(name))
 
 
@@ -166,14 +188,14 @@ def group_into_chains(sizes: Mapping[str, int]) -> dict[str, BackupChain]:
     for name in sorted(sizes):
         if not (match := _SEGMENT_PATTERN.fullmatch(name) or _CHUNK_PATTERN.fullmatch(name)):
             continue
-        home_id, cluster_id, *rest = match.groups()
+        home_id, cluster_id, *fields = match.groups()
         chain = chains.setdefault(cluster_id, BackupChain(home_id, cluster_id))
         if match.re is _SEGMENT_PATTERN:
-            after, last, since_ms, until_ms = map(int, rest)
+            after, last, since_ms, until_ms = map(int, fields)
             chain.segments.append(LogSegment(after, last, since_ms, until_ms, sizes[name]))
         else:
-            last, taken_ms, number = map(int, rest[:3])
+            last, taken_ms, number = map(int, fields[:3])
             chain.chunks[name] = last, taken_ms
-            if rest[3] == "snap":
+            if fields[3] == "snap":
                 chain.snapshots.append(BackupSnapshot(last, taken_ms, number))
     return chains

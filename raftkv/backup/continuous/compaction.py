@@ -1,7 +1,7 @@
-"""Keeps a continuous backup small: merges segments, and deletes what no kept moment needs.
+"""Compaction of a continuous backup: merging small log segments and selecting expired objects.
 
-Each step may be interrupted, or done by two processes at once: an object is deleted only when others replace
-it.
+Every step is safe to interrupt or to run in two processes concurrently, because an object is deleted only
+after other objects supersede it.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from raftkv.backup.continuous.objects import read_segments, write_segment
 from raftkv.consensus.types import Entry
 from raftkv.replica.excerpt import LogExcerpt
 
-# The segments within each period of this length are merged.
+# Segments that end in the same time window of this length are merged.
 MERGE_WINDOW_MS = 600_000
 
-# At least this many snapshots are kept, in case one is damaged.
+# Retain a spare snapshot, in case one is corrupt.
 MIN_RETAINED_SNAPSHOTS = 2
 
 _MAX_MERGED_BYTES = 4 << 20  # after compression
 
-# After this time, a snapshot that lacks its last piece is considered abandoned.
+# The age at which a snapshot without a final chunk counts as an abandoned upload.
 _ABANDONED_MS = 86_400_000
 _ABANDONED_IF_FULL_MS = 600_000
 
@@ -33,105 +33,128 @@ _ABANDONED_IF_FULL_MS = 600_000
 def find_expired_objects(
     chain: BackupChain, oldest_ms: int, now_ms: int, *, is_followed: bool, is_full: bool = False
 ) -> list[str]:
-    """Return the objects that no moment from ``oldest_ms`` on needs, in the order in which to delete them.
+    """Return the objects that aren't needed to restore ``oldest_ms`` or later, in deletion order.
 
-    ``is_followed`` says whether the cluster is still a group of the store. Then its newest restorable moment
-    is always kept. With ``is_full``, the spare snapshot is given up too, and so are the expired segments that
-    follow a loss.
+    ``is_followed`` means that the cluster is still a group of the store, in which case its latest restore
+    point is always retained. If the bucket ``is_full``, the spare snapshot expires too, as do segments older
+    than ``oldest_ms`` that can't be restored because earlier objects were lost.
     """
-    kept = chain.snapshots
-    segments = []
-    periods = chain.list_restore_windows()
+    retained_snapshots = chain.snapshots
+    expired_segments = []
+    windows = chain.list_restore_windows()
     abandoned_ms = max(oldest_ms, now_ms - _ABANDONED_IF_FULL_MS) if is_full else now_ms - _ABANDONED_MS
-    if not is_followed and chain.segments and all(each.until_ms < oldest_ms for each in chain.segments):
-        kept = []
-        segments = list(chain.segments)
-    elif periods and (first := chain.find_segment_before(min(oldest_ms, periods[-1].last_ms))) is not None:
-        usable = [at for at, each in enumerate(kept) if each.last_index <= first.after_index]
-        if usable:
-            kept = kept[max(0, min(usable[-1], len(kept) - (1 if is_full else MIN_RETAINED_SNAPSHOTS))) :]
-            segments = [
-                each
-                for each in chain.segments
-                if each.last_index <= kept[0].last_index and each.until_ms < first.since_ms
+    if not is_followed and chain.segments and all(segment.until_ms < oldest_ms for segment in chain.segments):
+        retained_snapshots = []
+        expired_segments = list(chain.segments)
+    elif (
+        windows
+        and (first_needed := chain.find_segment_before(min(oldest_ms, windows[-1].last_ms))) is not None
+    ):
+        # Retain the newest snapshot that precedes the first needed segment, and all later snapshots.
+        base_positions = [
+            position
+            for position, snapshot in enumerate(chain.snapshots)
+            if snapshot.last_index <= first_needed.after_index
+        ]
+        if base_positions:
+            min_retained = 1 if is_full else MIN_RETAINED_SNAPSHOTS
+            first_retained = max(0, min(base_positions[-1], len(chain.snapshots) - min_retained))
+            retained_snapshots = chain.snapshots[first_retained:]
+            expired_segments = [
+                segment
+                for segment in chain.segments
+                if segment.last_index <= retained_snapshots[0].last_index
+                and segment.until_ms < first_needed.since_ms
             ]
     if is_full and is_followed:
-        # The newest segment stays, so that a restore reports the loss.
-        end_ms = periods[-1].last_ms if periods else 0
-        segments += [each for each in chain.segments[:-1] if end_ms < each.until_ms < oldest_ms]
-    complete = {(each.last_index, each.taken_ms) for each in chain.snapshots}
-    old = complete - {(each.last_index, each.taken_ms) for each in kept}
+        # Drop old segments beyond the last restore window. Keep the newest, so a restore reports the loss.
+        end_ms = windows[-1].last_ms if windows else 0
+        expired_segments += [
+            segment for segment in chain.segments[:-1] if end_ms < segment.until_ms < oldest_ms
+        ]
 
-    # A snapshot's last piece is deleted first, so that an incomplete snapshot never seems complete.
-    pieces = [
+    # A snapshot's id is ``(last_index, taken_ms)``.
+    complete_ids = {(snapshot.last_index, snapshot.taken_ms) for snapshot in chain.snapshots}
+    expired_ids = complete_ids - {(snapshot.last_index, snapshot.taken_ms) for snapshot in retained_snapshots}
+
+    # Delete a snapshot's final chunk first, so that a partly deleted snapshot never looks complete.
+    expired_chunks = [
         name
-        for name, of in reversed(chain.chunks.items())
-        if of in old or (of not in complete and of[1] < abandoned_ms)
+        for name, snapshot_id in reversed(chain.chunks.items())
+        if snapshot_id in expired_ids or (snapshot_id not in complete_ids and snapshot_id[1] < abandoned_ms)
     ]
-    return [*pieces, *map(chain.segment_name, segments)]
+    return [*expired_chunks, *map(chain.segment_name, expired_segments)]
 
 
 def merge_segments(bucket: BackupBucket, chain: BackupChain, now_ms: int) -> list[UnreadableObjectError]:
-    """Replace small segments, except the newest, by larger segments.
+    """Merge small segments into larger ones, except in the current and previous merge windows.
 
-    Returns the errors of the objects that can't be read, and removes these objects from ``chain``.
+    Returns an error for each corrupt segment encountered, and removes those segments from ``chain``.
     """
-    problems = []
-    for lot in list(_plan_merges(chain.segments, now_ms)):
+    read_errors = []
+    for batch in list(_plan_merges(chain.segments, now_ms)):
         try:
-            _merge_batch(bucket, chain, lot)
+            _merge_batch(bucket, chain, batch)
         except UnreadableObjectError as error:
-            problems.append(error)
+            read_errors.append(error)
 
-    # A missing segment is no problem here, because another process may have merged it.
-    if problems:
+    # Ignore missing segments, because another process may have merged them.
+    if read_errors:
         present = bucket.list_object_sizes()
-        problems = [each for each in problems if each.name in present]
-    for problem in problems:
-        chain.discard_object(problem.name)
-    return problems
+        read_errors = [read_error for read_error in read_errors if read_error.name in present]
+    for read_error in read_errors:
+        chain.discard_object(read_error.name)
+    return read_errors
 
 
 def _plan_merges(segments: Sequence[LogSegment], now_ms: int) -> Iterator[list[LogSegment]]:
-    """Yield the lists of segments that are each merged into one segment."""
-    for period, within in groupby(segments, lambda each: each.until_ms // MERGE_WINDOW_MS):
-        if period >= now_ms // MERGE_WINDOW_MS - 1:
+    """Yield gap-free batches of segments, each of which is to be merged into one segment."""
+    for window, window_segments in groupby(segments, lambda segment: segment.until_ms // MERGE_WINDOW_MS):
+        if window >= now_ms // MERGE_WINDOW_MS - 1:
             continue
-        for run in split_at_gaps(within):
-            lots: list[list[LogSegment]] = [[]]
+        for run in split_at_gaps(window_segments):
+            batches: list[list[LogSegment]] = [[]]
             size_bytes = 0
             for segment in run:
                 size_bytes += segment.size_bytes
                 if size_bytes > _MAX_MERGED_BYTES:
-                    lots.append([])
+                    batches.append([])
                     size_bytes = segment.size_bytes
-                lots[-1].append(segment)
-            # NB: a lot can have gaps, because the segments that cover them may be in the previous lot.
-            yield from (each for lot in lots for each in split_at_gaps(lot) if len(each) > 1)
+                batches[-1].append(segment)
+            # NB: A batch can have gaps, because an overlapping segment that covers them may be in the
+            # previous batch.
+            yield from (
+                contiguous for batch in batches for contiguous in split_at_gaps(batch) if len(contiguous) > 1
+            )
 
 
-def _merge_batch(bucket: BackupBucket, chain: BackupChain, lot: Sequence[LogSegment]) -> None:
-    excerpts = list(read_segments(bucket, chain, lot))
+def _merge_batch(bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSegment]) -> None:
+    excerpts = list(read_segments(bucket, chain, batch))
     previous = excerpts[0].previous
     entries: list[Entry] = []
     for excerpt in excerpts:
+        # Segments may overlap, so skip the entries that are already collected.
         entries += excerpt.entries[previous.index + len(entries) - excerpt.previous.index :]
-    level = max(each.level for each in excerpts)
-    until_ms = max(each.until_ms for each in lot)
-    since_ms = min(each.since_ms for each in lot)
-    whole = LogSegment(previous.index, previous.index + len(entries), since_ms, until_ms)
+    level = max(excerpt.level for excerpt in excerpts)
+    until_ms = max(segment.until_ms for segment in batch)
+    since_ms = min(segment.since_ms for segment in batch)
+    merged = LogSegment(previous.index, previous.index + len(entries), since_ms, until_ms)
     write_segment(bucket, chain, LogExcerpt(previous, tuple(entries), level, until_ms), since_ms)
-    bucket.delete([name for name in map(chain.segment_name, lot) if name != chain.segment_name(whole)])
+    bucket.delete([name for name in map(chain.segment_name, batch) if name != chain.segment_name(merged)])
 
 
-def exclude_corrupt(chain: BackupChain, damaged: AbstractSet[str]) -> BackupChain:
-    """Return a copy of ``chain`` without damaged segments, and without damaged or incomplete snapshots."""
+def exclude_corrupt(chain: BackupChain, corrupt_names: AbstractSet[str]) -> BackupChain:
+    """Return a copy of ``chain`` without corrupt segments, and without corrupt or incomplete snapshots."""
     return replace(
         chain,
-        segments=[each for each in chain.segments if not damaged or chain.segment_name(each) not in damaged],
+        segments=[
+            segment
+            for segment in chain.segments
+            if not corrupt_names or chain.segment_name(segment) not in corrupt_names
+        ],
         snapshots=[
-            each
-            for each in chain.snapshots
-            if all(name in chain.chunks and name not in damaged for name in chain.chunk_names(each))
+            snapshot
+            for snapshot in chain.snapshots
+            if all(name in chain.chunks and name not in corrupt_names for name in chain.chunk_names(snapshot))
         ],
     )

@@ -1,7 +1,8 @@
-"""Copies one cluster to a continuous backup: its log all the time, and now and then a snapshot.
+"""``ClusterCopier`` continuously copies one cluster's log to a backup, and takes periodic snapshots.
 
-The log is also copied while a snapshot is being stored, so no moment is missing in between. The backup has a
-gap only if the cluster no longer has the next entries. Then it continues from a new snapshot.
+Log copying continues while a snapshot is uploaded, so that every point in time stays restorable. A gap arises
+only if the cluster has already compacted the next entries, in which case the backup resumes from a new
+snapshot.
 """
 
 from __future__ import annotations
@@ -29,17 +30,17 @@ from raftkv.replica.excerpt import LogExcerpt
 from raftkv.storage.files import ReadableFile
 from raftkv.storage.snapshot import SnapshotReader
 
-# While there are no writes, an empty segment is stored at this interval to record that.
+# While the cluster is idle, an empty segment is stored at this interval to record that nothing changed.
 IDLE_SEGMENT_INTERVAL_S = 5.0
 
 RETRY_SNAPSHOT_S = 10.0
 
-# A snapshot is due early when the log since the last snapshot is larger than both this and that snapshot.
+# Take a snapshot early once the log since the last snapshot exceeds both this size and that snapshot's size.
 MIN_LOG_BYTES = 256 << 20
 
 
 class ClusterSource(Protocol):
-    """The cluster that is copied. All methods raise ``RaftkvError``."""
+    """The cluster being backed up. All methods may raise ``RaftkvError``."""
 
     def read_log(self, after: int) -> bytes: ...
 
@@ -47,11 +48,11 @@ class ClusterSource(Protocol):
 
 
 class BackupDivergedError(BackupError):
-    """The cluster's log differs from the log in the backup. Trying again won't help."""
+    """The cluster's log has diverged from the log in the backup. Retrying won't help."""
 
 
 class ClusterCopier:
-    """Copies the log and the snapshots of one cluster to a bucket. Call ``copy_new_entries`` repeatedly."""
+    """The copier for one cluster's log and snapshots. Call ``copy_new_entries`` repeatedly."""
 
     def __init__(
         self,
@@ -63,15 +64,15 @@ class ClusterCopier:
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Continue after the last entry in ``chain``.
+        """Prepare to resume copying after the last readable entry in ``chain``.
 
-        ``every_s`` is the interval between two snapshots. Raises ``BackupError``.
+        ``every_s`` is the snapshot interval. Raises ``BackupError``.
         """
         self._bucket = bucket
         self._source = source
         self._snapshot_interval_s = every_s
 
-        # This chain only makes names. It keeps no objects, because a listing may be large.
+        # Used only to build object names. It stays empty, because a full listing may be large.
         self._chain = BackupChain(chain.home_id, chain.cluster_id)
 
         self._warn = warn
@@ -81,15 +82,15 @@ class ClusterCopier:
         # The last entry that was copied, or None if the copy must begin with a snapshot.
         self._last_copied = _find_last_readable_entry(bucket, chain)
 
-        route = None if self._last_copied is None else chain.plan_restore(self._last_copied.index)
+        restore_plan = None if self._last_copied is None else chain.plan_restore(self._last_copied.index)
 
-        # Whether the newest moment can be restored.
-        self.is_restorable = route is not None
+        # Whether the backup has the snapshot and segments needed to restore the last copied entry.
+        self.is_restorable = restore_plan is not None
 
-        # The time of the newest moment that can be restored, by ``clock``.
+        # The time of the latest restore point, according to ``clock``.
         self.confirmed_s: float | None = None
 
-        # The index of that moment's last entry. It is reset to None when objects are lost.
+        # The log index of the latest restore point. Reset to None when objects are lost.
         self.confirmed_index: int | None = None
 
         self._confirmed_lock = threading.Lock()
@@ -102,10 +103,10 @@ class ClusterCopier:
         self._snapshot_due_s = self._snapshot_retry_at_s = -inf
 
         self._log_bytes = self._snapshot_bytes = self._snapshot_index = 0
-        if route is not None:
-            snapshot, segments = route
+        if restore_plan is not None:
+            snapshot, segments = restore_plan
             self._snapshot_due_s = clock() + min(every_s, every_s + snapshot.taken_ms / 1000 - time.time())
-            self._log_bytes = sum(each.size_bytes for each in segments)
+            self._log_bytes = sum(segment.size_bytes for segment in segments)
             self._snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
             self._snapshot_index = snapshot.last_index
 
@@ -118,12 +119,12 @@ class ClusterCopier:
         """Whether the last attempt to store a snapshot has failed."""
         return self._snapshot_retry_at_s > -inf
 
-    def request_new_snapshot(self, left: BackupChain) -> None:
-        """Take a new snapshot, because only the objects in ``left`` are intact. Any thread may call this."""
-        periods = left.list_restore_windows()
+    def request_new_snapshot(self, intact_chain: BackupChain) -> None:
+        """Request a snapshot after objects were lost, leaving only ``intact_chain``. Thread-safe."""
+        windows = intact_chain.list_restore_windows()
         with self._confirmed_lock:
-            if periods and self.confirmed_s is not None:
-                age_s = time.time() - periods[-1].last_ms / 1000
+            if windows and self.confirmed_s is not None:
+                age_s = time.time() - windows[-1].last_ms / 1000
                 self.confirmed_s = min(self.confirmed_s, self._clock() - age_s)
             else:
                 self.confirmed_s = None
@@ -131,35 +132,36 @@ class ClusterCopier:
         self._warn("the newest changes can't be restored, because objects are lost. Storing a new snapshot")
 
     def copy_new_entries(self, *, force_segment: bool = False) -> bool:
-        """Copy the new entries, and start a snapshot if one is due. Returns whether to continue at once.
+        """Copy new log entries, and start a snapshot if due. Return whether to call again immediately.
 
-        With ``confirms``, an empty segment is stored if nothing is new, even if that isn't due yet. Raises
-        ``BackupError`` and ``RaftkvError``.
+        With ``force_segment``, an empty segment is stored if there are no new entries, without waiting for
+        ``IDLE_SEGMENT_INTERVAL_S``. Raises ``BackupError`` and ``RaftkvError``.
         """
         if self._snapshot_future is not None and self._snapshot_future.done():
-            ended, self._snapshot_future = self._snapshot_future, None
+            finished, self._snapshot_future = self._snapshot_future, None
+            # Set the retry time first, because ``result`` raises if the snapshot failed.
             self._snapshot_retry_at_s = self._clock() + RETRY_SNAPSHOT_S
-            self._snapshot_bytes = ended.result()
+            self._snapshot_bytes = finished.result()
             self.is_restorable, self._log_bytes = True, 0
             self._snapshot_due_s, self._snapshot_retry_at_s = self._clock() + self._snapshot_interval_s, -inf
         if self._last_copied is None:
-            # A snapshot from before the gap is still being stored, and must end first.
+            # A snapshot from before the gap is still being stored, and must finish first.
             if self._snapshot_future is not None:
                 return False
             self.is_restorable, self.confirmed_index = False, None
-            begun = Future[SnapshotMeta]()
-            self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, begun)
+            meta_future = Future[SnapshotMeta]()
+            self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, meta_future)
             try:
-                self._last_copied = begun.result()
+                self._last_copied = meta_future.result()
             except Exception:
                 self._snapshot_future = None
                 raise
         if force_segment and self.is_restorable:
             self._written_s = -inf
-        is_busy = self._copy_log(self._last_copied)
+        has_more = self._copy_log(self._last_copied)
         if self._snapshot_future is None and self._is_snapshot_due():
             self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, Future())
-        return is_busy
+        return has_more
 
     def _is_snapshot_due(self) -> bool:
         if self._last_copied is None or self._clock() < self._snapshot_retry_at_s:
@@ -167,39 +169,42 @@ class ClusterCopier:
         is_old = self._clock() >= self._snapshot_due_s and self._last_copied.index > self._snapshot_index
         return is_old or not self.is_restorable or self._log_bytes > max(MIN_LOG_BYTES, self._snapshot_bytes)
 
-    def _copy_log(self, last: SnapshotMeta) -> bool:
-        asked_s = self._clock()
+    def _copy_log(self, last_copied: SnapshotMeta) -> bool:
+        """Store the entries after ``last_copied`` as a segment. Return whether there is more to copy."""
+        requested_s = self._clock()
         try:
-            data = self._source.read_log(last.index)
+            data = self._source.read_log(last_copied.index)
             excerpt = LogExcerpt.decode(data)
         except RevisionCompacted:
             self._warn(
-                f"the cluster no longer has the entries after {last.index}, so the moments since then can't "
+                f"the cluster no longer has the entries after {last_copied.index}, so the moments since then can't "
                 "be restored. The backup continues from a new snapshot"
             )
             self._last_copied = None
             return True
         except ValueError as error:
             raise BackupError(f"the node's response is {error}") from error
-        if excerpt.previous != last:
+        if excerpt.previous != last_copied:
             raise BackupDivergedError(
-                f"entry {last.index} of cluster {self._chain.cluster_id} differs from the one in "
+                f"entry {last_copied.index} of cluster {self._chain.cluster_id} differs from the one in "
                 f"{self._bucket.url}. Were its disks set back? Keep this backup, and follow to another path"
             )
-        if excerpt.entries or asked_s - self._written_s >= IDLE_SEGMENT_INTERVAL_S:
+        if excerpt.entries or requested_s - self._written_s >= IDLE_SEGMENT_INTERVAL_S:
             write_segment(self._bucket, self._chain, excerpt, excerpt.until_ms)
-            self._last_copied, self._written_s = excerpt.last, asked_s
-            self._log_bytes += len(data) if excerpt.entries else 0
+            self._last_copied = excerpt.last
+            self._written_s = requested_s
+            if excerpt.entries:
+                self._log_bytes += len(data)
             with self._confirmed_lock:
                 if self.is_restorable and not excerpt.has_more:
-                    self.confirmed_s, self.confirmed_index = asked_s, excerpt.last.index
+                    self.confirmed_s, self.confirmed_index = requested_s, excerpt.last.index
         return excerpt.has_more
 
-    def _copy_snapshot(self, begun: Future[SnapshotMeta]) -> int:
-        """Store a snapshot, and return its size in bytes.
+    def _copy_snapshot(self, meta_future: Future[SnapshotMeta]) -> int:
+        """Copy a snapshot from the cluster to the bucket, and return its size in bytes.
 
-        ``begun`` gets the snapshot's last entry as soon as that is known. The snapshot goes to a temporary
-        file first, because nodes don't wait for slow readers.
+        ``meta_future`` is resolved with the snapshot's last entry as soon as the header is read. The snapshot
+        is buffered in a temporary file, because nodes disconnect slow readers.
         """
         try:
             with ExitStack() as stack:
@@ -208,24 +213,24 @@ class ClusterCopier:
                 file = stack.enter_context(tempfile.TemporaryFile())
                 with self._source.open_snapshot() as download:
                     reader = SnapshotReader(TeeReader(download, file.write), Path("the node's snapshot"))
-                    begun.set_result(reader.meta)
+                    meta_future.set_result(reader.meta)
 
-                    # Reading a chunk checks it.
+                    # Iterating verifies each chunk and copies it to the temporary file.
                     for _ in reader:
                         pass
                 write_snapshot(self._bucket, self._chain, file, reader.meta.index, int(time.time() * 1000))
                 self._snapshot_index = reader.meta.index
                 return reader.offset
         except BaseException as error:
-            if not begun.done():
-                begun.set_exception(error)
+            if not meta_future.done():
+                meta_future.set_exception(error)
             raise
 
 
 def _find_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
-    """Return the last entry of ``chain`` that can be read, or None.
+    """Return the last readable entry in ``chain``, or None.
 
-    Damaged segments at the end, which a power loss may leave, are removed from ``chain``.
+    Corrupt trailing segments, which a power loss may leave behind, are removed from ``chain``.
     """
     while (newest := chain.newest_segment) is not None:
         with suppress(UnreadableObjectError):

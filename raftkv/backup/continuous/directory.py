@@ -1,6 +1,7 @@
-"""Writes the objects of a continuous backup to a directory, but never to a bare mount point.
+"""Durable writes of continuous backup objects to a local directory, guarding against unmounted disks.
 
-obstore isn't used for this: it creates missing directories, and doesn't wait for the disk.
+Objects must never be written to the empty mount point of an unmounted disk. obstore is unsuitable for these
+writes, because it creates missing directories and doesn't fsync.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ _MOUNTS = Path("/proc/self/mounts")
 
 
 class BackupDirectory:
-    """Creates files durably in a directory whose disk may be unmounted at any time.
+    """A backup directory on a disk that may be unmounted at any time.
 
-    All methods raise ``OSError``, and ``BackupError`` if the directory is gone.
+    All methods may raise ``OSError``, or ``BackupError`` if the directory is gone.
     """
 
     def __init__(self, path: Path, marker: str) -> None:
-        """``marker`` names a file by which the directory is recognized after it was mounted again."""
+        """Wrap ``path``. The file named ``marker`` identifies the directory after a remount."""
         self._path = path
         self._marker = marker
         self._known_stat = path.stat()
@@ -36,71 +37,77 @@ class BackupDirectory:
             pass
 
     def create_file(self, name: str, data: bytes) -> bool:
-        """Store a file durably. Returns False if it exists."""
+        """Create a file atomically and durably. Return False if it already exists."""
         # obstore's listings skip names of this form.
-        temporary = f"{name}#{secrets.randbits(48)}"
-        with self._open_descriptor() as directory:
+        temp_name = f"{name}#{secrets.randbits(48)}"
+        with self._open_descriptor() as dir_fd:
             try:
-                with open(temporary, "xb", opener=partial(os.open, mode=0o600, dir_fd=directory)) as file:
+                with open(temp_name, "xb", opener=partial(os.open, mode=0o600, dir_fd=dir_fd)) as file:
                     file.write(data)
                     file.flush()
                     os.fsync(file.fileno())
-                self._link_or_rename(directory, temporary, name)
+                self._link_or_rename(dir_fd, temp_name, name)
             except FileExistsError:
                 return False
             finally:
                 with suppress(FileNotFoundError):
-                    os.unlink(temporary, dir_fd=directory)
-            sync_open_directory(directory)
+                    os.unlink(temp_name, dir_fd=dir_fd)
+            sync_open_directory(dir_fd)
         return True
 
-    def _link_or_rename(self, directory: int, temporary: str, name: str) -> None:
-        """Give a complete file its name, in one step. Raises ``FileExistsError`` if the name is taken."""
+    def _link_or_rename(self, dir_fd: int, temp_name: str, name: str) -> None:
+        """Atomically publish ``temp_name`` as ``name``. Raises ``FileExistsError`` if ``name`` exists."""
         try:
-            os.link(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
+            os.link(temp_name, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
         except OSError as error:
             if not lacks_hard_links(error):
                 raise
             import fcntl  # noqa: PLC0415 - restores import this module also on Windows
 
-            # A rename would replace a file, so writers take turns. Closing the descriptor ends the lock.
+            # A rename would overwrite an existing file, so check and rename under a lock. Closing the
+            # descriptor releases the lock.
             with require_file_locks(self._path):
-                fcntl.flock(directory, fcntl.LOCK_EX)
+                fcntl.flock(dir_fd, fcntl.LOCK_EX)
 
-            # NB: os.access would take any error of the disk to mean that the name is free.
+            # NB: Don't use ``os.access``, which would report any I/O error as a missing file.
             with suppress(FileNotFoundError):
-                os.stat(name, dir_fd=directory)
+                os.stat(name, dir_fd=dir_fd)
                 raise FileExistsError(name) from None
-            os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
+            os.rename(temp_name, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
 
     @contextmanager
     def _open_descriptor(self) -> Iterator[int]:
-        """Yield a descriptor of the directory. It isn't kept open, because that would prevent an unmount."""
-        gone = BackupError(
+        """Yield a file descriptor for the directory, after checking that it is still the backup's directory.
+
+        The descriptor isn't kept open between operations, because that would prevent unmounting the disk.
+        """
+        gone_error = BackupError(
             f"{self._path} is gone, or its disk isn't mounted. Mount the disk again. If you have deleted the "
             "directory, restart this command"
         )
         try:
-            directory = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
+            dir_fd = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
         except FileNotFoundError:
-            raise gone from None
+            raise gone_error from None
         try:
-            found = os.fstat(directory)
-            if not os.path.samestat(found, self._known_stat):
-                if not os.access(self._marker, os.F_OK, dir_fd=directory):
-                    raise gone
-                self._known_stat = found
-            yield directory
+            current_stat = os.fstat(dir_fd)
+            if not os.path.samestat(current_stat, self._known_stat):
+                if not os.access(self._marker, os.F_OK, dir_fd=dir_fd):
+                    raise gone_error
+                self._known_stat = current_stat
+            yield dir_fd
         finally:
-            os.close(directory)
+            os.close(dir_fd)
 
 
 def check_mounted(path: Path) -> None:
-    """Raise ``BackupError`` if ``path`` belongs on a disk that /etc/fstab lists, but that isn't mounted."""
+    """Raise ``BackupError`` if ``path`` is under an /etc/fstab mount point that isn't mounted."""
     if mounted := _read_mount_points(_MOUNTS):
-        for point in _read_mount_points(_CONFIGURED_MOUNTS) - mounted:
-            if path.resolve().is_relative_to(point):
-                raise BackupError(f"{path} can't be used, because {point} isn't mounted. Mount it first")
+        for mount_point in _read_mount_points(_CONFIGURED_MOUNTS) - mounted:
+            if path.resolve().is_relative_to(mount_point):
+                raise BackupError(
+                    f"{path} can't be used, because {mount_point} isn't mounted. Mount it first"
+                )
 
 
 def _read_mount_points(table: Path) -> set[Path]:
@@ -108,5 +115,5 @@ def _read_mount_points(table: Path) -> set[Path]:
         rows = [line.split() for line in table.read_text(errors="replace").splitlines()]
     except OSError:
         return set()
-    points = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#"))
-    return {Path(each.replace(r"\040", " ")) for each in points if each.startswith("/")}
+    mount_points = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#"))
+    return {Path(path.replace(r"\040", " ")) for path in mount_points if path.startswith("/")}

@@ -1,7 +1,8 @@
-"""Looks after the objects of a continuous backup: finds missing and damaged ones, and deletes old ones.
+"""Background maintenance of a continuous backup: loss detection, scrubbing, pruning and merging.
 
-A listing shows what is missing, and reading shows what is damaged. If the newest moment of a cluster needs
-such an object, the cluster's copier is notified and takes a new snapshot (decision 66).
+Missing objects are detected by listing the bucket, and corrupt objects by reading them back (*scrubbing*). If
+a cluster's latest restore point depends on such an object, its ``ClusterCopier`` is notified and takes a new
+snapshot (decision 66).
 """
 
 from __future__ import annotations
@@ -22,18 +23,20 @@ MAINTENANCE_INTERVAL_S = 5.0
 
 _MAX_LISTING_AGE_S = 60.0
 
-# The interval between listings is a second for each 50 objects, so a small backup is listed more often.
+# The listing interval is one second per 50 objects, so small backups are listed more often.
 _LISTED_PER_S = 50
 
+# Scrubbing limits: the overall read rate, the objects per call, and the rate of periodic rereads.
 _READ_BYTES_PER_S = 1 << 20
 _READS_PER_ROUND = 25
 _REREAD_BYTES_PER_S = 100 << 10
 
 
 class BackupMaintenance:
-    """Checks the objects in a bucket, merges small ones, and deletes expired ones.
+    """The periodic tasks that check a bucket's objects, merge small segments and delete expired objects.
 
-    All methods raise ``BackupError``. Only ``check_latest_restore_points`` may be called from a second thread.
+    All methods may raise ``BackupError``. Only ``check_latest_restore_points`` may be called from another
+    thread.
     """
 
     def __init__(
@@ -46,15 +49,20 @@ class BackupMaintenance:
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """``copiers`` returns the copier of each of the store's clusters by id: None until it has started."""
+        """Set up maintenance for ``bucket``.
+
+        ``copiers`` returns a mapping from each of the store's cluster ids to its copier, or to None if the
+        copier hasn't started yet.
+        """
         self.is_full = False
-        """Set this when the bucket has refused a write for lack of space."""
+        """Set by the caller when the bucket rejects a write for lack of space."""
         self._bucket = bucket
         self._get_copiers = copiers
         self._metrics = metrics
         self._retention = retention
         self._warn = warn
         self._clock = clock
+        # Object sizes by name, from the last listing.
         self._sizes: dict[str, int] = {}
         self._listed_s = -inf
         self._is_pruned = True
@@ -63,7 +71,7 @@ class BackupMaintenance:
         self._next_read_s = -inf
 
     def detect_missing_objects(self, *, force: bool = False) -> None:
-        """List the bucket if that is due, and report the objects that have vanished."""
+        """List the bucket if a listing is due, and warn about objects that have disappeared."""
         interval_s = min(_MAX_LISTING_AGE_S, len(self._sizes) / _LISTED_PER_S)
         if not force and not self.is_full and self._clock() < self._listed_s + interval_s:
             return
@@ -71,63 +79,80 @@ class BackupMaintenance:
         if self._find_missing_objects(sizes):
             sizes = self.check_latest_restore_points()
         if vanished := self._find_missing_objects(sizes):
-            more = f", and so are {len(vanished) - 1:,} more" if vanished[1:] else ""
+            more = f", and so are {len(vanished) - 1:,} more" if len(vanished) > 1 else ""
             self._metrics.losses.inc()
             self._warn(
                 f"{self._bucket.url}: the object {vanished[0]} is missing{more}, so some moments may be "
                 "lost. Make sure that no other program or lifecycle rule deletes objects there"
             )
-        self._sizes, self._listed_s, self._is_pruned = sizes, self._clock(), False
+        self._sizes = sizes
+        self._listed_s = self._clock()
+        self._is_pruned = False
         self._corrupt_objects &= frozenset(sizes)
         self._read_due_s = {name: self._read_due_s.get(name, self._listed_s) for name in sizes}
 
     def check_latest_restore_points(self) -> dict[str, int]:
-        """Restart each copier whose newest moment can't be restored. Returns the bucket's listing."""
-        # NB: the indexes are noted first, so that the listing has all objects that they need.
-        copiers = {key: (each, each.confirmed_index) for key, each in self._get_copiers().items() if each}
+        """Request a new snapshot for each cluster whose latest restore point is lost.
 
-        def broken(sizes: dict[str, int]) -> list[tuple[ClusterCopier, BackupChain]]:
+        Returns the bucket's listing, as object sizes by name.
+        """
+        # NB: Read the indexes before listing, so that the listing includes every object that they depend on.
+        copiers = {
+            cluster_id: (copier, copier.confirmed_index)
+            for cluster_id, copier in self._get_copiers().items()
+            if copier
+        }
+
+        def find_broken_chains(sizes: dict[str, int]) -> list[tuple[ClusterCopier, BackupChain]]:
             chains = self._build_intact_chains(sizes)
-            return [
-                (copier, chain)
-                for key, (copier, index) in copiers.items()
-                if index is not None
-                and (chain := chains.get(key, BackupChain("", key))).plan_restore(index) is None
-            ]
+            broken = []
+            for cluster_id, (copier, index) in copiers.items():
+                if index is None:
+                    continue
+                chain = chains.get(cluster_id, BackupChain("", cluster_id))
+                if chain.plan_restore(index) is None:
+                    broken.append((copier, chain))
+            return broken
 
-        # A listing can miss segments while another process merges them, so a second listing must agree.
-        if broken(sizes := self._list_objects()):
-            for copier, chain in broken(sizes := self._list_objects()):
+        sizes = self._list_objects()
+        if find_broken_chains(sizes):
+            # A listing can miss segments while another process merges them, so confirm with a second listing.
+            sizes = self._list_objects()
+            for copier, chain in find_broken_chains(sizes):
                 self._metrics.losses.inc()
                 copier.request_new_snapshot(chain)
         return sizes
 
     def prune_and_merge(self) -> None:
-        """After each listing, delete what has expired, and merge small segments."""
+        """Delete expired objects and merge small segments, at most once per listing."""
         if self._is_pruned:
             return
         is_full, self.is_full, self._is_pruned = self.is_full, False, True
         for cluster_id in group_into_chains(self._sizes):
-            # A snapshot that is being stored needs objects that look useless until it is complete.
+            # Don't apply the full-bucket rules during a snapshot upload, because objects that the snapshot
+            # needs look unused until it is complete.
             copier = self._get_copiers().get(cluster_id)
             self._delete_expired(cluster_id, is_full=is_full and not (copier and copier.is_taking_snapshot))
         self._retention.save()
         for chain in self._build_intact_chains(self._sizes).values():
-            for problem in compaction.merge_segments(self._bucket, chain, self._now_ms(chain)):
-                self._record_corruption(problem.name)
+            for error in compaction.merge_segments(self._bucket, chain, self._now_ms(chain)):
+                self._record_corruption(error.name)
 
     def scrub_objects(self) -> None:
-        """Read a few objects to find damage. Each is read soon after it is written, and then periodically."""
+        """Read back a rate-limited batch of objects to detect corruption.
+
+        Each object is read soon after it is written, and then periodically.
+        """
         now_s = self._clock()
         self._next_read_s = max(self._next_read_s, now_s - MAINTENANCE_INTERVAL_S)
-        pause_s = len(self._sizes) + sum(self._sizes.values()) / _REREAD_BYTES_PER_S
+        reread_interval_s = len(self._sizes) + sum(self._sizes.values()) / _REREAD_BYTES_PER_S
         due = [name for name, due_s in self._read_due_s.items() if due_s <= now_s and name in self._sizes]
-        # Among objects that are due since the same time, snapshots come first, and then the newest objects.
+        # Read the most overdue objects first. On a tie, prefer snapshots, and then newer objects.
         due.sort(key=lambda name: (-self._read_due_s[name], not name.endswith(".log"), name), reverse=True)
         for name in due[:_READS_PER_ROUND]:
             if self._next_read_s >= now_s:
                 break
-            self._read_due_s[name] = now_s + pause_s
+            self._read_due_s[name] = now_s + reread_interval_s
             self._next_read_s += self._sizes[name] / _READ_BYTES_PER_S
             self._verify_object(name)
 
@@ -137,6 +162,7 @@ class BackupMaintenance:
         return {name: size for name, size in sizes.items() if is_backup_object(name)}
 
     def _verify_object(self, name: str) -> bool:
+        """Read an object, record any corruption, and return whether the object is intact."""
         try:
             self._bucket.read(name)
         except UnreadableObjectError as error:
@@ -159,28 +185,42 @@ class BackupMaintenance:
             self.check_latest_restore_points()
 
     def _delete_expired(self, cluster_id: str, *, is_full: bool) -> None:
-        """Delete a cluster's expired objects. Before a snapshot is deleted, its successor is read back."""
-        listed = group_into_chains(self._sizes)[cluster_id]
+        """Delete a cluster's expired objects.
+
+        Before any snapshot is deleted, the oldest retained snapshot is read back. If it is unreadable, the
+        expired objects are recomputed without it.
+        """
+        listed_chain = group_into_chains(self._sizes)[cluster_id]
         unreadable: set[str] = set()
         while True:
-            chain = compaction.exclude_corrupt(listed, self._corrupt_objects | unreadable)
+            chain = compaction.exclude_corrupt(listed_chain, self._corrupt_objects | unreadable)
             expired = self._find_expired(chain, is_full=is_full)
-            kept = [each for each in chain.snapshots if chain.chunk_names(each)[-1] not in expired]
-            if not kept or kept == chain.snapshots:
+            retained = [
+                snapshot for snapshot in chain.snapshots if chain.chunk_names(snapshot)[-1] not in expired
+            ]
+            if not retained or retained == chain.snapshots:
                 break
-            bad = next((name for name in chain.chunk_names(kept[0]) if not self._verify_object(name)), None)
-            if bad is None:
+            bad_chunk = next(
+                (name for name in chain.chunk_names(retained[0]) if not self._verify_object(name)), None
+            )
+            if bad_chunk is None:
                 break
-            unreadable.add(bad)
-        # A damaged segment is deleted as soon as a later segment expires.
-        last = max((each for each in chain.segments if chain.segment_name(each) in expired), default=None)
-        earlier = (chain.segment_name(each) for each in listed.segments if last and each < last)
-        expired |= dict.fromkeys(name for name in earlier if name in self._corrupt_objects)
+            unreadable.add(bad_chunk)
+        # ``chain`` excludes corrupt segments, so add those that precede an expired segment.
+        last_expired = max(
+            (segment for segment in chain.segments if chain.segment_name(segment) in expired), default=None
+        )
+        earlier_names = (
+            chain.segment_name(segment)
+            for segment in listed_chain.segments
+            if last_expired and segment < last_expired
+        )
+        expired |= dict.fromkeys(name for name in earlier_names if name in self._corrupt_objects)
         self._sizes = {name: size for name, size in self._sizes.items() if name not in expired}
         self._bucket.delete(list(expired))
 
     def _find_expired(self, chain: BackupChain, *, is_full: bool) -> dict[str, None]:
-        """Return the names of the expired objects as keys, in the order in which to delete them."""
+        """Return the names of expired objects in deletion order, using a dict as an ordered set."""
         retain_ms = self._retention.duration_ms
         if retain_ms is None:
             return {}
@@ -193,37 +233,42 @@ class BackupMaintenance:
         )
 
     def _now_ms(self, chain: BackupChain) -> int:
-        """Return the time by which objects age. Neither a wrong clock nor a stalled backup ages them."""
+        """Return the current Unix time for calculating the age of a chain's objects.
+
+        For a cluster that is still backed up, the time is capped at the end of its newest segment, so that
+        neither a wrong clock nor a stalled backup causes objects to expire.
+        """
         now_ms = int(time.time() * 1000)
         if chain.cluster_id not in self._get_copiers():
             return now_ms
         return min(now_ms, chain.newest_segment.until_ms if chain.newest_segment else 0)
 
     def _find_missing_objects(self, sizes: dict[str, int]) -> list[str]:
-        """Return the objects of the last listing that are gone, but were neither merged nor have expired."""
+        """Return the objects that disappeared since the last listing without being merged or expiring."""
         gone = self._sizes.keys() - sizes.keys()
         if not gone:
             return []
         chains = group_into_chains(sizes)
-        found = []
-        for cluster_id, former in group_into_chains(self._sizes | sizes).items():
-            chain = chains.get(cluster_id, BackupChain(former.home_id, cluster_id))
-            needed = [name for each in former.snapshots for name in former.chunk_names(each)]
+        missing = []
+        for cluster_id, full_chain in group_into_chains(self._sizes | sizes).items():
+            chain = chains.get(cluster_id, BackupChain(full_chain.home_id, cluster_id))
+            needed = [name for snapshot in full_chain.snapshots for name in full_chain.chunk_names(snapshot)]
             needed += [
                 name
-                for each in former.segments
-                if (name := former.segment_name(each)) in gone
-                and chain.find_covering_segments(each.after_index, each.last_index) is None
+                for segment in full_chain.segments
+                if (name := full_chain.segment_name(segment)) in gone
+                and chain.find_covering_segments(segment.after_index, segment.last_index) is None
             ]
-            # A second process may have deleted expired objects, even by the stricter rules for a full bucket.
+            # Another process may have deleted expired objects, possibly under the more aggressive full-bucket
+            # rules.
             expired = self._find_expired(
-                compaction.exclude_corrupt(former, self._corrupt_objects), is_full=True
+                compaction.exclude_corrupt(full_chain, self._corrupt_objects), is_full=True
             )
-            found += [name for name in needed if name in gone and name not in expired]
-        return [name for name in found if name not in self._corrupt_objects]
+            missing += [name for name in needed if name in gone and name not in expired]
+        return [name for name in missing if name not in self._corrupt_objects]
 
     def _build_intact_chains(self, sizes: dict[str, int]) -> dict[str, BackupChain]:
         return {
-            key: compaction.exclude_corrupt(chain, self._corrupt_objects)
-            for key, chain in group_into_chains(sizes).items()
+            cluster_id: compaction.exclude_corrupt(chain, self._corrupt_objects)
+            for cluster_id, chain in group_into_chains(sizes).items()
         }

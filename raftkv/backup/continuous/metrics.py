@@ -1,4 +1,4 @@
-"""The metrics and the readiness probe of a continuous backup. docs/reference/metrics.md explains them."""
+"""Prometheus metrics and the readiness probe for continuous backups. See docs/reference/metrics.md."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftkv.base.threads import run_in_daemon_thread
 
 
 class _LagCollector(Collector):
-    """The metric of the lag. It has the label ``group`` only if there are several groups."""
+    """A collector for the backup lag gauge, which has a ``group`` label only if there are several groups."""
 
     def __init__(self, lags_s: Callable[[], Mapping[str, float]]) -> None:
         self._lags_s = lags_s
@@ -35,7 +35,10 @@ class BackupMetrics:
     def __init__(
         self, lags_s: Callable[[], Mapping[str, float]] = dict, is_ready: Callable[[], bool] = lambda: False
     ) -> None:
-        """``lags_s`` returns the lag of each group, by the group's name. Any thread may call both."""
+        """Register the metrics.
+
+        ``lags_s`` returns the backup lag by group name. Both callbacks may be called from any thread.
+        """
         self.registry = CollectorRegistry()
         self.registry.register(_LagCollector(lags_s))
         self._is_ready = is_ready
@@ -70,5 +73,5 @@ class BackupMetrics:
 
             run_in_daemon_thread(Server((host, address.port), Handler).serve_forever)
 
-    def _make_counter(self, name: str, meaning: str) -> Counter:
-        return Counter(f"raftkv_backup_{name}", meaning, registry=self.registry)
+    def _make_counter(self, name: str, help_text: str) -> Counter:
+        return Counter(f"raftkv_backup_{name}", help_text, registry=self.registry)

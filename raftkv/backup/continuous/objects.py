@@ -1,4 +1,4 @@
-"""Writes and reads the segments and snapshots of one cluster."""
+"""Reading and writing a cluster's log segments and snapshots as objects of a continuous backup."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from raftkv.backup.continuous.catalog import BackupChain, BackupSnapshot, LogSeg
 from raftkv.backup.errors import BackupError
 from raftkv.replica.excerpt import LogExcerpt
 
-# Snapshots are stored in pieces, because an object that must not replace another is sent in one request.
+# Snapshots are stored in chunks, because a create-if-absent upload is sent as a single request.
 CHUNK_BYTES = 8 << 20
 
 _READER_THREADS = 8
 
 
 def write_segment(bucket: BackupBucket, chain: BackupChain, excerpt: LogExcerpt, since_ms: int) -> None:
+    """Store ``excerpt`` as a segment. ``since_ms`` is a time by which all earlier entries were committed."""
     segment = LogSegment(excerpt.previous.index, excerpt.last.index, since_ms, excerpt.until_ms)
     bucket.create(chain.segment_name(segment), excerpt.encode())
 
@@ -34,32 +35,33 @@ def read_segments(
 
 
 def write_snapshot(
-    bucket: BackupBucket, chain: BackupChain, file: IO[bytes], last: int, taken_ms: int
+    bucket: BackupBucket, chain: BackupChain, file: IO[bytes], last_index: int, taken_ms: int
 ) -> None:
-    snapshot = BackupSnapshot(last, taken_ms, ceil(file.seek(0, os.SEEK_END) / CHUNK_BYTES))
+    """Upload the snapshot in ``file`` in chunks. ``last_index`` is the last log entry that it includes."""
+    snapshot = BackupSnapshot(last_index, taken_ms, ceil(file.seek(0, os.SEEK_END) / CHUNK_BYTES))
     file.seek(0)
     names = chain.chunk_names(snapshot)
-    for at, name in enumerate(names):
+    for position, name in enumerate(names):
         try:
             bucket.create(name, file.read(CHUNK_BYTES))
         except BackupError:
-            # The pieces of failed attempts would take the space that the log needs.
+            # Delete the partial upload, so that failed attempts don't use up the space that the log needs.
             with suppress(BackupError):
-                bucket.delete(names[at::-1])
+                bucket.delete(names[position::-1])
             raise
 
 
 def read_snapshot(bucket: BackupBucket, chain: BackupChain, snapshot: BackupSnapshot) -> Iterator[bytes]:
-    """Yield the pieces of a snapshot, in order. Raises ``UnreadableObjectError``."""
+    """Yield the chunks of a snapshot, in order. Raises ``UnreadableObjectError``."""
     return _read_objects(bucket, chain.chunk_names(snapshot))
 
 
 def _read_objects(bucket: BackupBucket, names: Iterable[str]) -> Iterator[bytes]:
-    """Yield the content of each object, in order. A few are read ahead, because each request is slow."""
-    with ThreadPoolExecutor(_READER_THREADS) as readers:
+    """Yield the content of each object, in order. A thread pool reads ahead to hide request latency."""
+    with ThreadPoolExecutor(_READER_THREADS) as executor:
         pending = deque[Future[bytes]]()
         for name in names:
-            pending.append(readers.submit(bucket.read, name))
+            pending.append(executor.submit(bucket.read, name))
             if len(pending) == _READER_THREADS:
                 yield pending.popleft().result()
         while pending:

@@ -1,10 +1,15 @@
-"""Turns a continuous backup into an ordinary backup of a chosen moment, by applying each log to a snapshot.
+"""Point-in-time recovery: builds an ordinary backup file from a continuous backup.
 
-- A moment ends before the first batch with a later timestamp. The result doesn't depend on what is added to
-  the backup afterwards, so all members of a new cluster start with the same data.
-- The home cluster's table at that moment says which groups there are.
-- Clocks differ, and so do the ends of the groups' logs. If a group has given away a shard that the receiving
-  group doesn't have yet, its replay stops before that entry. So each shard is in some part.
+Each cluster of the store is rebuilt by replaying its log on top of a snapshot, which produces one *part* of
+the backup file. A *chain* (``BackupChain``) lists the snapshots and log segments of one cluster.
+
+- Replay stops before the first batch whose timestamp is later than the target time. The result doesn't depend
+  on objects that are added to the backup afterwards, so all members of a new cluster start with the same
+  data.
+- The home cluster's shard table at the target time determines which groups are restored.
+- The groups' clocks differ, and their logs end at different times. If a group has handed over a shard that
+  the receiving group doesn't have yet, the sender's replay stops before the handover entry, so that every
+  shard is in at least one part.
 """
 
 from __future__ import annotations
@@ -38,33 +43,33 @@ from raftkv.state_machine.engine.shards import STATE_KEY, LocalShard, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 
-# At most this many attempts are made to find a moment that can be restored, or parts that have all shards.
+# Limits both the search for an earlier restore point and the search for parts that cover all shards.
 _MAX_ATTEMPTS = 50
 
 _NO_EARLIER_MESSAGE = "No earlier moment can be restored"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def format_timestamp(moment_ms: int) -> str:
-    """Format a moment in the way that ``--to`` accepts."""
-    moment = _EPOCH + timedelta(milliseconds=moment_ms)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+def format_timestamp(unix_ms: int) -> str:
+    """Format a Unix time as an RFC 3339 timestamp, which ``--to`` accepts."""
+    timestamp = _EPOCH + timedelta(milliseconds=unix_ms)
+    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 class _NotRestorableError(Exception):
-    """A moment can't be restored, and the message says why.
+    """The target time can't be restored, for the reason given in the message.
 
-    ``earlier_ms`` is the last earlier moment that may be restorable, or None.
+    ``earlier_ms`` is the closest earlier time that may be restorable, or None.
     """
 
-    def __init__(self, why: str, earlier_ms: int | None) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, earlier_ms: int | None) -> None:
+        super().__init__(reason)
         self.earlier_ms = earlier_ms
 
 
 @dataclass
 class _ReplayedCluster:
-    """A cluster's state, as a snapshot in ``file``."""
+    """The result of replaying one cluster's log: a snapshot in ``file``, and the cluster's shard state."""
 
     chain: BackupChain
     file: IO[bytes]
@@ -84,29 +89,31 @@ class _ReplayedCluster:
 
 @contextmanager
 def open_backup_at(
-    bucket: BackupBucket, moment: datetime | None, progress: Progress | None
+    bucket: BackupBucket, target_time: datetime | None, progress: Progress | None
 ) -> Iterator[tuple[IO[bytes], str]]:
-    """Yield a temporary backup file for ``moment``, and that moment as text.
+    """Yield a temporary backup file with the state at ``target_time``, and the restored time as text.
 
-    If ``moment`` is None, each group is restored as far as the backup has it. Raises ``BackupError`` and
+    If ``target_time`` is None, each group is replayed to the end of its backup. Raises ``BackupError`` and
     ``FatalNodeError``.
     """
-    moment_ms = None if moment is None else (moment - _EPOCH) // timedelta(milliseconds=1)
+    target_ms = None if target_time is None else (target_time - _EPOCH) // timedelta(milliseconds=1)
     with ExitStack() as files:
         with translate_os_errors("the backup can't be written to TMPDIR"):
-            parts = _BackupReplayer(bucket, files, progress).replay_to_time(moment_ms)
+            parts = _BackupReplayer(bucket, files, progress).replay_to_time(target_ms)
             file = parts[0].file
             if parts[0].table is not None:
                 file = files.enter_context(tempfile.TemporaryFile())
-                write_tar([BackupPart(Path(), p.group, p.file, 0, p.file.tell()) for p in parts], file)
+                write_tar(
+                    [BackupPart(Path(), part.group, part.file, 0, part.file.tell()) for part in parts], file
+                )
             file.flush()
-        if moment_ms is None:
-            moment_ms = min(part.chain.newest_segment.until_ms for part in parts if part.chain.newest_segment)
-        yield file, format_timestamp(moment_ms)
+        if target_ms is None:
+            target_ms = min(part.chain.newest_segment.until_ms for part in parts if part.chain.newest_segment)
+        yield file, format_timestamp(target_ms)
 
 
 def list_restore_windows(bucket: BackupBucket, progress: Progress | None) -> list[RestoreWindow]:
-    """Return the periods for which all objects are listed, oldest first.
+    """Return the time ranges that can be restored according to the bucket's listing, oldest first.
 
     Raises the same errors as ``open_backup_at``.
     """
@@ -118,7 +125,7 @@ class _BackupReplayer:
     """Rebuilds the state of a store's clusters from the objects in a bucket."""
 
     def __init__(self, bucket: BackupBucket, files: ExitStack, progress: Progress | None) -> None:
-        """Temporary files are added to ``files``, which closes them."""
+        """List the bucket. Temporary files are registered with ``files``, which closes them."""
         self._bucket = bucket
         self._files = files
         self._progress = progress
@@ -126,76 +133,86 @@ class _BackupReplayer:
         self._refresh_listing()
 
     def _refresh_listing(self) -> None:
+        """Rebuild the chains from a new listing, leaving out the objects that are known to be unreadable.
+
+        Raises ``BackupError`` unless the bucket holds a continuous backup of exactly one store.
+        """
         sizes = self._bucket.list_object_sizes()
         self._chains = group_into_chains(
             {name: size for name, size in sizes.items() if name not in self._unreadable_objects}
         )
         for chain in self._chains.values():
             chain.snapshots = [
-                each
-                for each in chain.snapshots
-                if self._unreadable_objects.keys().isdisjoint(chain.chunk_names(each))
+                snapshot
+                for snapshot in chain.snapshots
+                if self._unreadable_objects.keys().isdisjoint(chain.chunk_names(snapshot))
             ]
-        homes = sorted({chain.home_id for chain in group_into_chains(sizes).values()})
+        home_ids = sorted({chain.home_id for chain in group_into_chains(sizes).values()})
         url = self._bucket.url
-        if len(homes) > 1:
-            raise BackupError(f"{url} has backups of several stores: {', '.join(homes)}")
-        if not homes and (singles := [name for name in sizes if name.endswith(".snap")]):
-            example = f"{url.rstrip('/')}/{max(singles)}"
+        if len(home_ids) > 1:
+            raise BackupError(f"{url} has backups of several stores: {', '.join(home_ids)}")
+        if not home_ids and (single_backups := [name for name in sizes if name.endswith(".snap")]):
+            example = f"{url.rstrip('/')}/{max(single_backups)}"
             raise BackupError(
                 f"{url} has only single backups, such as {example}. To restore or verify one, give its full "
                 "name. For a continuous backup, give the path that raftkv backup --follow writes to"
             )
-        if not homes:
+        if not home_ids:
             raise BackupError(f"{url} has no backup. Check the path")
-        self._home_id = homes[0]
+        self._home_id = home_ids[0]
 
     def _get_chain(self, cluster_id: str) -> BackupChain:
         return self._chains.get(cluster_id, BackupChain(self._home_id, cluster_id))
 
     def list_restore_windows(self) -> list[RestoreWindow]:
-        """Return the home cluster's periods, without the times that another group of the store lacks."""
-        found = self._get_chain(self._home_id).list_restore_windows()
-        if not found or len(self._chains) == 1:
-            return found
-        # Only the home cluster's table tells whether a group was added or removed, or its backup is short.
-        begin_ms = found[0].first_ms
-        end_ms = found[-1].last_ms
-        at_begin = self._find_cluster_ids(begin_ms)
-        at_end = self._find_cluster_ids(None)
-        for cluster_id in self._chains.keys() | at_begin | at_end:
+        """Return the home cluster's restore windows, minus the times that another group can't restore."""
+        windows = self._get_chain(self._home_id).list_restore_windows()
+        if not windows or len(self._chains) == 1:
+            return windows
+        # A group's backup may cover less time because the group was added or removed, or because objects are
+        # missing. Only the home cluster's shard table distinguishes these cases.
+        start_ms = windows[0].first_ms
+        end_ms = windows[-1].last_ms
+        ids_at_start = self._find_cluster_ids(start_ms)
+        ids_at_end = self._find_cluster_ids(None)
+        for cluster_id in self._chains.keys() | ids_at_start | ids_at_end:
             chain = self._get_chain(cluster_id)
-            own = chain.list_restore_windows()
-            if cluster_id not in at_begin:
-                added_ms = min((each.since_ms or each.until_ms for each in chain.segments), default=begin_ms)
-                own.insert(0, RestoreWindow(begin_ms, added_ms - 1))
-            if cluster_id not in at_end and chain.newest_segment is not None:
-                own.append(RestoreWindow(chain.newest_segment.until_ms + 1, end_ms))
-            found = _intersect_windows(found, own)
-        return found
+            group_windows = chain.list_restore_windows()
+            # A group doesn't limit the result before it was added or after it was removed.
+            if cluster_id not in ids_at_start:
+                added_ms = min(
+                    (segment.since_ms or segment.until_ms for segment in chain.segments), default=start_ms
+                )
+                group_windows.insert(0, RestoreWindow(start_ms, added_ms - 1))
+            if cluster_id not in ids_at_end and chain.newest_segment is not None:
+                group_windows.append(RestoreWindow(chain.newest_segment.until_ms + 1, end_ms))
+            windows = _intersect_windows(windows, group_windows)
+        return windows
 
-    def _find_cluster_ids(self, moment_ms: int | None) -> set[str]:
-        """Return the ids of the store's clusters at the moment, or all known ids if it can't be restored."""
+    def _find_cluster_ids(self, target_ms: int | None) -> set[str]:
+        """Return the store's cluster ids at ``target_ms``, or all known ids if that time isn't restorable."""
         try:
-            table = self._replay_cluster(self._home_id, "the cluster", moment_ms, {}).table
+            table = self._replay_cluster(self._home_id, "the cluster", target_ms, {}).table
         except _NotRestorableError:
             return set(self._chains)
         finally:
             self._files.close()
         return {self._home_id} | {group.cluster_id for group in (table.groups.values() if table else ())}
 
-    def replay_to_time(self, moment_ms: int | None) -> list[_ReplayedCluster]:
-        """Return the parts for a moment, with the home cluster's part first.
+    def replay_to_time(self, target_ms: int | None) -> list[_ReplayedCluster]:
+        """Replay all clusters to ``target_ms``, and return their parts, with the home cluster's first.
 
-        Raises ``BackupError``, whose message suggests a moment that can be restored.
+        If ``target_ms`` is None, replay to the end of the backup. On failure, raises ``BackupError`` with a
+        message that suggests the nearest restore points.
         """
         try:
-            return self._replay_all_clusters(moment_ms)
+            return self._replay_all_clusters(target_ms)
         except _NotRestorableError as error:
-            wanted = "the end of the backup" if moment_ms is None else format_timestamp(moment_ms)
-            why = "; ".join(map(str, [error, *self._unreadable_objects.values()]))
-            problem = f"{self._bucket.url}: {wanted} can't be restored: {why}"
+            target_text = "the end of the backup" if target_ms is None else format_timestamp(target_ms)
+            reasons = "; ".join(map(str, [error, *self._unreadable_objects.values()]))
+            problem = f"{self._bucket.url}: {target_text} can't be restored: {reasons}"
             earlier_ms = error.earlier_ms
+        # The restore has failed. The remaining code only searches for restore points to suggest.
         advice = _NO_EARLIER_MESSAGE
         for _ in range(_MAX_ATTEMPTS):
             if earlier_ms is None:
@@ -210,144 +227,168 @@ class _BackupReplayer:
                 break
         else:
             advice = "Try an earlier moment"
-        if moment_ms is not None and (later_ms := self._find_next_restore_point(moment_ms)) is not None:
+        if target_ms is not None and (later_ms := self._find_next_restore_point(target_ms)) is not None:
             if advice == _NO_EARLIER_MESSAGE:
                 advice = f"The backup begins at {format_timestamp(later_ms)}"
             else:
                 advice += f". The backup continues at {format_timestamp(later_ms)}"
         raise BackupError(f"{problem}. {advice}")
 
-    def _find_next_restore_point(self, moment_ms: int) -> int | None:
-        """Return the next moment at which all groups that have a gap at ``moment_ms`` can be restored.
+    def _find_next_restore_point(self, target_ms: int) -> int | None:
+        """Return the next time at which all groups with a gap at ``target_ms`` can be restored, or None.
 
-        Groups without any later moment are ignored. Returns None if there is no such moment.
+        Groups that have no later restore point are ignored.
         """
-        following = [
+        window_starts_ms = [
             next(
-                (each.first_ms for each in chain.list_restore_windows() if each.last_ms >= moment_ms),
-                moment_ms,
+                (window.first_ms for window in chain.list_restore_windows() if window.last_ms >= target_ms),
+                target_ms,
             )
             for chain in self._chains.values()
-            if chain.cluster_id == self._home_id or chain.find_segment_before(moment_ms)
+            if chain.cluster_id == self._home_id or chain.find_segment_before(target_ms)
         ]
-        return max((each for each in following if each > moment_ms), default=None)
+        return max((start_ms for start_ms in window_starts_ms if start_ms > target_ms), default=None)
 
-    def _replay_all_clusters(self, moment_ms: int | None) -> list[_ReplayedCluster]:
-        """Return parts that have all shards, with the home cluster's first. Raises ``_NotRestorableError``."""
+    def _replay_all_clusters(self, target_ms: int | None) -> list[_ReplayedCluster]:
+        """Return parts that together cover all shards, with the home cluster's part first.
+
+        If a shard is in no part because it was being moved, the cluster that is furthest ahead in the move is
+        replayed again to an earlier index. Raises ``_NotRestorableError``.
+        """
         # For each cluster that must stop early, the index of the last entry to apply.
-        limits: dict[str, int] = {}
+        index_limits: dict[str, int] = {}
         parts: dict[str, _ReplayedCluster] = {}
         for _ in range(_MAX_ATTEMPTS):
             if self._home_id not in parts:
-                parts[self._home_id] = self._replay_cluster(self._home_id, "the cluster", moment_ms, limits)
+                parts[self._home_id] = self._replay_cluster(
+                    self._home_id, "the cluster", target_ms, index_limits
+                )
             home = parts[self._home_id]
             if home.table is None:
                 return [home]
-            names = {group.cluster_id: name for name, group in home.table.groups.items()}
-            for cluster_id in [each for each in names if each not in parts]:
+            group_names = {group.cluster_id: name for name, group in home.table.groups.items()}
+            for cluster_id in [listed_id for listed_id in group_names if listed_id not in parts]:
                 try:
                     parts[cluster_id] = self._replay_cluster(
-                        cluster_id, f"group {names[cluster_id]}", moment_ms, limits
+                        cluster_id, f"group {group_names[cluster_id]}", target_ms, index_limits
                     )
                 except _NotRestorableError as error:
-                    # The group may have been added later than the store began, so suggest a time before that.
+                    # The store may be older than this group, so suggest a time before the group was added.
                     if error.earlier_ms is None:
                         error.earlier_ms = _find_last_restore_point(
-                            home.chain, moment_ms, home.listed_at[cluster_id]
+                            home.chain, target_ms, home.listed_at[cluster_id]
                         )
                     raise
-            found = [home, *(parts[each] for each in names if each != self._home_id)]
-            if not (ahead := _find_replay_cutoffs(found)):
-                return found
-            for cluster_id, index in ahead.items():
-                limits[cluster_id] = index - 1
+            ordered_parts = [
+                home,
+                *(parts[listed_id] for listed_id in group_names if listed_id != self._home_id),
+            ]
+            if not (cutoffs := _find_replay_cutoffs(ordered_parts)):
+                return ordered_parts
+            for cluster_id, index in cutoffs.items():
+                index_limits[cluster_id] = index - 1
                 parts.pop(cluster_id).file.close()
         raise _NotRestorableError(
-            "no group has some of the shards", _find_last_restore_point(home.chain, moment_ms)
+            "no group has some of the shards", _find_last_restore_point(home.chain, target_ms)
         )
 
     def _replay_cluster(
-        self, cluster_id: str, name: str, moment_ms: int | None, limits: dict[str, int]
+        self, cluster_id: str, label: str, target_ms: int | None, index_limits: dict[str, int]
     ) -> _ReplayedCluster:
-        """Rebuild one cluster at a moment, or up to its index in ``limits``. Raises ``_NotRestorableError``."""
+        """Replay one cluster up to its index in ``index_limits``, if any, and otherwise to ``target_ms``.
+
+        ``label`` identifies the cluster in error messages. Raises ``_NotRestorableError``.
+        """
         while True:
             chain = self._get_chain(cluster_id)
             try:
                 index = (
-                    limits[cluster_id] if cluster_id in limits else self._find_last_index(chain, moment_ms)
+                    index_limits[cluster_id]
+                    if cluster_id in index_limits
+                    else self._find_last_index(chain, target_ms)
                 )
-                if index is not None and (route := chain.plan_restore(index)) is not None:
-                    return self._apply_entries(chain, *route, index)
+                if index is not None and (plan := chain.plan_restore(index)) is not None:
+                    return self._apply_entries(chain, *plan, index)
             except UnreadableObjectError as error:
-                # Other objects may replace this one: an older snapshot, or a merged segment.
+                # Retry without this object, because an older snapshot or a merged segment may replace it.
                 self._unreadable_objects[error.name] = error
 
                 self._refresh_listing()
                 continue
-            earlier_ms = _find_last_restore_point(chain, moment_ms, limits.get(cluster_id))
+            earlier_ms = _find_last_restore_point(chain, target_ms, index_limits.get(cluster_id))
             if (
-                moment_ms is not None
+                target_ms is not None
                 and chain.newest_segment is not None
-                and moment_ms > chain.newest_segment.until_ms
+                and target_ms > chain.newest_segment.until_ms
             ):
-                raise _NotRestorableError(f"the backup of {name} ends before it", earlier_ms)
-            if moment_ms is not None and chain.segments and chain.find_segment_before(moment_ms) is None:
-                raise _NotRestorableError(f"the backup of {name} has nothing that old", earlier_ms)
-            raise _NotRestorableError(f"a snapshot or log entries of {name} are missing", earlier_ms)
+                raise _NotRestorableError(f"the backup of {label} ends before it", earlier_ms)
+            if target_ms is not None and chain.segments and chain.find_segment_before(target_ms) is None:
+                raise _NotRestorableError(f"the backup of {label} has nothing that old", earlier_ms)
+            raise _NotRestorableError(f"a snapshot or log entries of {label} are missing", earlier_ms)
 
-    def _find_last_index(self, chain: BackupChain, moment_ms: int | None) -> int | None:
-        """Return the index of the moment's last entry, or None if it is unknown. Raises ``UnreadableObjectError``."""
-        # Damaged segments count here, so that a damaged end of the backup doesn't go unnoticed.
-        if moment_ms is None:
-            damaged = group_into_chains(dict.fromkeys(self._unreadable_objects, 0)).get(chain.cluster_id)
+    def _find_last_index(self, chain: BackupChain, target_ms: int | None) -> int | None:
+        """Return the index of the last entry to apply for ``target_ms``, or None if it can't be determined.
+
+        Raises ``UnreadableObjectError``.
+        """
+        # Include unreadable segments, so that corruption at the end of the backup doesn't go unnoticed.
+        if target_ms is None:
+            unreadable = group_into_chains(dict.fromkeys(self._unreadable_objects, 0)).get(chain.cluster_id)
             return max(
-                (each.last_index for each in chain.segments + (damaged or chain).segments), default=None
+                (segment.last_index for segment in chain.segments + (unreadable or chain).segments),
+                default=None,
             )
-        if (bounds := chain.find_index_bounds(moment_ms)) is None or (
-            segments := chain.find_covering_segments(*bounds)
-        ) is None:
+        bounds = chain.find_index_bounds(target_ms)
+        if bounds is None:
+            return None
+        segments = chain.find_covering_segments(*bounds)
+        if segments is None:
             return None
         entries = self._read_entries(chain, segments, *bounds)
-        return next((entry.index - 1 for entry in entries if entry_wall_ms(entry) > moment_ms), bounds[1])
+        return next((entry.index - 1 for entry in entries if entry_wall_ms(entry) > target_ms), bounds[1])
 
     def _read_entries(
-        self, chain: BackupChain, segments: Sequence[LogSegment], after: int, last: int
+        self, chain: BackupChain, segments: Sequence[LogSegment], after_index: int, last_index: int
     ) -> Iterator[Entry]:
+        """Yield each entry in ``(after_index, last_index]`` once, even if the segments overlap."""
         for excerpt in read_segments(self._bucket, chain, segments):
             if excerpt.level > FEATURE_LEVEL:
                 raise BackupError(f"{self._bucket.url} is from a later release of raftkv. Use that release")
             for entry in excerpt.entries:
-                if after < entry.index <= last:
-                    after = entry.index
+                if after_index < entry.index <= last_index:
+                    after_index = entry.index
                     yield entry
 
     def _apply_entries(
-        self, chain: BackupChain, snapshot: BackupSnapshot, segments: Sequence[LogSegment], last: int
+        self, chain: BackupChain, snapshot: BackupSnapshot, segments: Sequence[LogSegment], last_index: int
     ) -> _ReplayedCluster:
-        """Apply the entries up to ``last`` to ``snapshot``, and save the result. Raises ``UnreadableObjectError``."""
-        machine, source = self._load_snapshot(chain, snapshot)
-        meta = source.meta
-        revisions = (-1, -1)
+        """Apply the entries up to ``last_index`` to ``snapshot``, and write the result to a temporary file.
+
+        Raises ``UnreadableObjectError``.
+        """
+        machine, reader = self._load_snapshot(chain, snapshot)
+        meta = reader.meta
+        recorded_revisions = (-1, -1)
         file = self._files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         part = _ReplayedCluster(chain, file, "", [LocalShard()] * SHARDS, None, [meta.index] * SHARDS, {})
 
-        def note_changes() -> None:
-            nonlocal revisions
-            now = machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
-            if now != revisions:
-                revisions = now
+        def record_shard_changes() -> None:
+            nonlocal recorded_revisions
+            current_revisions = machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
+            if current_revisions != recorded_revisions:
+                recorded_revisions = current_revisions
                 _record_shard_state(part, machine, meta.index)
 
-        note_changes()
-        with track_progress(self._progress, "log entries applied", last - meta.index) as advance:
-            for entry in self._read_entries(chain, segments, meta.index, last):
+        record_shard_changes()
+        with track_progress(self._progress, "log entries applied", last_index - meta.index) as advance:
+            for entry in self._read_entries(chain, segments, meta.index, last_index):
                 if entry.kind is EntryKind.BATCH:
                     machine.apply(entry.time_ms, entry.data)
                 meta = entry_meta(entry)
-                note_changes()
+                record_shard_changes()
                 advance(1)
-        encoder = SnapshotEncoder(source.owner, meta)
-        file.write(encoder.encode_header(source.extra))
+        encoder = SnapshotEncoder(reader.owner, meta)
+        file.write(encoder.encode_header(reader.extra))
         file.writelines(map(encoder.encode_chunk, filter(None, machine.export())))
         file.write(encoder.encode_trailer())
         return part
@@ -355,48 +396,58 @@ class _BackupReplayer:
     def _load_snapshot(
         self, chain: BackupChain, snapshot: BackupSnapshot
     ) -> tuple[KvMachine, SnapshotReader]:
-        """Return a snapshot's state, and a reader with its header. Raises ``UnreadableObjectError`` and ``FatalNodeError``."""
+        """Load a snapshot into a new state machine. Also return the reader, which has the header fields.
+
+        Raises ``UnreadableObjectError`` and ``FatalNodeError``.
+        """
         with tempfile.TemporaryFile() as file:
             with track_progress(self._progress, CHUNKS_UNIT, snapshot.chunk_count) as advance:
-                for piece in read_snapshot(self._bucket, chain, snapshot):
-                    file.write(piece)
+                for stored_chunk in read_snapshot(self._bucket, chain, snapshot):
+                    file.write(stored_chunk)
                     advance(1)
             size_bytes = file.tell()
-            restore = KvMachine().create_restorer()
+            restorer = KvMachine().create_restorer()
             file.seek(0)
             reader = SnapshotReader(file, Path(chain.chunk_names(snapshot)[-1]))
             with track_progress(self._progress, "bytes loaded", size_bytes) as advance:
                 try:
                     for chunk in reader:
-                        restore.feed(chunk)
+                        restorer.feed(chunk)
                         advance(len(chunk))
-                    return restore.finish(), reader
+                    return restorer.finish(), reader
                 except ValueError as error:
-                    # The checksums are right, so the snapshot isn't damaged: this release can't read it.
+                    # The checksums match, so the snapshot isn't corrupt. This release doesn't support its
+                    # format.
                     raise BackupError(
                         f"{reader.path}: {error}. Use the release that has written it"
                     ) from error
 
 
-def _intersect_windows(some: Sequence[RestoreWindow], others: Sequence[RestoreWindow]) -> list[RestoreWindow]:
-    """Return the periods that are in both lists. Periods that touch are joined."""
-    found: list[RestoreWindow] = []
-    for first_ms, last_ms in sorted((max(a[0], b[0]), min(a[1], b[1])) for a in some for b in others):
+def _intersect_windows(
+    windows: Sequence[RestoreWindow], other_windows: Sequence[RestoreWindow]
+) -> list[RestoreWindow]:
+    """Return the intersection of two lists of windows. Adjacent or overlapping results are merged."""
+    merged: list[RestoreWindow] = []
+    for first_ms, last_ms in sorted(
+        (max(a[0], b[0]), min(a[1], b[1])) for a in windows for b in other_windows
+    ):
         if first_ms > last_ms:
             continue
-        if found and first_ms <= found[-1].last_ms + 1:
-            found[-1] = RestoreWindow(found[-1].first_ms, max(last_ms, found[-1].last_ms))
+        if merged and first_ms <= merged[-1].last_ms + 1:
+            merged[-1] = RestoreWindow(merged[-1].first_ms, max(last_ms, merged[-1].last_ms))
         else:
-            found.append(RestoreWindow(first_ms, last_ms))
-    return found
+            merged.append(RestoreWindow(first_ms, last_ms))
+    return merged
 
 
 def _record_shard_state(part: _ReplayedCluster, machine: KvMachine, index: int) -> None:
+    """Copy the machine's shard state and shard table to ``part``, attributing any changes to ``index``."""
     if machine.shards is not None:
         for shard, (old, new) in enumerate(zip(part.local_shards, machine.shards.local_shards, strict=True)):
             if (old.stage, old.epoch) != (new.stage, new.epoch):
                 part.changed_at[shard] = index
-        part.group, part.local_shards = machine.shards.group, list(machine.shards.local_shards)
+        part.group = machine.shards.group
+        part.local_shards = list(machine.shards.local_shards)
     if (item := machine.store.get(TABLE_KEY)) is not None:
         part.table = ShardOwnerTable.decode(item.value)
         for group in part.table.groups.values():
@@ -404,38 +455,43 @@ def _record_shard_state(part: _ReplayedCluster, machine: KvMachine, index: int) 
 
 
 def _find_replay_cutoffs(parts: Sequence[_ReplayedCluster]) -> dict[str, int]:
-    """Find the clusters that are so far ahead in a move that no part has the shard.
+    """Find the clusters that were replayed so far into a shard move that no part has the shard.
 
-    Returns, by cluster id, the index of the entry before which the replay must stop.
+    Returns a mapping from cluster id to the index of the first entry that must not be applied.
     """
-    found: dict[str, int] = {}
+    cutoffs: dict[str, int] = {}
     for shard in range(SHARDS):
-        held = [part.local_shards[shard] for part in parts]
-        if find_part_for_shard(held, 0) is None:
+        states = [part.local_shards[shard] for part in parts]
+        if find_part_for_shard(states, 0) is None:
+            # Choose the part that is furthest ahead: the highest epoch, and on a tie, a part without the
+            # shard.
             part = parts[
-                max(range(len(parts)), key=lambda at: (held[at].epoch, held[at].stage is ShardStage.NONE))
+                max(range(len(parts)), key=lambda i: (states[i].epoch, states[i].stage is ShardStage.NONE))
             ]
             index = part.changed_at[shard]
-            found[part.chain.cluster_id] = min(index, found.get(part.chain.cluster_id, index))
-    return found
+            cutoffs[part.chain.cluster_id] = min(index, cutoffs.get(part.chain.cluster_id, index))
+    return cutoffs
 
 
 def _find_last_restore_point(
     chain: BackupChain, before_ms: int | None, before_index: int | None = None
 ) -> int | None:
-    """Return the last moment for which ``chain`` lists all objects, or None.
+    """Return the latest time that ``chain`` can restore according to its listing, or None.
 
-    The moment is before ``before_ms`` and before the entry ``before_index``. None means no limit.
+    The time precedes both ``before_ms`` and the entry at ``before_index``. Either can be None for no limit.
     """
-    periods = chain.list_restore_windows()
-    ends = [
-        each.until_ms if before_index is None or each.last_index < before_index else each.since_ms - 1
-        for each in chain.segments
-        if before_index is None or each.after_index < before_index
+    windows = chain.list_restore_windows()
+    candidates_ms = [
+        segment.until_ms
+        if before_index is None or segment.last_index < before_index
+        else segment.since_ms - 1
+        for segment in chain.segments
+        if before_index is None or segment.after_index < before_index
     ]
-    usable = (
-        end
-        for end in sorted(ends, reverse=True)
-        if (before_ms is None or end < before_ms) and any(first <= end <= last for first, last in periods)
+    restorable_ms = (
+        time_ms
+        for time_ms in sorted(candidates_ms, reverse=True)
+        if (before_ms is None or time_ms < before_ms)
+        and any(first <= time_ms <= last for first, last in windows)
     )
-    return next(usable, None)
+    return next(restorable_ms, None)

@@ -1,8 +1,8 @@
-"""Stores the retention of a continuous backup at its destination.
+"""The retention period of a continuous backup, which is stored in the backup's bucket.
 
-Objects are never replaced, so each setting is an empty object named ``retention-GENERATION-MS.raftkv``. The
-highest generation applies, and of two concurrent settings the longer one. Processes that share a destination
-see a change in their next listing. Release 0.3.0 ignores these objects.
+Objects are never overwritten, so each setting is an empty object named ``retention-GENERATION-MS.raftkv``.
+The highest generation wins. If two concurrent settings have the same generation, the longer retention wins.
+Processes that share a bucket see a change in their next listing. Release 0.3.0 ignores these objects.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ _NAME_PATTERN = re.compile(r"retention-([0-9]+)-([0-9]+)\.raftkv")
 
 
 class _RetentionSetting(NamedTuple):
+    """A retention setting. The field order matters, because the greatest tuple takes precedence."""
+
     generation: int
     duration_ms: int
 
@@ -46,11 +48,14 @@ class RetentionPolicy:
 
     @property
     def duration_ms(self) -> int | None:
-        """The retention, or None if it is unknown and nothing may expire."""
+        """The retention period, or None if it is unknown, in which case nothing may expire."""
         return None if self._current is None else self._current.duration_ms
 
     def initialize(self, requested_s: float | None) -> None:
-        """Choose, store and print the retention. ``requested_s`` is ``--retain``. Raises ``BackupError``."""
+        """Choose, store and report the retention at startup.
+
+        ``requested_s`` is the value of ``--retain``, if given. Raises ``BackupError``.
+        """
         names = self._bucket.list_object_sizes()
         self._stored = _parse_settings(names)
         previous = max(self._stored, default=None)
@@ -77,7 +82,7 @@ class RetentionPolicy:
         self._report_setting(self._current, source)
 
     def refresh(self, names: Iterable[str]) -> None:
-        """Adopt a newer setting from a listing of the bucket."""
+        """Adopt a newer setting if ``names``, a listing of the bucket, contains one."""
         with self._lock:
             self._stored = _parse_settings(names)
             newest = max(self._stored, default=None)

@@ -1,4 +1,13 @@
-"""Runs a continuous backup: finds the groups of a store, and has a thread copy each of them."""
+"""The threads and the shutdown of a continuous backup (``raftkv backup --follow``).
+
+- The discovery thread polls the shard table, and starts a copy thread for each group of the store.
+- Each copy thread runs a ``ClusterCopier``, which stores the group's log and snapshots in the bucket.
+- The maintenance thread checks, merges and deletes stored objects.
+- The thread that calls ``ContinuousBackup.run`` waits for a stop signal, and re-raises the other threads'
+  errors.
+
+All timestamps in this module are values of ``time.monotonic()``.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +49,7 @@ T = TypeVar("T")
 
 
 class _RemoteCluster:
-    """Reads from the nodes of one cluster, as a ``copier.ClusterSource``. Update ``urls`` when they change."""
+    """A ``copier.ClusterSource`` that reads from a cluster's nodes. The owner keeps ``urls`` up to date."""
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
         self.urls = urls
@@ -63,7 +72,7 @@ class _RemoteCluster:
             yield download
 
     def check_supported(self) -> None:
-        """Request a snapshot, to fail early if the user may not make backups, or there is custom state."""
+        """Fail early if the user lacks permission for backups, or the snapshot contains custom state."""
         with translate_node_errors(), self.open_snapshot() as download:
             reader = SnapshotReader(download, Path("the node's snapshot"))
             if is_custom_chunk(next(iter(reader), b"")):
@@ -82,19 +91,19 @@ class _RemoteCluster:
         try:
             return call(self._reader)
         except RaftkvError:
-            # The next reader tries all addresses again.
+            # Discard the reader, so that the next call tries all URLs again.
             self.close()
             raise
 
 
 class _GroupBackup:
-    """The state of the backup of one group."""
+    """The backup state of one group."""
 
     def __init__(self, name: str, remote: _RemoteCluster, started_s: float) -> None:
         self.name = name
         self.remote = remote
 
-        # This is None until the end of the existing backup has been read.
+        # None until the end of the existing backup has been read.
         self.copier: ClusterCopier | None = None
 
         self.is_removed = False
@@ -102,23 +111,24 @@ class _GroupBackup:
         # The last warning. It is cleared when the backup is up to date again.
         self.last_warning: str | None = None
 
-        # The lag counts from this time while nothing can be restored.
+        # The lag is measured from this time while there is no restore point.
         self._started_s = started_s
 
     @property
     def confirmed_s(self) -> float | None:
+        """The time of the newest restore point, or None if there is none."""
         return None if self.copier is None else self.copier.confirmed_s
 
-    def is_restorable_to(self, moment_s: float) -> bool:
-        """Whether all writes that were acknowledged before that moment can be restored."""
-        return (self.confirmed_s or -inf) >= moment_s
+    def is_restorable_to(self, time_s: float) -> bool:
+        """Return whether all writes that were acknowledged before ``time_s`` can be restored."""
+        return (self.confirmed_s or -inf) >= time_s
 
     def lag_s(self) -> float:
         return time.monotonic() - (self.confirmed_s or self._started_s)
 
 
 class ContinuousBackup:
-    """Copies all groups of a store to a bucket. Its threads end with the process."""
+    """A continuous backup of all groups of a store to a bucket. It runs in daemon threads."""
 
     def __init__(
         self,
@@ -130,12 +140,15 @@ class ContinuousBackup:
         inform: Callable[[str], None],
         warn: Callable[[str], None],
     ) -> None:
-        """Prepare a backup with a snapshot every ``every_s``, which keeps each moment for ``retain_s``.
+        """Prepare the backup without starting it.
 
-        Without ``retain_s``, the retention that is stored in the bucket applies.
-
-        ``inform`` gets a message when a group has caught up, and ``warn`` after a failure. Both are called
-        from several threads.
+        Args:
+            client: A client of the store to back up.
+            bucket: The destination.
+            every_s: The interval between snapshots.
+            retain_s: How long restore points are retained. If None, the bucket's stored retention applies.
+            inform: Called from several threads with status messages, such as when a group has caught up.
+            warn: Called from several threads with a message after a failure.
         """
         self._started_s = time.monotonic()
         self.metrics = BackupMetrics(self._get_group_lags_s, self._is_ready)
@@ -151,7 +164,7 @@ class ContinuousBackup:
         )
         self._home_id = ""
 
-        # The groups by cluster id. Several threads read this dict, so it is replaced and never changed.
+        # The groups by cluster id. Several threads read this dict, so it is replaced instead of mutated.
         self._groups: dict[str, _GroupBackup] = {}
 
         self._threads: list[Future[None]] = []
@@ -159,24 +172,28 @@ class ContinuousBackup:
         # The last warning that isn't about a single group.
         self._last_warning: str | None = None
 
+        # When the first stop signal was noticed. Infinite until then, so that no group counts as finished.
         self._stopped_s = inf
         self._is_stopping = threading.Event()
         self._is_complete = threading.Event()
 
-    def run(self, signals: Callable[[], int], stop_timeout_s: float) -> None:
-        """Copy until the first signal, and return when all writes from before it can be restored.
+    def run(self, get_signal_count: Callable[[], int], stop_timeout_s: float) -> None:
+        """Run the backup until the first stop signal, and return once all earlier writes can be restored.
 
-        ``signals`` returns how many signals have arrived. Raises ``BackupError`` if the last writes aren't
-        copied within ``stop_timeout_s`` or before a second signal, and after an error that a retry can't fix.
-        Raises ``RaftkvError`` only if the cluster rejects the backup at startup.
+        ``get_signal_count`` returns the number of stop signals received so far.
+
+        Raises:
+            BackupError: The final writes weren't copied within ``stop_timeout_s`` or before a second signal,
+                or an error occurred that a retry can't fix.
+            RaftkvError: The cluster rejected the backup. Raised only at startup.
         """
         self._threads.append(run_in_daemon_thread(self._run_discovery_loop))
-        while not signals():
+        while not get_signal_count():
             self._wait_and_check_threads()
         self._stopped_s = time.monotonic()
         self._is_stopping.set()
         while not self._is_complete.is_set():
-            if signals() > 1:
+            if get_signal_count() > 1:
                 raise self._make_incomplete_error("before the second signal")
             if time.monotonic() > self._stopped_s + stop_timeout_s:
                 raise self._make_incomplete_error(f"within {stop_timeout_s:g} s (--stop-timeout)")
@@ -195,30 +212,35 @@ class ContinuousBackup:
         )
 
     def _wait_and_check_threads(self) -> None:
-        """Wait briefly. If a thread has ended with an error, raise that error."""
+        """Wait briefly, then re-raise the error of any thread that has failed."""
         self._is_complete.wait(_TICK_S)
-        for ended in [each for each in self._threads if each.done()]:
-            self._threads.remove(ended)
-            ended.result()
+        for finished in [thread for thread in self._threads if thread.done()]:
+            self._threads.remove(finished)
+            finished.result()
 
-    def _make_incomplete_error(self, when: str) -> BackupError:
-        behind = [each for each in self._groups.values() if not each.is_restorable_to(self._stopped_s)]
-        if behind and all(each.confirmed_s for each in behind):
-            lag = format_duration(1000 * max(each.lag_s() for each in behind))
+    def _make_incomplete_error(self, deadline_text: str) -> BackupError:
+        """Build the error for a shutdown that couldn't copy the final writes."""
+        lagging = [group for group in self._groups.values() if not group.is_restorable_to(self._stopped_s)]
+        if lagging and all(group.confirmed_s for group in lagging):
+            lag = format_duration(1000 * max(group.lag_s() for group in lagging))
             state = f"may lack the writes of the last {lag}"
         else:
             state = "may be out of date, or impossible to restore"
-        problem = next((each.last_warning for each in behind if each.last_warning), self._last_warning)
-        warning = f". The last warning was: {problem.removesuffix('. Trying again')}" if problem else ""
+        last_warning = next(
+            (group.last_warning for group in lagging if group.last_warning), self._last_warning
+        )
+        suffix = (
+            f". The last warning was: {last_warning.removesuffix('. Trying again')}" if last_warning else ""
+        )
         return BackupError(
-            f"The last writes weren't copied {when}, so {self._bucket.url} {state}. Run this "
-            f"command again to copy them{warning}"
+            f"The last writes weren't copied {deadline_text}, so {self._bucket.url} {state}. Run this "
+            f"command again to copy them{suffix}"
         )
 
     def _run_discovery_loop(self) -> None:
-        """Follow the list of groups, until the backup is complete after a signal."""
-        known = self._retry_at_startup(self._client.shards.table)
-        home = known.group(known.home)
+        """Start the backup, then poll the shard table until shutdown has copied the final writes."""
+        initial_table = self._retry_at_startup(self._client.shards.table)
+        home = initial_table.group(initial_table.home)
         self._home_id = home.cluster_id
         with closing(_RemoteCluster(self._client, home.cluster_id, home.urls)) as remote:
             self._retry_at_startup(remote.check_supported)
@@ -227,18 +249,19 @@ class ContinuousBackup:
             table = self._retry_at_startup(remote.fetch_shard_table)
             self._reconcile_groups(table, chains)
             self._threads.append(run_in_daemon_thread(self._run_maintenance_loop))
-            listed_s = time.monotonic()
+            table_fetched_s = time.monotonic()
             while True:
                 self._sleep(POLL_S)
-                # NB: list the groups only after their last entries were copied, because these may add a
-                # group.
+                # Check this before fetching the table, because the final entries may add a group, which must
+                # then be copied too.
                 was_copied = self._are_final_writes_copied()
                 try:
-                    newer = remote.fetch_shard_table()
+                    fetched_table = remote.fetch_shard_table()
                 except RaftkvError as error:
-                    # Usually, the home cluster's copier fails, too, and reports the cause.
+                    # Avoid a duplicate warning: the home cluster's copier usually fails too, and reports the
+                    # cause.
                     if (
-                        time.monotonic() - listed_s > _STALE_TABLE_WARNING_S
+                        time.monotonic() - table_fetched_s > _STALE_TABLE_WARNING_S
                         and not self._groups[self._home_id].last_warning
                     ):
                         self._warn(
@@ -246,10 +269,10 @@ class ContinuousBackup:
                             or f"the cluster can't be read: {error}. Trying again"
                         )
                     continue
-                listed_s = time.monotonic()
-                if newer.version >= table.version:
-                    table = newer
-                    remote.urls = newer.group(newer.home).urls
+                table_fetched_s = time.monotonic()
+                if fetched_table.version >= table.version:
+                    table = fetched_table
+                    remote.urls = fetched_table.group(fetched_table.home).urls
                     self._reconcile_groups(table, chains)
                 if was_copied:
                     with self._warn_on_failure("the backup can't be checked"):
@@ -273,16 +296,20 @@ class ContinuousBackup:
                 return result
 
     def _are_final_writes_copied(self) -> bool:
-        return all(each.is_restorable_to(self._stopped_s) for each in self._groups.values())
+        return all(group.is_restorable_to(self._stopped_s) for group in self._groups.values())
 
     def _sleep(self, duration_s: float) -> None:
-        """Sleep for ``duration_s``. A signal shortens this pause and all later pauses."""
+        """Sleep for ``duration_s``. A stop signal shortens this sleep and all later ones to ``_TICK_S``."""
         if self._is_stopping.wait(duration_s):
             time.sleep(_TICK_S)
 
     def _claim_bucket(self) -> dict[str, BackupChain]:
+        """Mark the bucket as owned by this store, and return its existing chains by cluster id.
+
+        Raises ``BackupDivergedError`` if the bucket belongs to another store.
+        """
         chains = group_into_chains(self._bucket.list_object_sizes())
-        is_foreign = any(each.home_id != self._home_id for each in chains.values())
+        is_foreign = any(chain.home_id != self._home_id for chain in chains.values())
         if is_foreign or not self._bucket.claim_ownership(self._home_id):
             raise BackupDivergedError(
                 f"{self._bucket.url} has the backup of another cluster, and wasn't changed. "
@@ -291,20 +318,21 @@ class ContinuousBackup:
         return chains
 
     def _reconcile_groups(self, table: ShardTable, chains: dict[str, BackupChain]) -> None:
-        """Start and stop copying groups to match ``table``. New groups take their chains from ``chains``."""
-        former = self._groups
+        """Start and stop copy threads to match ``table``. A new group's chain is popped from ``chains``."""
+        old_groups = self._groups
         groups = {}
-        started_s = time.monotonic() if former else self._started_s
-        for each in table.groups:
-            group = former.get(each.cluster_id)
-            group = group or _GroupBackup(
-                each.name, _RemoteCluster(self._client, each.cluster_id, each.urls), started_s
-            )
-            groups[each.cluster_id], group.remote.urls = group, each.urls
+        started_s = time.monotonic() if old_groups else self._started_s
+        for listed in table.groups:
+            group = old_groups.get(listed.cluster_id)
+            if not group:
+                remote = _RemoteCluster(self._client, listed.cluster_id, listed.urls)
+                group = _GroupBackup(listed.name, remote, started_s)
+            groups[listed.cluster_id] = group
+            group.remote.urls = listed.urls
         self._groups = groups
-        for cluster_id in former.keys() - groups.keys():
-            former[cluster_id].is_removed = True
-        for cluster_id in groups.keys() - former.keys():
+        for cluster_id in old_groups.keys() - groups.keys():
+            old_groups[cluster_id].is_removed = True
+        for cluster_id in groups.keys() - old_groups.keys():
             group = groups[cluster_id]
             chain = chains.pop(cluster_id, BackupChain(self._home_id, cluster_id))
             self._threads.append(run_in_daemon_thread(self._run_copy_loop, group, chain))
@@ -318,35 +346,38 @@ class ContinuousBackup:
         def warn(text: str) -> None:
             self._warn(f"group {group.name}: {text}" if len(self._groups) > 1 else text, group)
 
-        is_announced = is_last = False
+        is_announced = False
+        is_last_pass = False
         with closing(group.remote):
-            while not is_last and not self._is_complete.is_set():
-                is_last = group.is_removed
-                began_s = time.monotonic()
-                is_busy = False
-                name = f"the backup of group {group.name}" if len(self._groups) > 1 else "the backup"
-                with self._warn_on_failure(f"{name} failed", group):
-                    copier = group.copier = group.copier or ClusterCopier(
-                        self._bucket, chain, group.remote, every_s=self._snapshot_interval_s, warn=warn
-                    )
+            while not is_last_pass and not self._is_complete.is_set():
+                is_last_pass = group.is_removed
+                started_s = time.monotonic()
+                has_more_work = False
+                subject = f"the backup of group {group.name}" if len(self._groups) > 1 else "the backup"
+                with self._warn_on_failure(f"{subject} failed", group):
+                    if not group.copier:
+                        group.copier = ClusterCopier(
+                            self._bucket, chain, group.remote, every_s=self._snapshot_interval_s, warn=warn
+                        )
+                    copier = group.copier
                     if not group.is_restorable_to(self._stopped_s):
-                        is_busy = copier.copy_new_entries(force_segment=self._is_stopping.is_set())
-                    is_well = group.is_restorable_to(began_s) and not copier.has_failed_snapshot
-                    if is_well and (group.last_warning or not is_announced):
-                        self._inform(f"T{name[1:]} is up to date in {self._bucket.url}")
+                        has_more_work = copier.copy_new_entries(force_segment=self._is_stopping.is_set())
+                    is_up_to_date = group.is_restorable_to(started_s) and not copier.has_failed_snapshot
+                    if is_up_to_date and (group.last_warning or not is_announced):
+                        self._inform(f"T{subject[1:]} is up to date in {self._bucket.url}")
                         self._warning_throttle.reset_topic(group.name)
                         is_announced = True
                         group.last_warning = None
-                if not is_busy:
-                    self._sleep(began_s + POLL_S - time.monotonic())
+                if not has_more_work:
+                    self._sleep(started_s + POLL_S - time.monotonic())
 
     def _run_maintenance_loop(self) -> None:
         while not self._is_stopping.wait(MAINTENANCE_INTERVAL_S):
-            is_unmarked = False
+            lacks_owner_marker = False
             with self._warn_on_failure("the backup can't be checked"):
-                is_unmarked = self._bucket.read_owner_id() != self._home_id
-                self._maintenance.detect_missing_objects(force=is_unmarked)
-                if is_unmarked:
+                lacks_owner_marker = self._bucket.read_owner_id() != self._home_id
+                self._maintenance.detect_missing_objects(force=lacks_owner_marker)
+                if lacks_owner_marker:
                     self._claim_bucket()
             with self._warn_on_failure("old objects weren't merged or deleted"):
                 self._maintenance.prune_and_merge()
@@ -355,6 +386,10 @@ class ContinuousBackup:
 
     @contextmanager
     def _warn_on_failure(self, subject: str, group: _GroupBackup | None = None) -> Iterator[None]:
+        """Turn backup and client errors into warnings, so that the caller's loop retries.
+
+        ``BackupDivergedError`` is fatal, and propagates.
+        """
         try:
             yield
         except BackupDivergedError:
@@ -367,8 +402,10 @@ class ContinuousBackup:
         except BackupError as error:
             self._warn(f"{subject}: {error}. Trying again", group)
         except RaftkvError as error:
-            why = self._detect_replaced_cluster() if group is self._groups.get(self._home_id) else None
-            self._warn(f"{subject}: {why or f'{error}'.rstrip('.') + '. Trying again'}", group)
+            reason = self._detect_replaced_cluster() if group is self._groups.get(self._home_id) else None
+            if not reason:
+                reason = f"{error}".rstrip(".") + ". Trying again"
+            self._warn(f"{subject}: {reason}", group)
 
     def _detect_replaced_cluster(self) -> str | None:
         """Return a warning if the endpoints now belong to another store, or else None."""

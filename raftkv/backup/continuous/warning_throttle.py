@@ -1,4 +1,4 @@
-"""Decides which warnings of a continuous backup are shown: a new cause at once, a known one each minute."""
+"""Rate limiting for the warnings of a continuous backup."""
 
 from __future__ import annotations
 
@@ -11,21 +11,28 @@ _REPEAT_INTERVAL_S = 60.0
 
 
 class WarningThrottle:
-    """Shows warnings, but suppresses those whose cause was shown in the last minute. It is thread-safe."""
+    """A thread-safe filter that shows a new warning immediately, and repeats it at most once a minute.
+
+    Each topic, such as a group's name, is throttled separately.
+    """
 
     def __init__(self, show: Callable[[str], None], clock: Callable[[], float] = time.monotonic) -> None:
         self._show = show
         self._clock = clock
+        # When each warning was last shown, by topic and normalized text.
         self._shown_s: dict[tuple[str, str], float] = {}
         self._lock = threading.Lock()
 
     def warn(self, topic: str, text: str) -> None:
-        # Names of objects, durations and ids of requests differ each time, though the cause is the same.
+        # Ignore words that contain digits, because object names, durations and request ids vary even if the
+        # cause is the same.
         key = (topic, re.sub(r"[\w.-]*\d[\w.-]*", "", text))
         now_s = self._clock()
         with self._lock:
             self._shown_s = {
-                each: at_s for each, at_s in self._shown_s.items() if now_s - at_s < _REPEAT_INTERVAL_S
+                recent_key: shown_s
+                for recent_key, shown_s in self._shown_s.items()
+                if now_s - shown_s < _REPEAT_INTERVAL_S
             }
             if key in self._shown_s:
                 return
@@ -33,6 +40,6 @@ class WarningThrottle:
         self._show(text)
 
     def reset_topic(self, topic: str) -> None:
-        """Show the next warning about ``topic`` at once, whatever its cause."""
+        """Clear the history of ``topic``, so that its next warning is shown even if it is a repeat."""
         with self._lock:
-            self._shown_s = {key: at_s for key, at_s in self._shown_s.items() if key[0] != topic}
+            self._shown_s = {key: shown_s for key, shown_s in self._shown_s.items() if key[0] != topic}
