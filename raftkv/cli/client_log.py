@@ -1,4 +1,4 @@
-"""Warnings of commands that run for a long time, including those in the client's log."""
+"""Printing warnings on stderr for long-running commands, including warnings that the client logs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 
 
 def warn(message: str) -> None:
-    """Print a warning. Errors are ignored, because a closed stderr must not end the command."""
+    """Print a warning. Write errors are ignored, because a closed stderr must not terminate the command."""
     with suppress(OSError):
         click.echo(message, err=True)
 
@@ -22,7 +22,7 @@ class _StderrLogHandler(logging.Handler):
 
 @contextmanager
 def show_client_warnings() -> Iterator[None]:
-    """Print the client's warnings, such as outages and failed runs, which don't end this process."""
+    """Print the client's logged warnings, which report non-fatal problems such as outages and failed runs."""
     logger = logging.getLogger("raftkv.client")
     handler = _StderrLogHandler(logging.WARNING)
     logger.addHandler(handler)

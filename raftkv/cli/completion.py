@@ -1,4 +1,4 @@
-"""``raftkv completion``: prints click's script with which a shell completes commands and options."""
+"""``raftkv completion``: prints click's shell completion script."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ def completion(ctx: click.Context, shell: str) -> None:
     Then start a new shell. To enable it only in this one, run eval "$(raftkv completion bash)". bash must be
     4.4 or newer.
     """
-    kind = get_completion_class(shell)
-    assert kind is not None
-    click.echo(kind(ctx.find_root().command, {}, "raftkv", COMPLETION_ENV_VAR).source())
+    completion_cls = get_completion_class(shell)
+    assert completion_cls is not None
+    click.echo(completion_cls(ctx.find_root().command, {}, "raftkv", COMPLETION_ENV_VAR).source())

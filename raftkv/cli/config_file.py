@@ -1,8 +1,8 @@
-"""Options from a TOML file (``--config``), as defaults for click.
+"""Loading option defaults from a TOML config file (``--config``) into click's ``default_map``.
 
-A key at the top of the file applies to the commands that opt in (``ambient_options``). A table such as
-``[local]`` or ``[wal.dump]`` applies to that command alone, and takes precedence. Unknown keys are errors, so
-that a typing error doesn't go unnoticed.
+A top-level key applies to the commands that opt in (see ``ambient_options``). A table such as ``[local]`` or
+``[wal.dump]`` applies only to that command, and takes precedence. Unknown keys are errors, so that typos
+don't go unnoticed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.cli.ambient_options import is_ambient_option
 from raftkv.cli.units import lacks_unit, parse_duration
 
 CONFIG_META = "raftkv.config"
-"""Key of the file's path in ``ctx.meta``, for a command that starts others."""
+"""The ``ctx.meta`` key of the config file's path, for commands that start other commands."""
 
 _SOURCES_BY_PRECEDENCE = (
     ParameterSource.COMMANDLINE,
@@ -30,12 +30,12 @@ _SOURCES_BY_PRECEDENCE = (
     ParameterSource.DEFAULT_MAP,
 )
 
-# A config file from 0.3.0 must still start a node, so it may give these in plain seconds.
+# A config file may give these options in seconds without a unit, so that files from 0.3.0 still start a node.
 _NODE_RETENTIONS = ("history_retention", "archive_retention")
 
 
 class CommandLineOnlyOption(click.Option):
-    """An option that not even its command's table can set, because it chooses the keys to act on."""
+    """An option that no part of a config file can set, because it selects the keys to act on."""
 
 
 def get_config_key(option: click.Option) -> str:
@@ -44,8 +44,8 @@ def get_config_key(option: click.Option) -> str:
     return (long_names[0] if long_names else option.opts[0]).lstrip("-").replace("-", "_")
 
 
-def takes_precedence(ctx: click.Context, one: str, other: str) -> bool:
-    """Whether the parameter ``one`` was given in a place that takes precedence over that of ``other``."""
+def takes_precedence(ctx: click.Context, first: str, second: str) -> bool:
+    """Return whether the parameter ``first`` was set by a source of higher precedence than ``second``."""
 
     def rank(name: str) -> int:
         source = ctx.get_parameter_source(name)
@@ -55,7 +55,7 @@ def takes_precedence(ctx: click.Context, one: str, other: str) -> bool:
             else len(_SOURCES_BY_PRECEDENCE)
         )
 
-    return rank(one) < rank(other)
+    return rank(first) < rank(second)
 
 
 def make_config_option(*, from_environment: bool) -> click.Option:
@@ -81,7 +81,7 @@ def _load_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | 
     ctx.meta[CONFIG_META] = path
     root = ctx.find_root()
     defaults = _ConfigFileReader(path, root).read_defaults()
-    # ``read_defaults`` is nested by command. Descend to the command that was given this --config.
+    # The defaults are nested by command. Descend to the command that was given this --config.
     for name in ctx.command_path.removeprefix(root.command_path).split():
         defaults = defaults.get(name, {})
     ctx.default_map = defaults
@@ -94,11 +94,12 @@ class _ConfigFileReader:
         self._path = path
         self._root = root
 
-        # The keys at the top of the file.
+        # The file's top-level keys and their values.
         self._top_level: dict[str, Any] = {}
 
-        # The top-level keys that some command has as an option, and those that some command reads there.
+        # Top-level keys that name an option of at least one command.
         self._known_keys: set[str] = set()
+        # The subset that is ambient for at least one command. The remaining keys have no effect.
         self._used_keys: set[str] = set()
 
     def read_defaults(self) -> dict[str, Any]:
@@ -111,18 +112,22 @@ class _ConfigFileReader:
             raise self._make_usage_error(str(error)) from error
         tables = {key: value for key, value in document.items() if isinstance(value, dict)}
         self._top_level = {_normalize_key(key): value for key, value in document.items() if key not in tables}
-        found = self._build_command_defaults(self._root.command, "", tables)
+        defaults = self._build_command_defaults(self._root.command, "", tables)
         for key in sorted(self._top_level.keys() - self._known_keys):
             raise self._make_usage_error(f"no command has the option {key!r}")
-        # 0.3.0 accepted these keys, so they must not prevent a node from starting.
+        # Only warn about keys that aren't ambient: 0.3.0 accepted them, so they must not prevent a node from
+        # starting.
         if not self._root.resilient_parsing:
             for key in sorted(self._known_keys - self._used_keys):
                 advice = "Move it to the table of its command"
                 click.echo(f"Warning: {self._path}: {key!r} is ignored at the top level. {advice}", err=True)
-        return found
+        return defaults
 
     def _build_command_defaults(self, command: click.Command | None, name: str, table: Any) -> dict[str, Any]:
-        """Return the defaults of a command. ``table`` is the part of the file for this command."""
+        """Return the defaults of a command, or nested defaults for a command group.
+
+        ``name`` is the command's dotted name, such as ``wal.dump``, and ``table`` is its TOML table.
+        """
         if not isinstance(table, dict):
             raise self._make_usage_error(f"{name} must be a table")
         prefix = f"{name}." if name else ""
@@ -143,27 +148,30 @@ class _ConfigFileReader:
             and not isinstance(option, CommandLineOnlyOption)
             and option.name != "config"
         }
-        own = {_normalize_key(key): value for key, value in table.items()}
-        for key in own.keys() - options.keys():
+        table_values = {_normalize_key(key): value for key, value in table.items()}
+        for key in table_values.keys() - options.keys():
             raise self._make_usage_error(f"[{name}] has no option {key!r} that a file can set")
-        known = self._top_level.keys() & options.keys()
-        ambient = {
-            key: self._top_level[key] for key in known if is_ambient_option(name.replace(".", " "), key)
+        matching_keys = self._top_level.keys() & options.keys()
+        ambient_values = {
+            key: self._top_level[key]
+            for key in matching_keys
+            if is_ambient_option(name.replace(".", " "), key)
         }
-        self._known_keys.update(known)
-        self._used_keys.update(ambient)
-        given = ambient | own
+        self._known_keys.update(matching_keys)
+        self._used_keys.update(ambient_values)
+        values = ambient_values | table_values
         return {
-            str(option.name): self._convert_value(option, given[word])
-            for word, option in options.items()
-            if word in given
+            str(option.name): self._convert_value(option, values[key])
+            for key, option in options.items()
+            if key in values
         }
 
     def _convert_value(self, option: click.Option, value: Any) -> object:
-        """Return ``value`` for click's ``default_map``, or a callable that rejects it for its wrong type.
+        """Return the ``default_map`` entry for ``value``. For a wrong type, that is a callable that raises.
 
-        Click's converters expect text, and crash on some TOML types. Click only calls the callable if it
-        needs the value, so a mistake in another command's table doesn't prevent a node from starting.
+        Click's converters expect strings, and crash on some TOML types. Click evaluates a callable default
+        only if it needs the value, so a mistake in another command's table doesn't prevent a node from
+        starting.
         """
         if get_config_key(option) in _NODE_RETENTIONS and lacks_unit(value):
             # Warn once, and only if the command uses the value.
@@ -174,7 +182,7 @@ class _ConfigFileReader:
         def reject() -> NoReturn:
             raise click.BadParameter(f"{value} in {self._path} has the wrong type", param=option)
 
-        # Click would take a number for a file descriptor.
+        # Click would interpret a number as a file descriptor.
         if isinstance(option.type, click.Path) and not option.multiple:
             return reject
         try:
@@ -189,15 +197,16 @@ class _ConfigFileReader:
         """Read ``value`` as seconds, and print a warning with the retention in words."""
         retention_s = parse_duration(value)
         if not self._root.resilient_parsing:
+            in_words = format_duration_in_words(round(retention_s * 1000))
             click.echo(
                 f"Warning: {self._path}: {option.opts[0].lstrip('-')} = {value} has no unit, so it means "
-                f'{format_duration_in_words(round(retention_s * 1000))}. Add a unit, as in "{value}s" or "7d"',
+                f'{in_words}. Add a unit, as in "{value}s" or "7d"',
                 err=True,
             )
         return timedelta(seconds=retention_s)
 
-    def _make_usage_error(self, what: str) -> click.UsageError:
-        return click.UsageError(f"{self._path}: {what}", self._root)
+    def _make_usage_error(self, message: str) -> click.UsageError:
+        return click.UsageError(f"{self._path}: {message}", self._root)
 
 
 def _normalize_key(key: str) -> str:

@@ -8,7 +8,11 @@ import click
 
 
 def require_confirmation(question: str, output: str) -> None:
-    """Prompt on stderr. Raises ``click.Abort`` if declined, or ``click.UsageError`` if nobody can answer."""
+    """Prompt for confirmation on stderr.
+
+    Raises ``click.Abort`` if the user declines, and ``click.UsageError`` if stdin isn't a terminal or the
+    output is JSON.
+    """
     if output == "json" or not _has_terminal():
         raise click.UsageError("Nothing was changed. Without a terminal, or with --output json, add --yes.")
     click.confirm(question, abort=True, err=True)

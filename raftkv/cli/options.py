@@ -1,4 +1,4 @@
-"""Options and parameter types of several commands."""
+"""Click options, parameter callbacks and decorators that several commands share."""
 
 from __future__ import annotations
 
@@ -24,20 +24,21 @@ from raftkv.client.encoding import decode_key, encode_point_in_time
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, EndpointPool
 
-# Commands report their own errors. Those that run for long also show the client's log (``client_log.py``).
+# Silence the client's log, because commands report errors themselves. Long-running commands opt in to showing
+# it (``client_log.py``).
 logging.getLogger("raftkv.client").addHandler(logging.NullHandler())
 
 MAX_DURATION_S = 365 * 86_400.0
 MAX_TIMEOUT_S = 3600.0
 
-# How long a command that waits for a change keeps looking for another node.
+# How long a command that waits for a change keeps trying to fail over to another node.
 FAILOVER_TIMEOUT_S = 60.0
 
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
 
 class ConsistencyChoice(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.1
-    """A choice of consistency levels, whose error names the equivalent of ``strong`` or ``eventual``."""
+    """A choice of consistency levels. For ``strong`` or ``eventual``, the error names raftkv's equivalent."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if hint := CONSISTENCY_HINTS.get(str(value).lower()):
@@ -46,42 +47,45 @@ class ConsistencyChoice(click.Choice):  # type: ignore[type-arg]  # not generic 
 
 
 def parse_bounded_duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
-    """Parse a duration of more than 0 and at most a year, in seconds. See ``raftkv.base.durations``."""
-    found = parse_duration(value)
-    if not 0 < found <= MAX_DURATION_S:
+    """Parse a positive duration of at most a year, and return seconds. See ``raftkv.base.durations``."""
+    duration_s = parse_duration(value)
+    if not 0 < duration_s <= MAX_DURATION_S:
         raise click.BadParameter(f"{value!r} must be more than 0 and at most 365d")
-    return found
+    return duration_s
 
 
 def _parse_timeout(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
-    if not 0 < (found := parse_duration(value)) <= MAX_TIMEOUT_S:
+    timeout_s = parse_duration(value)
+    if not 0 < timeout_s <= MAX_TIMEOUT_S:
         raise click.BadParameter(f"{value!r} must be more than 0 and at most 1h")
-    return found
+    return timeout_s
 
 
 def parse_wait_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
-    """Parse a duration of 0 or more, in seconds. It is infinite if the option isn't given."""
+    """Parse a non-negative duration, and return seconds, or infinity if the option is omitted."""
     return inf if value is None else parse_duration(value)
 
 
 def parse_time_limit(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
     """Parse a duration as ``parse_wait_time`` does, but reject 0."""
-    if not (found := parse_wait_time(ctx, parameter, value)):
+    limit_s = parse_wait_time(ctx, parameter, value)
+    if not limit_s:
         raise click.BadParameter(f"{value!r} must be more than 0")
-    return found
+    return limit_s
 
 
 def normalize_duration(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
-    """Parse a duration, and return it as text for a node. The node checks the upper limit."""
+    """Parse a duration, and return it in the API's text format. The node checks the upper limit."""
     if value is None:
         return None
-    if not round((found_s := parse_duration(value)) * 1000):
+    duration_s = parse_duration(value)
+    if round(duration_s * 1000) == 0:
         raise click.BadParameter(f"{value!r} must be at least 1ms")
-    return encoding.encode_duration(found_s)
+    return encoding.encode_duration(duration_s)
 
 
 def parse_endpoints(ctx: click.Context, parameter: click.Parameter, value: Any) -> tuple[str, ...]:
-    """Parse URLs that are separated by commas, or a list from a TOML file. Duplicates are removed."""
+    """Parse comma-separated URLs, or a list from a TOML file. Duplicates are removed."""
     parts = value if isinstance(value, list | tuple) else str(value).split(",")
     try:
         return EndpointPool([str(part) for part in parts]).all
@@ -90,7 +94,7 @@ def parse_endpoints(ctx: click.Context, parameter: click.Parameter, value: Any) 
 
 
 def parse_bytes(ctx: click.Context, parameter: click.Parameter, value: str | None) -> bytes | None:
-    """Return the argument's bytes, which may not be UTF-8."""
+    """Return the argument's raw bytes, which don't have to be valid UTF-8."""
     return None if value is None else os.fsencode(value)
 
 
@@ -106,34 +110,36 @@ def parse_name(ctx: click.Context, parameter: click.Parameter, value: str) -> st
 
 
 def _export_to_environment(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> None:
-    """Put a file option into the environment while the command runs.
+    """Export a file option as an environment variable while the command runs.
 
-    All clients of this process find it there, and so does the command that ``raftkv lock`` runs.
+    This makes the path available to all clients in this process, and to the child process of ``raftkv lock``.
     """
     if value is None:
         return
     assert isinstance(parameter, click.Option)
     name = f"RAFTKV_{get_config_key(parameter).upper()}"
-    before = os.environ.copy()
+    saved_environ = os.environ.copy()
     os.environ[name] = str(value.absolute())
-    is_argument = ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
-    if name == TOKEN_FILE_VARIABLE and is_argument:
+    is_from_command_line = ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
+    if name == TOKEN_FILE_VARIABLE and is_from_command_line:
         # A token in the environment would take precedence over the file.
         os.environ.pop(TOKEN_VARIABLE, None)
 
-    def restore() -> None:
-        for each in {name, TOKEN_VARIABLE}:
-            if each in before:
-                os.environ[each] = before[each]
+    def restore_environment() -> None:
+        for variable in {name, TOKEN_VARIABLE}:
+            if variable in saved_environ:
+                os.environ[variable] = saved_environ[variable]
             else:
-                os.environ.pop(each, None)
+                os.environ.pop(variable, None)
 
-    ctx.call_on_close(restore)
+    ctx.call_on_close(restore_environment)
 
 
-def _make_file_option(name: str, what: str) -> Callable[[CommandT], CommandT]:
-    kind = click.Path(exists=True, dir_okay=False, path_type=Path)
-    return click.option(name, type=kind, callback=_export_to_environment, expose_value=False, help=what)
+def _make_file_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
+    path_type = click.Path(exists=True, dir_okay=False, path_type=Path)
+    return click.option(
+        name, type=path_type, callback=_export_to_environment, expose_value=False, help=help_text
+    )
 
 
 def combine_options(*options: Callable[[Any], Any]) -> Callable[[CommandT], CommandT]:
@@ -176,22 +182,24 @@ idempotency_key_option = click.option(
 )
 
 
-def timeout_option(default: str, what: str) -> Callable[[CommandT], CommandT]:
-    """Return the option ``--timeout``, which a command gets as ``timeout_s``."""
+def timeout_option(default: str, help_text: str) -> Callable[[CommandT], CommandT]:
+    """Return the ``--timeout`` option, which is passed to the command as ``timeout_s``."""
     return click.option(
-        "--timeout", "timeout_s", callback=_parse_timeout, default=default, metavar="DURATION", help=what
+        "--timeout", "timeout_s", callback=_parse_timeout, default=default, metavar="DURATION", help=help_text
     )
 
 
-def ttl_option(what: str) -> Callable[[CommandT], CommandT]:
-    """Return the option ``--ttl`` for a lease that this process renews. A command gets it as ``ttl_s``."""
+def ttl_option(help_text: str) -> Callable[[CommandT], CommandT]:
+    """Return the ``--ttl`` option, passed as ``ttl_s``, for a lease that this process renews."""
     return click.option(
-        "--ttl", "ttl_s", callback=parse_bounded_duration, default="10s", metavar="DURATION", help=what
+        "--ttl", "ttl_s", callback=parse_bounded_duration, default="10s", metavar="DURATION", help=help_text
     )
 
 
-def lease_option(what: str, *, required: bool = False) -> Callable[[CommandT], CommandT]:
-    return click.option("--lease", type=click.IntRange(min=1), metavar="ID", required=required, help=what)
+def lease_option(help_text: str, *, required: bool = False) -> Callable[[CommandT], CommandT]:
+    return click.option(
+        "--lease", type=click.IntRange(min=1), metavar="ID", required=required, help=help_text
+    )
 
 
 def _parse_point_in_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
@@ -209,7 +217,7 @@ def _parse_point_in_time(ctx: click.Context, parameter: click.Parameter, value: 
 def point_in_time_option(
     *names: str, help_text: str, required: bool = False
 ) -> Callable[[CommandT], CommandT]:
-    """Return an option for a moment. A command gets its value as the text to send to a node."""
+    """Return a point-in-time option, whose value is passed to the command in the API's text format."""
     text = f"{help_text}. MOMENT is a revision, {TIME_FORMATS_HELP}."
     return click.option(*names, callback=_parse_point_in_time, metavar="MOMENT", required=required, help=text)
 
@@ -226,13 +234,13 @@ output_option = click.option(
 
 
 def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = False) -> raftkv.Client:
-    """Return a client for a command, which must close it. Credentials and TLS files are in the environment.
+    """Create a client, which the caller must close. Credentials and TLS files come from the environment.
 
-    By default, the client generates no idempotency keys, because nodes would keep a key for each command. So
-    a write that may have been applied is retried only if the user has given a key.
+    By default, the client generates no idempotency keys, because nodes would retain a key for every CLI
+    invocation. A write with an unknown outcome is therefore retried only if the user supplied a key.
 
-    The client uses no WebSocket. Its library would slow down the start of each command, and a worker spends
-    far more time on starting its programs than on its calls.
+    WebSockets are disabled, because importing the library would slow down every command's startup, and a
+    worker spends far more time starting subprocesses than making requests.
     """
     return raftkv.Client(
         list(endpoints), timeout=timeout_s, idempotent=idempotent, learn=False, websocket=False
@@ -240,21 +248,21 @@ def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = Fa
 
 
 def pass_client(
-    timeout: str, what: str, *, writes: bool
+    default_timeout: str, timeout_help: str, *, writes: bool
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds ``--endpoints``, ``--output`` and ``--timeout`` to a command.
 
-    ``timeout`` and ``what`` are the default and the help of ``--timeout``. The command gets a ``client`` and
-    the ``output`` format. Its errors become messages and exit codes: see ``translate_client_errors``.
+    The command receives a ``client`` and the ``output`` format. Client errors become messages and exit codes:
+    see ``translate_client_errors``, which also explains ``writes``.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
-        def run(*, endpoints: tuple[str, ...], timeout_s: float, **rest: Any) -> None:
+        def run(*, endpoints: tuple[str, ...], timeout_s: float, **kwargs: Any) -> None:
             with translate_client_errors(endpoints, writes=writes), connect(endpoints, timeout_s) as client:
-                command(client=client, **rest)
+                command(client=client, **kwargs)
 
-        return endpoints_option(timeout_option(timeout, what)(output_option(run)))
+        return endpoints_option(timeout_option(default_timeout, timeout_help)(output_option(run)))
 
     return decorate
 
@@ -271,15 +279,15 @@ class SubprocessCommand(click.Command):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        after = args[args.index("--") + 1 :] if "--" in args else None
-        rest = super().parse_args(ctx, args)
-        if after is not None and not ctx.resilient_parsing:
+        after_separator = args[args.index("--") + 1 :] if "--" in args else None
+        remaining_args = super().parse_args(ctx, args)
+        if after_separator is not None and not ctx.resilient_parsing:
             command = ctx.params["command"]
-            if len(command) > len(after):
+            if len(command) > len(after_separator):
                 ctx.fail(f"Got the unexpected argument {command[0]!r} before --.")
 
-            # Another argument may follow the -- if it begins with a dash, because it can't be given
-            # otherwise.
-            if len(command) < len(after) and not after[0].startswith("-"):
+            # An earlier argument may follow the -- if it starts with a dash, because there is no other way to
+            # pass such a value.
+            if len(command) < len(after_separator) and not after_separator[0].startswith("-"):
                 ctx.fail("Only COMMAND comes after --: an argument is missing before it.")
-        return rest
+        return remaining_args

@@ -1,7 +1,8 @@
-"""``--prefix PREFIX`` for the commands that also take a key or a prefix as their argument.
+"""The ``--prefix PREFIX`` option of commands that also accept a key or a prefix as a positional argument.
 
-``--prefix`` without a value says that the argument is a prefix, as in ``delete config/ --prefix``. Click's
-options with an optional value can't be used for that: they take the value of ``--prefix=-a`` for an option.
+``--prefix`` without a value marks the argument as a prefix, as in ``delete config/ --prefix``. Click's
+support for optional values can't be used for this, because it mistakes the value in ``--prefix=-a`` for an
+option.
 """
 
 from __future__ import annotations
@@ -16,37 +17,37 @@ import click
 from raftkv.cli.config_file import CommandLineOnlyOption
 from raftkv.cli.output import escape_bytes
 
-# This stands for the value of a ``--prefix`` that has none. No real argument can contain a NUL.
+# Placeholder for a ``--prefix`` without a value. No real argument can contain a NUL.
 _NO_VALUE = "\0"
 
 
-def prefix_option(what: str) -> Callable[[Any], Any]:
-    """Return the option ``--prefix`` of a ``KeyPrefixCommand``. ``what`` is its help."""
+def prefix_option(help_text: str) -> Callable[[Any], Any]:
+    """Return the ``--prefix`` option for a ``KeyPrefixCommand``."""
     return click.option(
-        "--prefix", "prefixes", cls=CommandLineOnlyOption, multiple=True, metavar="PREFIX", help=what
+        "--prefix", "prefixes", cls=CommandLineOnlyOption, multiple=True, metavar="PREFIX", help=help_text
     )
 
 
-def warn_about_wildcard(keys: bytes) -> None:
-    """Warn if a key or a prefix ends like a pattern. It is still used as it is: keys may contain stars."""
-    if keys.endswith(b"*"):
-        prefix = shlex.quote(escape_bytes(keys.rstrip(b"*")))
+def warn_about_wildcard(key_or_prefix: bytes) -> None:
+    """Warn about a trailing ``*``, which looks like a wildcard but is literal, since keys may contain it."""
+    if key_or_prefix.endswith(b"*"):
+        prefix = shlex.quote(escape_bytes(key_or_prefix.rstrip(b"*")))
         advice = f"For all keys that begin with {prefix}, use --prefix {prefix}"
         click.echo(f"Warning: * is no wildcard here, and only matches a star. {advice}", err=True)
 
 
 class KeyPrefixCommand(click.Command):
-    """A command with ``prefix_option``, and an optional argument in bytes that is named key or prefix.
+    """A command with ``prefix_option`` and an optional bytes argument named ``key`` or ``prefix``.
 
-    With the argument ``key``, the command gets ``key`` and ``prefix``, of which exactly one is None. With the
-    argument ``prefix``, it only gets ``prefix``, which is empty if none is given.
+    If the argument is ``key``, the callback receives ``key`` and ``prefix``, exactly one of which is None. If
+    the argument is ``prefix``, the callback receives only ``prefix``, which defaults to ``b""``.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if ctx.resilient_parsing:
             return super().parse_args(ctx, args)
-        rest = super().parse_args(ctx, self._insert_prefix_placeholders(args))
-        takes_key = "key" in (each.name for each in self.params if isinstance(each, click.Argument))
+        remaining_args = super().parse_args(ctx, self._insert_prefix_placeholders(args))
+        takes_key = "key" in (param.name for param in self.params if isinstance(param, click.Argument))
         argument = ctx.params["key" if takes_key else "prefix"]
         prefix = _resolve_prefix(ctx, ctx.params.pop("prefixes"), argument)
         if not takes_key:
@@ -56,30 +57,30 @@ class KeyPrefixCommand(click.Command):
         else:
             ctx.params.update(key=argument if prefix is None else None, prefix=prefix)
         warn_about_wildcard(prefix or argument or b"")
-        return rest
+        return remaining_args
 
     def _insert_prefix_placeholders(self, args: list[str]) -> list[str]:
         """Return ``args``, with ``_NO_VALUE`` after each ``--prefix`` that has no value."""
-        options = [each for each in self.params if isinstance(each, click.Option)]
-        with_value = {name for each in options if not each.is_flag for name in each.opts}
-        found = list(args)
-        at = 0
-        while at < len(found) and found[at] != "--":
-            following = found[at + 1] if at + 1 < len(found) else "--"
-            if found[at] == "--prefix" and (following.startswith("--") or following == "-h"):
-                found.insert(at + 1, _NO_VALUE)
-            at += 2 if found[at] in with_value else 1
-        return found
+        options = [param for param in self.params if isinstance(param, click.Option)]
+        options_with_value = {name for option in options if not option.is_flag for name in option.opts}
+        new_args = list(args)
+        position = 0
+        while position < len(new_args) and new_args[position] != "--":
+            next_arg = new_args[position + 1] if position + 1 < len(new_args) else "--"
+            if new_args[position] == "--prefix" and (next_arg.startswith("--") or next_arg == "-h"):
+                new_args.insert(position + 1, _NO_VALUE)
+            position += 2 if new_args[position] in options_with_value else 1
+        return new_args
 
 
 def _resolve_prefix(ctx: click.Context, values: tuple[str, ...], argument: bytes | None) -> bytes | None:
-    """Return the prefix that ``--prefix`` names, or None without that option. It fails rather than guess."""
+    """Return the prefix that ``--prefix`` selects, or None without the option. Ambiguity is a usage error."""
     if not values:
         return None
     if len(values) > 1:
         ctx.fail("Give --prefix only once.")
     if values[0] == _NO_VALUE:
-        # An empty argument may come from an unset variable, so it doesn't stand for all keys.
+        # An empty argument may come from an unset shell variable, so it must not select all keys.
         if not argument:
             ctx.fail("--prefix needs a value, as in --prefix config/.")
         return argument

@@ -1,4 +1,4 @@
-"""A progress bar on standard error, if that is a terminal. rich is imported only then."""
+"""A progress bar on stderr. The ``rich`` library is imported only if the bar is shown."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-# For up to this many keys or bytes, a bar would only flash.
+# Up to this many keys or bytes, the work finishes so quickly that a bar would only flicker.
 PROGRESS_THRESHOLD = 2_000
 
 AdvanceCallback = Callable[[int], None]
-"""A function that takes the amount of work since its last call."""
+"""A callback that receives the amount of work done since its previous call."""
 
 
 @contextmanager
@@ -29,9 +29,16 @@ def show_progress_bar(
     from rich.console import Console  # noqa: PLC0415 - heavy
     from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
-    scale, digits = (1 << 20, 1) if unit.startswith("bytes") else (1, 0)
-    count = f"{{task.completed:,.{digits}f}}" + ("" if total is None else f" of {total / scale:,.{digits}f}")
-    columns = (BarColumn(), TextColumn(f"{count} {unit.replace('bytes', 'MiB')}"), TimeRemainingColumn())
+    if unit.startswith("bytes"):
+        scale = 1 << 20
+        digits = 1
+    else:
+        scale = 1
+        digits = 0
+    template = f"{{task.completed:,.{digits}f}}"
+    if total is not None:
+        template += f" of {total / scale:,.{digits}f}"
+    columns = (BarColumn(), TextColumn(f"{template} {unit.replace('bytes', 'MiB')}"), TimeRemainingColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task("", total=total and total / scale)
-        yield lambda more: progress.advance(task, more / scale)
+        task = progress.add_task("", total=total / scale if total else total)
+        yield lambda amount: progress.advance(task, amount / scale)

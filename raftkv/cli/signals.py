@@ -1,4 +1,4 @@
-"""Signal handling for commands that run for a long time."""
+"""Signal handling for long-running commands."""
 
 from __future__ import annotations
 
@@ -15,90 +15,96 @@ from raftkv.base.gc_threshold import restore_gc_threshold
 
 @dataclass(slots=True)
 class SigtermHandler:
-    """A signal handler that calls ``callback``, and remembers the signal for work that starts afterwards."""
+    """A signal handler that calls ``callback``, and records the signal so that later work can check it."""
 
     callback: Callable[[], object]
     has_run: bool = False
 
-    def __call__(self, number: int, frame: object) -> None:
+    def __call__(self, signum: int, frame: object) -> None:
         self.has_run = True
         self.callback()
 
 
 def has_seen_sigterm(handler: object) -> bool:
-    """Whether a result of ``signal.getsignal`` is a ``SigtermHandler`` that has run."""
+    """Return whether ``handler``, from ``signal.getsignal``, is a ``SigtermHandler`` that has run."""
     return isinstance(handler, SigtermHandler) and handler.has_run
 
 
 def exit_on_sigterm() -> None:
-    """Let SIGTERM act like Ctrl-C, so that everything that is held is released."""
+    """Make SIGTERM unwind the stack like Ctrl-C, so that the command releases everything it holds."""
     restore_gc_threshold()
     signal.signal(signal.SIGTERM, SigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
 
 
 def ignore_sighup() -> None:
-    """From now on, SIGHUP does nothing. Tools that rotate logs send it to services, and systemd doesn't
-    restart a service that it has killed.
+    """Ignore SIGHUP from now on.
+
+    Log rotation tools send it to services, and systemd doesn't restart a service that SIGHUP has killed.
     """
     # Windows has no such signal.
     if hasattr(signal, "SIGHUP"):
-        signal.signal(signal.SIGHUP, lambda number, frame: None)
+        signal.signal(signal.SIGHUP, lambda signum, frame: None)
 
 
 @contextmanager
 def run_until_interrupted(limit: int | None = None) -> Iterator[None]:
-    """Let Ctrl-C and SIGTERM end the block without an error, in a command that follows changes.
+    """Exit the block without an error on Ctrl-C or SIGTERM. Used by commands that stream changes.
 
-    With a ``limit``, SIGTERM kills the process instead, or a script would conclude that the limit was
-    reached.
+    If the command has a ``limit`` (``--limit``), SIGTERM kills the process instead, because a script would
+    mistake a successful exit for reaching the limit.
     """
     restore_gc_threshold()
-    former = signal.getsignal(signal.SIGTERM)
-    is_handled = threading.current_thread() is threading.main_thread()
+    previous_handler = signal.getsignal(signal.SIGTERM)
+    is_main_thread = threading.current_thread() is threading.main_thread()
     with suppress(KeyboardInterrupt):
         try:
-            if is_handled:
+            if is_main_thread:
                 signal.signal(signal.SIGTERM, signal.default_int_handler if limit is None else signal.SIG_DFL)
             yield
         finally:
-            if is_handled:
-                signal.signal(signal.SIGTERM, former)
+            if is_main_thread:
+                signal.signal(signal.SIGTERM, previous_handler)
 
 
 @contextmanager
 def count_stop_signals() -> Iterator[Callable[[], int]]:
-    """Within the block, SIGTERM and SIGINT are only counted. Yields a function that returns the count."""
-    seen: list[int] = []
-    numbers = (signal.SIGTERM, signal.SIGINT)
-    kept = {number: signal.signal(number, lambda got, _: seen.append(got)) for number in numbers}
+    """Count SIGTERM and SIGINT in the block instead of exiting. Yield a function that returns the count."""
+    received: list[int] = []
+    signums = (signal.SIGTERM, signal.SIGINT)
+    previous_handlers = {
+        signum: signal.signal(signum, lambda caught, _: received.append(caught)) for signum in signums
+    }
     try:
-        yield lambda: len(seen)
+        yield lambda: len(received)
     finally:
-        for number, handler in kept.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
 
 
 @contextmanager
 def exit_on_stop_signals() -> Iterator[Callable[[], None]]:
-    """Within the block, SIGTERM and SIGINT exit with 0.
+    """Exit with code 0 on SIGTERM or SIGINT within the block.
 
-    NB: Python ignores exceptions in finalizers, SystemExit included, and every import runs some. So call the
-    yielded function before anything that takes long: it exits if a signal has arrived.
+    The handler's ``SystemExit`` can be lost, because Python ignores exceptions in finalizers, and every
+    import runs finalizers. Call the yielded function before any long operation: it exits if a signal has
+    arrived.
     """
-    is_told = False
+    is_signaled = False
 
-    def end(number: int, frame: Any) -> None:
-        nonlocal is_told
-        is_told = True
+    def handle_signal(signum: int, frame: Any) -> None:
+        nonlocal is_signaled
+        is_signaled = True
         sys.exit(0)
 
-    def end_if_told() -> None:
-        if is_told:
+    def exit_if_signaled() -> None:
+        if is_signaled:
             sys.exit(0)
 
-    kept = {number: signal.signal(number, end) for number in (signal.SIGTERM, signal.SIGINT)}
+    previous_handlers = {
+        signum: signal.signal(signum, handle_signal) for signum in (signal.SIGTERM, signal.SIGINT)
+    }
     try:
-        yield end_if_told
+        yield exit_if_signaled
     finally:
-        for number, handler in kept.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)

@@ -1,4 +1,4 @@
-"""Reads the text files that commands are given."""
+"""Reading text files that are passed to commands."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.base.text_files import decode_text
 
 
 def read_text(file: IO[bytes]) -> str:
-    """Return all of the file, also if it was saved on Windows. Raises ``click.UsageError``."""
+    """Read and decode the whole file, even if it was saved on Windows. Raises ``click.UsageError``."""
     try:
         return decode_text(file.read())
     except UnicodeDecodeError:

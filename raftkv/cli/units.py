@@ -1,4 +1,4 @@
-"""Sizes and durations as the values of options: how they are parsed, and how their defaults are written."""
+"""Parsing and formatting of the sizes and durations in command-line options."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ _SIZE_PATTERN = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.I
 
 
 def parse_size(value: str | int) -> int:
-    """Parse a size, and return it in bytes. It is a number of bytes, or has a unit, as in 512MiB or 2GB."""
-    if found := _SIZE_PATTERN.fullmatch(str(value)):
-        base = 1024 if found[3] else 1000
-        return round(float(found[1]) * int(base ** ("KMGT".index(found[2].upper()) + 1)))
+    """Parse a byte count or a size with a unit, such as 512MiB or 2GB, and return bytes."""
+    if match := _SIZE_PATTERN.fullmatch(str(value)):
+        number, prefix, binary_marker = match.groups()
+        base = 1024 if binary_marker else 1000
+        exponent = "KMGT".index(prefix.upper()) + 1
+        return round(float(number) * int(base**exponent))
     try:
         return int(value)
     except ValueError:
@@ -33,12 +35,12 @@ def parse_duration(value: str | float) -> float:
 
 
 def lacks_unit(value: object) -> bool:
-    """Return whether ``value`` is a plain non-negative number, or the text of one."""
+    """Return whether ``value`` is a non-negative number or numeric string without a unit."""
     return re.fullmatch(r"[0-9]+(\.[0-9]+)?", str(value).strip()) is not None
 
 
 def parse_retention(value: Duration) -> float:
-    """Like ``parse_duration``, but require a unit: reading "7" as seconds would delete a week of data."""
+    """Parse a duration that must have a unit, because reading "7" as seconds would delete a week of data."""
     if lacks_unit(value):
         raise click.BadParameter(f"{value} needs a unit, such as {value}d for days or {value}s for seconds")
     try:
@@ -50,7 +52,7 @@ def parse_retention(value: Duration) -> float:
 
 
 def format_exact_size(size_bytes: int) -> str:
-    """Return a size as one would type it, such as 64MiB or 1.5MiB. Nothing is rounded."""
+    """Format a size as an option value, such as 64MiB or 1.5MiB, without rounding."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         if size_bytes >= unit_bytes and size_bytes % (unit_bytes // 2) == 0:
             return f"{size_bytes / unit_bytes:g}{unit}"

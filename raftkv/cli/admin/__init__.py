@@ -1,1 +1,1 @@
-"""Commands that show and change a running cluster: members, shards and accounts."""
+"""Commands that inspect and administer a cluster: status, members, shards, accounts and imports."""

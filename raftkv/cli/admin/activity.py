@@ -1,4 +1,4 @@
-"""``raftkv top`` and ``raftkv slow``: who makes the load, and which requests were slow."""
+"""``raftkv top`` and ``raftkv slow``: the main sources of load, and recent slow requests."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from raftkv import Client
 from raftkv.cli.options import read_options
 from raftkv.cli.output import escape_bytes, print_json, print_rows
 
+# Maps each table of request counts in the activity report to the heading of its name column.
 _COLUMN_BY_TABLE = {"users": "user", "clients": "client", "prefixes": "prefix", "nodes": "node"}
 
 
@@ -20,24 +21,24 @@ _COLUMN_BY_TABLE = {"users": "user", "clients": "client", "prefixes": "prefix", 
 def top(client: Client, output: str) -> None:
     """Show the busiest users, clients and prefixes.
 
-    It counts the requests of the last minute, on all nodes of all groups. On a busy node, the numbers are
-    estimates. It also names the nodes that have a slow disk, and needs the permission admin.
+    Counts the last minute's requests on all nodes of all groups. On a busy node, the numbers are estimates.
+    Also reports nodes with a slow disk. Requires the admin permission.
     """
-    found = client.nodes.activity()
+    activity = client.nodes.activity()
     if output == "json":
-        print_json({name: found[name] for name in (*_COLUMN_BY_TABLE, "warnings")})
+        print_json({name: activity[name] for name in (*_COLUMN_BY_TABLE, "warnings")})
         return
-    total = sum(found["nodes"].values())
+    total = sum(activity["nodes"].values())
     click.echo(f"Requests in the last minute: {total}")
     for name, column in _COLUMN_BY_TABLE.items():
         rows = [
-            (str(count), f"{count / (total or 1):.0%}", _escape_controls(each))
-            for each, count in found[name].items()
+            (str(count), f"{count / (total or 1):.0%}", _escape_controls(label))
+            for label, count in activity[name].items()
         ]
         if rows:
             click.echo()
             print_rows(("requests", "share", column), rows, numbers=("requests", "share"))
-    _print_warnings(found)
+    _print_warnings(activity)
 
 
 @click.command()
@@ -46,7 +47,7 @@ def top(client: Client, output: str) -> None:
 def slow(limit: int, client: Client, output: str) -> None:
     """Show recent requests that took over 100 ms, and why.
 
-    It asks all nodes of all groups, names those that have a slow disk, and needs the permission admin.
+    Queries all nodes of all groups, and reports nodes with a slow disk. Requires the admin permission.
     Requests that wait by design, such as watches, aren't listed.
 
     \b
@@ -59,16 +60,19 @@ def slow(limit: int, client: Client, output: str) -> None:
       memory      memory for its response
       forwarding  another group
     """
-    found = client.nodes.activity()
-    latest = found["slow"][-limit:]
+    activity = client.nodes.activity()
+    latest = activity["slow"][-limit:]
     if output == "json":
-        print_json({"slow": latest, "warnings": found["warnings"]})
+        print_json({"slow": latest, "warnings": activity["warnings"]})
         return
     columns = ("time", "node", "user", "client", "request", "key", "status", "ms", "spent on")
     print_rows(
-        columns, [_format_request_row(each) for each in latest], empty="No slow requests", numbers=("ms",)
+        columns,
+        [_format_request_row(request) for request in latest],
+        empty="No slow requests",
+        numbers=("ms",),
     )
-    _print_warnings(found)
+    _print_warnings(activity)
 
 
 def _format_request_row(request: Mapping[str, Any]) -> list[str]:
@@ -82,10 +86,10 @@ def _format_request_row(request: Mapping[str, Any]) -> list[str]:
 
 
 def _escape_controls(name: str) -> str:
-    """Escape control characters. Backslashes stay, because nodes have escaped the other bytes of keys."""
+    """Escape control characters, but not backslashes, because nodes have already escaped other key bytes."""
     return "\\".join(escape_bytes(part.encode()) for part in name.split("\\"))
 
 
-def _print_warnings(found: Mapping[str, Any]) -> None:
-    for text in found["warnings"]:
+def _print_warnings(activity: Mapping[str, Any]) -> None:
+    for text in activity["warnings"]:
         click.secho(_escape_controls(text), fg="yellow", err=True)

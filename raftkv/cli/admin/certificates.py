@@ -1,7 +1,7 @@
-"""Creates a CA and certificates for trials and tests. Needs ``cryptography``.
+"""A minimal certificate authority (CA) for trials and tests. Requires the ``cryptography`` package.
 
-``DIR/ca.crt`` and ``DIR/ca.key`` are the CA. Each host and each user gets a directory with everything that
-its node or its clients need: ``ca.crt``, ``tls.crt`` and ``tls.key``.
+The CA is stored in ``DIR/ca.crt`` and ``DIR/ca.key``. Each host and each user gets a subdirectory with all
+the files that a node or client needs: ``ca.crt``, ``tls.crt`` and ``tls.key``.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LOOPBACK = ("localhost", "127.0.0.1", "::1")
 CA_VALIDITY_DAYS = 3650
 DEFAULT_VALIDITY_DAYS = 365
 
-# Certificates are valid from this long ago, because clocks differ.
+# Certificates are backdated to tolerate clock skew.
 _BACKDATING = timedelta(hours=1)
 
 # X.520 limits a common name to this many characters.
@@ -46,9 +46,9 @@ class CertificatePaths(NamedTuple):
 
 
 class CertificateAuthority:
-    """The CA in ``directory``, which is created if it doesn't exist.
+    """A CA that is loaded from ``directory``, or created there if it doesn't exist.
 
-    Raises ``OSError``, or ``ValueError`` if the files there aren't a CA's.
+    The constructor raises ``OSError``, or ``ValueError`` if the existing CA files are invalid.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -60,7 +60,8 @@ class CertificateAuthority:
             key = load_pem_private_key(key_path.read_bytes(), None)
             if not isinstance(key, ec.EllipticCurvePrivateKey):
                 raise ValueError(f"{key_path} isn't a key that raftkv cert has created")
-            self._key, self._certificate = key, x509.load_pem_x509_certificate(self.path.read_bytes())
+            self._key = key
+            self._certificate = x509.load_pem_x509_certificate(self.path.read_bytes())
             return
         directory.mkdir(parents=True, exist_ok=True)
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -75,20 +76,26 @@ class CertificateAuthority:
         self.path.write_bytes(self._certificate.public_bytes(Encoding.PEM))
 
     def issue_node_cert(self, hosts: Sequence[str], days: float = DEFAULT_VALIDITY_DAYS) -> CertificatePaths:
-        """Issue a certificate for the node that is reached at ``hosts``, and from its own machine.
+        """Issue a node certificate that is valid for ``hosts`` and the loopback addresses.
 
         ``hosts`` are names or addresses. The certificate's directory is named after the first host.
         """
-        names = [_to_subject_alt_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
-        uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        return self._issue_cert(hosts[0], [*names, x509.UniformResourceIdentifier(NODE_URI)], uses, days)
+        alt_names = [_to_subject_alt_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
+        key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+        return self._issue_cert(
+            hosts[0], [*alt_names, x509.UniformResourceIdentifier(NODE_URI)], key_usages, days
+        )
 
     def issue_user_cert(self, name: str, days: float = DEFAULT_VALIDITY_DAYS) -> CertificatePaths:
-        """Issue a certificate for the clients of the user ``name``."""
+        """Issue a client certificate for the user ``name``."""
         return self._issue_cert(name, [], [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
     def _issue_cert(
-        self, name: str, names: list[x509.GeneralName], uses: list[x509.ObjectIdentifier], days: float
+        self,
+        name: str,
+        alt_names: list[x509.GeneralName],
+        key_usages: list[x509.ObjectIdentifier],
+        days: float,
     ) -> CertificatePaths:
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:_MAX_COMMON_NAME_CHARS])])
@@ -96,18 +103,18 @@ class CertificateAuthority:
             _make_cert_builder(subject, self._certificate.subject, key, self._key, days)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_build_key_usage(is_ca=False), critical=True)
-            .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+            .add_extension(x509.ExtendedKeyUsage(key_usages), critical=False)
         )
-        if names:
-            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
-        made = builder.sign(self._key, hashes.SHA256())
-        home = self.directory / name
-        home.mkdir(exist_ok=True)
-        issued = CertificatePaths(home / "ca.crt", home / "tls.crt", home / "tls.key")
-        issued.ca.write_bytes(self._certificate.public_bytes(Encoding.PEM))
-        issued.certificate.write_bytes(made.public_bytes(Encoding.PEM))
-        _write_secret(issued.key, _key_to_pem(key))
-        return issued
+        if alt_names:
+            builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
+        certificate = builder.sign(self._key, hashes.SHA256())
+        cert_dir = self.directory / name
+        cert_dir.mkdir(exist_ok=True)
+        paths = CertificatePaths(cert_dir / "ca.crt", cert_dir / "tls.crt", cert_dir / "tls.key")
+        paths.ca.write_bytes(self._certificate.public_bytes(Encoding.PEM))
+        paths.certificate.write_bytes(certificate.public_bytes(Encoding.PEM))
+        _write_secret(paths.key, _key_to_pem(key))
+        return paths
 
 
 def _make_cert_builder(
@@ -160,7 +167,7 @@ def _key_to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def _write_secret(path: Path, data: bytes) -> None:
-    """Write a file that only this user may read, from its creation on."""
+    """Write a new file with mode 0600, so that other users can't read it at any time."""
     path.unlink(missing_ok=True)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(data)

@@ -1,6 +1,7 @@
-"""The state of a cluster as ``raftkv status`` has seen it, and the events between two requests.
+"""Tracks the node statuses that ``raftkv status`` polls, and derives events such as leader changes.
 
-This module is pure: it turns responses and times into rows and events. It must not use HTTP or print.
+A *view* (``ObservedNode``) is the latest known state of one endpoint. This module is sans-I/O: it turns
+responses and timestamps into views and events, and must not use HTTP or print.
 """
 
 from __future__ import annotations
@@ -15,11 +16,14 @@ MAX_EVENTS = 200
 
 @dataclass(frozen=True, slots=True)
 class ObservedNode:
-    """The last response of an endpoint.
+    """The result of the latest poll of an endpoint.
 
-    ``node`` is the node's id, or None if no response has named it. ``report`` is its status. While it doesn't
-    respond, ``report`` is None and ``lost`` says why. ``since_s`` is when it began or ceased to respond, on
-    the observer's clock.
+    Attributes:
+        endpoint: The URL that was polled.
+        node: The node's id, or None if no response has identified it.
+        report: The node's status document, or None while the node is unreachable.
+        error: Why the node is unreachable, or None if it responded.
+        since_s: When the node started or stopped responding, on the observer's clock.
     """
 
     endpoint: str
@@ -42,7 +46,7 @@ class ObservedNode:
 
     @property
     def links(self) -> tuple[tuple[str, bool], ...]:
-        """Pairs of a peer and whether the connection to it is up, sorted by peer."""
+        """The node's peer connections as ``(peer id, is connected)``, sorted by peer id."""
         links = self.report.get("links") if self.report is not None else None
         if not isinstance(links, Mapping):
             return ()
@@ -52,24 +56,26 @@ class ObservedNode:
         )
 
     def find_disconnected_peer(self, endpoint: str) -> str | None:
-        """Return the peer that has advertised the URL ``endpoint``, if this node has lost its link to it."""
+        """Return the id of the peer that advertises ``endpoint``, if this node is disconnected from it."""
         links = self.report.get("links") if self.report is not None else None
-        for node, link in links.items() if isinstance(links, Mapping) else ():
+        if not isinstance(links, Mapping):
+            return None
+        for node, link in links.items():
             if isinstance(link, Mapping) and link.get("url") == endpoint and not link.get("connected"):
                 return str(node)
         return None
 
     @property
     def voter_sets(self) -> list[set[str]]:
-        """The sets of nodes in which a quorum needs a majority. There are two while the members change."""
-        lists = [(self.report or {}).get(field) for field in ("voters", "outgoing")]
-        return [set(map(str, each)) for each in lists if each and isinstance(each, list)]
+        """The voter sets that each need a majority for a quorum. There are two during joint consensus."""
+        voter_lists = [(self.report or {}).get(field) for field in ("voters", "outgoing")]
+        return [set(map(str, voters)) for voters in voter_lists if voters and isinstance(voters, list)]
 
     @property
     def warnings(self) -> Mapping[str, str]:
-        """The node's warnings by the name of their condition. See ``server/warnings.py``."""
-        found = self.report.get("warnings") if self.report is not None else None
-        return found if isinstance(found, Mapping) else {}
+        """The node's warning messages by condition name. See ``server/warnings.py``."""
+        warnings = self.report.get("warnings") if self.report is not None else None
+        return warnings if isinstance(warnings, Mapping) else {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,18 +88,23 @@ class ClusterEvent:
 
 
 def find_leader(views: Sequence[ObservedNode]) -> ObservedNode | None:
-    """Return the node that claims to be the leader in the highest term. A former leader may claim it, too."""
-    claims = [view for view in views if view.role == "leader"]
-    best = max(claims, key=lambda view: view.get_int("term") or 0, default=None)
-    newest = max((view.get_int("term") or 0 for view in views), default=0)
-    return best if best is not None and (best.get_int("term") or 0) >= newest else None
+    """Return the node that reports being the leader in the highest observed term, or None.
+
+    Lower terms are ignored, because a deposed leader may still report that role.
+    """
+    leaders = [view for view in views if view.role == "leader"]
+    newest_leader = max(leaders, key=lambda view: view.get_int("term") or 0, default=None)
+    highest_term = max((view.get_int("term") or 0 for view in views), default=0)
+    if newest_leader is not None and (newest_leader.get_int("term") or 0) >= highest_term:
+        return newest_leader
+    return None
 
 
 def find_unpolled_leader(views: Sequence[ObservedNode]) -> str | None:
-    """Return the leader that a node follows, if that leader wasn't asked for its status."""
-    asked = {view.node for view in views}
-    named = [view.report.get("leader") for view in views if view.report is not None]
-    return next((str(name) for name in named if name and name not in asked), None)
+    """Return the id of a leader that some node follows but that wasn't polled itself, or None."""
+    polled_ids = {view.node for view in views}
+    reported_leaders = [view.report.get("leader") for view in views if view.report is not None]
+    return next((str(name) for name in reported_leaders if name and name not in polled_ids), None)
 
 
 def compute_apply_lag(view: ObservedNode, leader: ObservedNode | None) -> int | None:
@@ -106,13 +117,19 @@ def compute_apply_lag(view: ObservedNode, leader: ObservedNode | None) -> int | 
 
 
 class ClusterObserver:
-    """Collects responses, and finds the events between them. Times are in seconds, on one clock."""
+    """Holds the latest view of each endpoint, and turns changes into events.
+
+    The ``record_*`` methods return the new events, and append them to ``events``. All times are in seconds,
+    on the same clock.
+    """
 
     def __init__(self, endpoints: Sequence[str], now_s: float) -> None:
-        self._views = {name: ObservedNode(name, None, None, "no response yet", now_s) for name in endpoints}
+        self._views = {
+            endpoint: ObservedNode(endpoint, None, None, "no response yet", now_s) for endpoint in endpoints
+        }
         self._polled_endpoints: set[str] = set()
 
-        # A message for each other group of a sharded store that is down, by the group's name.
+        # Outage messages for the other groups of a sharded store, by group name.
         self.group_outages: Mapping[str, str] = {}
 
         # The last known leader and its term.
@@ -127,48 +144,51 @@ class ClusterObserver:
         return tuple(map(self._fill_in_node_id, self._views.values()))
 
     def _fill_in_node_id(self, view: ObservedNode) -> ObservedNode:
-        """Return ``view`` with the id that its peers know, if its node has never responded."""
-        peers = (each.find_disconnected_peer(view.endpoint) for each in self._views.values())
-        return view if view.node else replace(view, node=next(filter(None, peers), None))
+        """Return ``view``, taking the node's id from its peers' reports if it has never responded."""
+        reported_ids = (peer.find_disconnected_peer(view.endpoint) for peer in self._views.values())
+        return view if view.node else replace(view, node=next(filter(None, reported_ids), None))
 
     @property
     def has_polled_all(self) -> bool:
-        """Whether every endpoint was asked at least once."""
+        """Whether every endpoint has been polled at least once."""
         return len(self._polled_endpoints) == len(self._views)
 
     def record_response(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
         before = self._views[endpoint]
-        first = endpoint not in self._polled_endpoints
+        is_first_poll = endpoint not in self._polled_endpoints
         node = str(report.get("node") or endpoint)
-        since = now_s if before.report is None else before.since_s
-        after = ObservedNode(endpoint, node, report, None, since)
+        since_s = now_s if before.report is None else before.since_s
+        after = ObservedNode(endpoint, node, report, None, since_s)
         self._views[endpoint] = after
         self._polled_endpoints.add(endpoint)
         events = []
-        if before.report is None and not first:
+        if before.report is None and not is_first_poll:
             events.append(
                 ClusterEvent(now_s, "returned", f"{node} is back after {now_s - before.since_s:.1f} s")
             )
         if after.role in ("candidate", "pre_candidate") and before.role != after.role:
-            what = "started an election" if after.role == "candidate" else "started a pre-vote"
-            events.append(ClusterEvent(now_s, "election", f"{node} {what}, term {after.get_int('term')}"))
+            action = "started an election" if after.role == "candidate" else "started a pre-vote"
+            events.append(ClusterEvent(now_s, "election", f"{node} {action}, term {after.get_int('term')}"))
         return self._record_events(events + self._detect_leader_change(now_s))
 
     def record_unreachable(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
         before = self._views[endpoint]
-        first = endpoint not in self._polled_endpoints
-        since = before.since_s if before.report is None else now_s
-        self._views[endpoint] = ObservedNode(endpoint, before.node, None, reason, since)
+        is_first_poll = endpoint not in self._polled_endpoints
+        since_s = before.since_s if before.report is None else now_s
+        self._views[endpoint] = ObservedNode(endpoint, before.node, None, reason, since_s)
         self._polled_endpoints.add(endpoint)
         events = []
-        if before.report is not None or first:
-            leads = self._leader is not None and (before.node, before.role) == (self._leader[0], "leader")
-            was = ", the leader," if leads else ""
-            events.append(ClusterEvent(now_s, "lost", f"{before.name}{was} doesn't respond: {reason}"))
+        if before.report is not None or is_first_poll:
+            was_leader = self._leader is not None and (before.node, before.role) == (
+                self._leader[0],
+                "leader",
+            )
+            role_note = ", the leader," if was_leader else ""
+            events.append(ClusterEvent(now_s, "lost", f"{before.name}{role_note} doesn't respond: {reason}"))
         return self._record_events(events + self._detect_leader_change(now_s))
 
     def record_group_outages(self, outages: Mapping[str, str] | None, now_s: float) -> list[ClusterEvent]:
-        """Update ``group_outages``, and return the changes. None means that the check failed."""
+        """Update ``group_outages``, and return the new events. ``outages`` is None if the check failed."""
         if outages is None:
             return []
         before = self.group_outages
@@ -185,17 +205,19 @@ class ClusterObserver:
                 return []
             self._leaderless = True
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
-        old = self._leader
-        new = (leader.name, leader.get_int("term") or 0)
+        previous = self._leader
+        current = (leader.name, leader.get_int("term") or 0)
         gap_s = now_s - self._leader_seen_s
-        self._leader, self._leader_seen_s = new, now_s
-        was_leaderless, self._leaderless = self._leaderless, False
-        if old == new and not was_leaderless:
+        self._leader = current
+        self._leader_seen_s = now_s
+        was_leaderless = self._leaderless
+        self._leaderless = False
+        if previous == current and not was_leaderless:
             return []
-        text = f"{new[0]} is the leader, term {new[1]}"
-        if old is not None:
-            # The gap is never shorter than the time between two requests.
-            text += f" ({old[0]} was last seen as leader {gap_s:.1f} s ago)"
+        text = f"{current[0]} is the leader, term {current[1]}"
+        if previous is not None:
+            # The reported gap is never shorter than the time between two polls.
+            text += f" ({previous[0]} was last seen as leader {gap_s:.1f} s ago)"
         return [ClusterEvent(now_s, "leader", text)]
 
     def _record_events(self, events: list[ClusterEvent]) -> list[ClusterEvent]:

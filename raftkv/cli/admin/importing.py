@@ -1,4 +1,4 @@
-"""``raftkv import``: copy the data of etcd into a new cluster, or keys from a file into any cluster."""
+"""``raftkv import``: copy etcd's data into a new cluster, or keys from a file into any cluster."""
 
 from __future__ import annotations
 
@@ -49,20 +49,20 @@ import_data.add_command(import_keys)
 @_only_users_option
 @_client_options
 def import_etcd_snapshot(*, file: Path, only_users: bool, client: Client, output: str) -> None:
-    """Import FILE, which etcdctl snapshot save has written."""
+    """Import FILE, a snapshot from etcdctl snapshot save."""
     from raftkv.etcd.importing.importer import open_snapshot  # noqa: PLC0415 - needs an extra
 
     with (
-        _open_importer(client, output) as copy,
-        file.open("rb") as raw,
-        open_snapshot(raw, str(file)) as snapshot,
+        _open_importer(client, output) as importer,
+        file.open("rb") as snapshot_file,
+        open_snapshot(snapshot_file, str(file)) as snapshot,
     ):
         if only_users:
-            _import_accounts(copy, snapshot, output)
+            _import_accounts(importer, snapshot, output)
             return
-        copy.load_snapshot(snapshot)
-        copy.finish()
-    _print_import_summary(copy, output)
+        importer.load_snapshot(snapshot)
+        importer.finish()
+    _print_import_summary(importer, output)
 
 
 @import_data.command("etcd")
@@ -91,24 +91,24 @@ def import_etcd_cluster(
         password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
     tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
     source = EtcdSource(urls, tls, user, password)
-    switch = threading.Event()
-    with _open_importer(client, output) as copy:
-        with copy.download_snapshot(source) as snapshot:
+    switchover_requested = threading.Event()
+    with _open_importer(client, output) as importer:
+        with importer.download_snapshot(source) as snapshot:
             if only_users:
-                _import_accounts(copy, snapshot, output)
+                _import_accounts(importer, snapshot, output)
                 return
-            copy.load_snapshot(snapshot, source)
+            importer.load_snapshot(snapshot, source)
         if follow:
-            for number in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(number, lambda *_: switch.set())
+            for signum in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(signum, lambda *_: switchover_requested.set())
             click.echo(
-                f"Copied up to revision {copy.revision}. Following etcd; raftkv is read-only.\n"
+                f"Copied up to revision {importer.revision}. Following etcd; raftkv is read-only.\n"
                 "To switch over: stop the clients of etcd, then press Ctrl-C.",
                 err=True,
             )
-            copy.follow_changes(source, switch)
-        copy.finish()
-    _print_import_summary(copy, output)
+            importer.follow_changes(source, switchover_requested)
+        importer.finish()
+    _print_import_summary(importer, output)
 
 
 @import_data.command()
@@ -126,7 +126,7 @@ def finish(client: Client, output: str) -> None:
 
 @contextmanager
 def _open_importer(client: Client, output: str) -> Iterator[EtcdImporter]:
-    """Yield an import whose progress, warnings and errors are shown."""
+    """Yield an importer that reports progress and warnings on stderr. Its errors become ``CliError``."""
     from raftkv.etcd.importing.errors import ImportFailed  # noqa: PLC0415
     from raftkv.etcd.importing.importer import EtcdImporter  # noqa: PLC0415 - needs an extra
 
@@ -141,40 +141,46 @@ def _open_importer(client: Client, output: str) -> Iterator[EtcdImporter]:
         raise CliError(str(error)) from None
 
 
-def _import_accounts(copy: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
-    copy.copy_accounts(snapshot, may_exist=True)
-    text = f"Imported {format_count(copy.user_count, 'user')} and {format_count(copy.role_count, 'role')}."
-    print_result({"users": copy.user_count, "roles": copy.role_count, "missing": copy.skipped}, output, text)
-    _check_complete(copy)
+def _import_accounts(importer: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
+    importer.copy_accounts(snapshot, may_exist=True)
+    users = format_count(importer.user_count, "user")
+    roles = format_count(importer.role_count, "role")
+    text = f"Imported {users} and {roles}."
+    print_result(
+        {"users": importer.user_count, "roles": importer.role_count, "missing": importer.skipped},
+        output,
+        text,
+    )
+    _check_complete(importer)
 
 
-def _print_import_summary(copy: EtcdImporter, output: str) -> None:
+def _print_import_summary(importer: EtcdImporter, output: str) -> None:
     counts = {
-        "change": copy.change_count,
-        "lease": len(copy.leases),
-        "user": copy.user_count,
-        "role": copy.role_count,
+        "change": importer.change_count,
+        "lease": len(importer.leases),
+        "user": importer.user_count,
+        "role": importer.role_count,
     }
+    counts_text = ", ".join(format_count(count, noun) for noun, count in counts.items())
     text = (
-        f"Imported {', '.join(format_count(number, noun) for noun, number in counts.items())}, up to revision "
-        f"{copy.revision}. The cluster accepts writes.\n"
+        f"Imported {counts_text}, up to revision {importer.revision}. The cluster accepts writes.\n"
         "To compare it with etcd, run etcdctl endpoint hashkv on both."
     )
-    if copy.requires_credentials:
+    if importer.requires_credentials:
         text += (
             "\nLike etcd, it requires credentials now. The raftkv command takes a token, not a password: "
             'see "Users and TLS" in docs/guide/etcd.md.'
         )
-    text += "".join(f"\nWarning: {warning}." for warning in copy.warnings)
-    fields = {f"{noun}s": number for noun, number in counts.items()}
+    text += "".join(f"\nWarning: {warning}." for warning in importer.warnings)
+    fields = {f"{noun}s": count for noun, count in counts.items()}
     print_result(
-        {"revision": copy.revision, **fields, "missing": copy.skipped, "warnings": copy.warnings},
+        {"revision": importer.revision, **fields, "missing": importer.skipped, "warnings": importer.warnings},
         output,
         text,
     )
-    _check_complete(copy)
+    _check_complete(importer)
 
 
-def _check_complete(copy: EtcdImporter) -> None:
-    if copy.skipped:
-        raise CliError("not everything was imported:\n  " + "\n  ".join(copy.skipped))
+def _check_complete(importer: EtcdImporter) -> None:
+    if importer.skipped:
+        raise CliError("not everything was imported:\n  " + "\n  ".join(importer.skipped))

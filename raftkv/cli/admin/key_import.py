@@ -1,4 +1,4 @@
-"""``raftkv import keys``: write the keys of a file from ``raftkv export`` or ``consul kv export``."""
+"""``raftkv import keys``: import a file written by ``raftkv export`` or ``consul kv export``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _BATCH_BYTES = 512 << 10
 
 _EXPORT_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type"})
 
-# A message names at most this many keys.
+# Maximum number of keys to list in a warning or an error.
 _MAX_SHOWN_KEYS = 5
 
 # Consul marks the keys of locks and of semaphores with these flags.
@@ -60,14 +60,17 @@ def import_keys(*, file: IO[bytes], dry_run: bool, client: Client, output: str) 
 
 
 def _parse_export(data: bytes) -> list[ExportEntry]:
-    """Parse and check an exported file. Raises ``CliError`` if it is invalid."""
+    """Parse and validate an export: a JSON array from Consul, or JSON Lines from raftkv.
+
+    Raises ``CliError`` if the file is invalid.
+    """
     entries: list[ExportEntry] = []
-    place = "the file"
+    location = "the file"
     try:
         text = decode_text(data)
     except UnicodeDecodeError:
         text = None
-    # JSON never contains a zero byte.
+    # JSON never contains a NUL, so a NUL indicates a binary file.
     if text is None or "\0" in text[:100]:
         raise CliError(
             "nothing was imported: the file isn't text in UTF-8. Save it as UTF-8. If it is a backup, "
@@ -76,26 +79,30 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
     try:
         if text.lstrip().startswith("["):
             for number, fields in enumerate(json.loads(text), 1):
-                place = f"entry {number}"
+                location = f"entry {number}"
                 entries.append(_validate_entry(_parse_consul_entry(fields)))
         else:
             for number, line in enumerate(text.split("\n"), 1):
-                place = f"line {number}"
-                entries += [_validate_entry(_parse_raftkv_entry(json.loads(line)))] if line.strip() else []
+                location = f"line {number}"
+                if line.strip():
+                    entries.append(_validate_entry(_parse_raftkv_entry(json.loads(line))))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
-        raise CliError(f"nothing was imported: {place} is not from an export: {reason}") from None
-    if repeated := [key for key, count in Counter(each.key for each in entries).items() if count > 1]:
+        raise CliError(f"nothing was imported: {location} is not from an export: {reason}") from None
+    key_counts = Counter(entry.key for entry in entries)
+    if duplicates := [key for key, count in key_counts.items() if count > 1]:
         raise CliError(
-            f"nothing was imported: the file has {_format_key_list(repeated)} more than once. If they are from several "
-            "namespaces or partitions of Consul, export each one by itself, and give its keys a prefix"
+            f"nothing was imported: the file has {_format_key_list(duplicates)} more than once. If they are "
+            "from several namespaces or partitions of Consul, export each one separately, and give its keys "
+            "a prefix"
         )
     return entries
 
 
 def _parse_consul_entry(fields: Any) -> ExportEntry:
     key = _encode_string_field(fields, "key")
-    # Many words are valid base64, so only this field tells Consul's export from an array that has plain text.
+    # Many plain words are also valid base64, so only the "flags" field distinguishes a Consul export from an
+    # array with plain-text values.
     if "flags" not in fields:
         raise ValueError(
             "an array must be from consul kv export, whose entries have flags, and values in base64. For "
@@ -114,7 +121,7 @@ def _parse_raftkv_entry(fields: Any) -> ExportEntry:
         else _encode_string_field(fields, name)
         for name in ("key", "value")
     )
-    # Such a line may be from Consul or etcd, whose values are in base64.
+    # Reject unknown fields, because the line may come from Consul or etcd, whose values are base64-encoded.
     if unknown := sorted(fields.keys() - _EXPORT_FIELDS):
         raise ValueError(
             f"raftkv export writes no field {unknown[0]!r}. A line has key, value, and perhaps content_type. "
@@ -140,9 +147,10 @@ def _validate_entry(entry: ExportEntry) -> ExportEntry:
 
 
 def _iter_flag_warnings(entries: Sequence[ExportEntry]) -> Iterator[str]:
-    if locks := [each.key for each in entries if each.flags in _CONSUL_LOCK_FLAGS]:
-        yield f"Consul's locks and semaphores become permanent keys, without their sessions: {_format_key_list(locks)}"
-    if flagged := [each.key for each in entries if each.flags]:
+    if locks := [entry.key for entry in entries if entry.flags in _CONSUL_LOCK_FLAGS]:
+        key_list = _format_key_list(locks)
+        yield f"Consul's locks and semaphores become permanent keys, without their sessions: {key_list}"
+    if flagged := [entry.key for entry in entries if entry.flags]:
         yield f"raftkv has no flags, so those of {_format_key_list(flagged)} are dropped"
 
 
@@ -159,8 +167,8 @@ def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) 
             show_progress_bar("keys", len(entries), output) as advance,
         ):
             for puts in _split_into_batches(entries):
-                # A single key is sent without JSON, in which a large value may exceed the size limit of a
-                # request.
+                # Send a single key as a plain put, because JSON encoding could push a large value over the
+                # request size limit.
                 if len(puts) == 1:
                     client.put(puts[0].key, puts[0].value, content_type=puts[0].content_type)
                 else:
@@ -176,15 +184,17 @@ def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) 
 
 
 def _split_into_batches(entries: Sequence[ExportEntry]) -> Iterator[list[Put]]:
+    """Yield batches within ``_BATCH_KEYS`` and ``_BATCH_BYTES``. An oversized entry gets its own batch."""
     puts: list[Put] = []
     size_bytes = 0
     for key, value, content_type, _ in entries:
-        more_bytes = len(encode_json((put := Put(key, value, content_type)).document()))
-        if puts and (len(puts) == _BATCH_KEYS or size_bytes + more_bytes > _BATCH_BYTES):
+        put = Put(key, value, content_type)
+        put_bytes = len(encode_json(put.document()))
+        if puts and (len(puts) == _BATCH_KEYS or size_bytes + put_bytes > _BATCH_BYTES):
             yield puts
             puts = []
             size_bytes = 0
         puts.append(put)
-        size_bytes += more_bytes
+        size_bytes += put_bytes
     if puts:
         yield puts

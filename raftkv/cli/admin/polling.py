@@ -1,4 +1,4 @@
-"""Ask nodes for their status, each on its own, so that a node that hangs doesn't delay the others."""
+"""Concurrent status requests, with one thread per node so that a hung node doesn't delay the others."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from raftkv.base.threads import run_in_daemon_thread
 
 
 def probe_nodes(client: Client, endpoints: Iterable[str]) -> list[Probe]:
-    """Ask all nodes at the same time. Returns their answers in the given order."""
-    looks = [run_in_daemon_thread(client.nodes.status, endpoint) for endpoint in endpoints]
-    return [look.result() for look in looks]
+    """Request every node's status concurrently, and return the results in the order of ``endpoints``."""
+    futures = [run_in_daemon_thread(client.nodes.status, endpoint) for endpoint in endpoints]
+    return [future.result() for future in futures]

@@ -1,4 +1,4 @@
-"""The status table: the same cells for a terminal (rich) and for a pipe (plain columns)."""
+"""Rendering of the ``raftkv status`` table, with ``rich`` on a terminal and as plain columns in a pipe."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ EVENT_STYLES = {
     "returned": "cyan",
 }
 
-# Nodes are asked at slightly different times, so a smaller lag means nothing.
+# Nodes are polled at slightly different times, so a smaller lag is just noise.
 LAG_WARNING_ENTRIES = 1_000
 
 
@@ -56,10 +56,10 @@ def format_plain_table(views: Sequence[ObservedNode], now_s: float) -> str:
 
 
 def render_live_view(
-    views: Sequence[ObservedNode], events: Sequence[ClusterEvent], now_s: float, width: int, shown_events: int
+    views: Sequence[ObservedNode], events: Sequence[ClusterEvent], now_s: float, width: int, max_events: int
 ) -> RenderableType:
     """Return the view of ``status --watch``: the table, a summary, and the latest events."""
-    recent = list(events)[-shown_events:] if shown_events > 0 else []
+    recent = list(events)[-max_events:] if max_events > 0 else []
     lines = [_render_event(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
     return Group(render_rich_table(views, now_s, width), Text(), *render_footer(views, now_s), Text(), *lines)
 
@@ -84,11 +84,14 @@ def render_rich_table(views: Sequence[ObservedNode], now_s: float, width: int) -
 
 
 def render_footer(views: Sequence[ObservedNode], now_s: float) -> list[Text]:
-    """Return the lines below ``render_rich_table``, whose columns are too narrow to say why a node is lost."""
-    lost = (view for view in _sort_by_name(views) if view.report is None)
+    """Return the lines below ``render_rich_table``: the summary, unreachable nodes and warnings.
+
+    The reason why a node is unreachable appears here, because it doesn't fit in the table's columns.
+    """
+    unreachable = (view for view in _sort_by_name(views) if view.report is None)
     reasons = [
         Text(f"{view.name} is unreachable: {_format_unreachable_reason(view, now_s)}", style="red")
-        for view in lost
+        for view in unreachable
     ]
     return [render_summary(views), *reasons, *render_warnings(views)]
 
@@ -96,40 +99,44 @@ def render_footer(views: Sequence[ObservedNode], now_s: float) -> list[Text]:
 def render_summary(views: Sequence[ObservedNode]) -> Text:
     """Return a line with the leader, how many nodes are up, and how many more failures are tolerated."""
     leader = find_leader(views)
-    up = sum(view.report is not None for view in views)
+    responding_count = sum(1 for view in views if view.report is not None)
     if leader is None and (name := find_unpolled_leader(views)):
         return Text(f"Leader {name}, which was not asked. To see all nodes, add --discover")
     if leader is None:
-        return Text(f"No leader. {up} of {len(views)} nodes respond", style="bold red")
+        return Text(f"No leader. {responding_count} of {len(views)} nodes respond", style="bold red")
     members = {leader.name, *(node for node, _ in leader.links)}
-    linked = {leader.name, *(node for node, up in leader.links if up)}
-    spare = min(len(linked & voters) - (len(voters) // 2 + 1) for voters in leader.voter_sets or [members])
+    linked = {leader.name, *(node for node, is_up in leader.links if is_up)}
+    # The number of connected voters beyond a majority. It is negative if there is no quorum.
+    margin = min(len(linked & voters) - (len(voters) // 2 + 1) for voters in leader.voter_sets or [members])
     text = f"Leader {leader.name}, term {leader.get_int('term')}. {len(linked)} of {len(members)} nodes up. "
     advice = f" Start or reconnect {', '.join(sorted(members - linked))}." if members - linked else ""
-    if spare < 0:
+    if margin < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")
     if leader.report is not None and leader.report.get("log_stuck"):
         return Text(f"{text}The log is stuck, and writes time out.{advice}", style="bold red")
-    tolerated = f"{format_count(spare, 'more node')} may fail." if spare else "No more nodes may fail."
-    return Text(text + tolerated + advice, style="green" if spare and not advice else "yellow")
+    tolerated = f"{format_count(margin, 'more node')} may fail." if margin else "No more nodes may fail."
+    return Text(text + tolerated + advice, style="green" if margin and not advice else "yellow")
 
 
 def render_plain_footer(views: Sequence[ObservedNode]) -> list[Text]:
-    """Return the lines below ``format_plain_table``: the summary if the leader misses a node, and the warnings."""
+    """Return the lines below ``format_plain_table``.
+
+    They contain the warnings, preceded by the summary if the leader is disconnected from a peer.
+    """
     leader = find_leader(views)
-    is_node_down = leader is not None and not all(up for _, up in leader.links)
+    is_node_down = leader is not None and not all(is_up for _, is_up in leader.links)
     return [render_summary(views), *render_warnings(views)] if is_node_down else render_warnings(views)
 
 
 def render_warnings(views: Sequence[ObservedNode]) -> list[Text]:
     """Return the nodes' warnings.
 
-    A condition that several nodes report appears once, in the leader's words.
+    A condition that several nodes report appears only once, with the leader's message if it has one.
     """
-    found = {name: text for view in _sort_by_name(views) for name, text in view.warnings.items()}
+    warnings = {name: text for view in _sort_by_name(views) for name, text in view.warnings.items()}
     if (leader := find_leader(views)) is not None:
-        found |= leader.warnings
-    return [Text(str(text), style="yellow") for text in found.values()]
+        warnings |= leader.warnings
+    return [Text(str(text), style="yellow") for text in warnings.values()]
 
 
 def format_event(event: ClusterEvent, now_s: float) -> str:
@@ -151,19 +158,19 @@ def _format_node_row(view: ObservedNode, leader: ObservedNode | None, now_s: flo
     if view.report is None:
         return [view.name, "unreachable", *[""] * (len(COLUMNS) - 3), _format_unreachable_reason(view, now_s)]
     numbers = [view.get_int(name) for name in ("commit_index", "last_applied", "last_index")]
-    behind = compute_apply_lag(view, leader)
+    lag = compute_apply_lag(view, leader)
     return [
         view.name,
         _format_role(view, leader),
         _format_number(view.get_int("term")),
         str(view.report.get("leader") or ""),
         *map(_format_number, numbers),
-        _format_number(behind),
+        _format_number(lag),
         _format_number(view.get_int("revision")),
         str(view.report.get("consensus") or ""),
         _format_history_age(view.report.get("archive")),
         str(view.report.get("version") or ""),
-        ", ".join(f"{node} {'up' if up else 'DOWN'}" for node, up in view.links),
+        ", ".join(f"{node} {'up' if is_up else 'DOWN'}" for node, is_up in view.links),
     ]
 
 
@@ -196,8 +203,8 @@ def _choose_cell_style(column: str, cells: dict[str, str], view: ObservedNode) -
 
 def _render_links(view: ObservedNode) -> Text:
     parts = [
-        Text(f"{node} {'up' if up else 'DOWN'}", style="green" if up else "bold red")
-        for node, up in view.links
+        Text(f"{node} {'up' if is_up else 'DOWN'}", style="green" if is_up else "bold red")
+        for node, is_up in view.links
     ]
     return Text(", ").join(parts) if parts else Text("-")
 

@@ -1,5 +1,5 @@
 """Commands that back up, restore and recover a store.
 
-They only parse and print: the work is done by ``raftkv.backup``. Most of that library is slow to import, so a
-command imports it only when it runs.
+These modules only parse arguments and print results, and ``raftkv.backup`` does the work. Most of that
+package is slow to import, so each command imports it only when it runs.
 """

@@ -1,4 +1,4 @@
-"""Shows the errors, the progress and the messages of ``raftkv.backup``."""
+"""CLI output for the errors, progress and messages of ``raftkv.backup``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.cli.progress import PROGRESS_THRESHOLD, AdvanceCallback, show_progre
 
 @contextmanager
 def translate_backup_errors() -> Iterator[None]:
-    """End the command with the message of a ``BackupError``. This is also a decorator."""
+    """Turn a ``BackupError`` into a ``CliError``. Works as a context manager and as a decorator."""
     try:
         yield
     except BadArgument as error:
@@ -28,30 +28,34 @@ def translate_backup_errors() -> Iterator[None]:
 
 @contextmanager
 def show_progress_bars(output: str) -> Iterator[Progress]:
-    """Yield a callback that draws a progress bar for each step. ``show_progress_bar`` decides whether it is visible."""
-    advance: AdvanceCallback | None = None
-    shown_step: tuple[str, int | None] | None = None
-    shown_done = 0
+    """Yield a progress callback that draws a separate bar for each step of an operation.
 
-    def progress(unit: str, done: int, total: int | None) -> None:
-        nonlocal advance, shown_step, shown_done
-        if done == total or (unit, total) != shown_step:
-            shown.close()
+    A step is identified by its unit and total. ``show_progress_bar`` decides whether the bar is visible.
+    """
+    advance: AdvanceCallback | None = None
+    current_step: tuple[str, int | None] | None = None
+    previous_done = 0
+
+    def report_progress(unit: str, done: int, total: int | None) -> None:
+        nonlocal advance, current_step, previous_done
+        if done == total or (unit, total) != current_step:
+            bar_stack.close()
             advance = None
         if done == total:
             return
         if advance is None:
-            advance = shown.enter_context(
+            advance = bar_stack.enter_context(
                 show_progress_bar(
                     unit, total, output, threshold=1 if unit == CHUNKS_UNIT else PROGRESS_THRESHOLD
                 )
             )
-            shown_step, shown_done = (unit, total), 0
-        advance(done - shown_done)
-        shown_done = done
+            current_step = (unit, total)
+            previous_done = 0
+        advance(done - previous_done)
+        previous_done = done
 
-    with ExitStack() as shown:
-        yield progress
+    with ExitStack() as bar_stack:
+        yield report_progress
 
 
 def print_info(text: str) -> None:
@@ -62,10 +66,10 @@ def print_warning(text: str) -> None:
     click.secho(f"Warning: {text}", fg="yellow", err=True)
 
 
-def format_group_lines(store: dict[str, Any]) -> str:
-    """Return a line for each group in the description of a sharded store's backup."""
+def format_group_lines(summary: dict[str, Any]) -> str:
+    """Format one line for each group in the summary of a sharded store's backup."""
     return "\n".join(
         f"  {group['group']}: {format_count(group['shards'], 'shard')} at revision {group['revision']}, "
         f"from node {group['node']} of cluster {group['cluster_id']}"
-        for group in store["groups"]
+        for group in summary["groups"]
     )

@@ -1,4 +1,4 @@
-"""The options that choose a backup to read: a file, or a moment of a continuous backup."""
+"""The BACKUP argument and the ``--to`` option, which select a backup and a point in time to read from it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from raftkv.cli.options import combine_options
 
 
 def validate_backup_source(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+    """Check that a local path exists. URLs are returned unchecked."""
     return value if "://" in value else str(click.Path(exists=True).convert(value, parameter, ctx))
 
 
@@ -41,7 +42,7 @@ source_options = combine_options(
 
 
 def check_restore_time_supported(source: str, moment: datetime | None) -> None:
-    """Raise a usage error if ``--to`` is given for a file."""
+    """Raise a usage error if ``--to`` is given but ``source`` isn't a continuous backup."""
     from raftkv.backup.source import is_continuous  # noqa: PLC0415 - slow
 
     if moment is not None and not is_continuous(source):

@@ -1,1 +1,1 @@
-"""Commands for leases, locks, elections, services and partitions."""
+"""CLI commands for leases, locks, elections, queues, schedules, services and partitions."""

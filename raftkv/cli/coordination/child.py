@@ -1,12 +1,15 @@
-"""Runs and supervises the COMMAND of ``raftkv lock`` and similar commands.
+"""Child process supervision for the COMMAND of ``raftkv lock`` and similar commands.
 
-- The command runs in its own process group. Signals go only to its first process, which knows how to stop its
-  workers.
-- When that process has exited, the rest of the group gets SIGTERM, and SIGKILL when the grace period ends.
-  The command has ended only when the group is gone.
-- A watchdog process (``watchdog.py``) stops the group before a lease ends, even if this process is killed or
-  suspended.
+- The command runs in its own process group. Signals are forwarded only to the group leader (the command's
+  first process), which is responsible for stopping its workers. Terminal signals such as Ctrl-C are the
+  exception.
+- When the group leader exits, the rest of the group gets SIGTERM, followed by SIGKILL at the end of the grace
+  period. The command counts as finished only once the whole group has exited.
+- A watchdog process (``watchdog.py``) stops the group before its lease expires, even if this process is
+  killed or suspended.
 - On a terminal, the command behaves as if it ran in this process's group (``terminal.py``).
+
+The entry point is ``supervise_command``.
 """
 
 from __future__ import annotations
@@ -31,16 +34,16 @@ from raftkv.cli.signals import has_seen_sigterm
 
 POLL_S = 0.05
 
-# The command gets SIGTERM when this share of the TTL is left of the lease.
+# The command gets SIGTERM when only this fraction of the lease's TTL remains.
 SIGTERM_TTL_FRACTION = 1 / 3
 
-# The command gets SIGKILL when this share of the TTL is left.
+# The command gets SIGKILL when only this fraction of the lease's TTL remains.
 SIGKILL_TTL_FRACTION = 1 / 20
 
-# The exit code after the time limit is the same as that of timeout(1).
+# Exit code for a command that exceeds its time limit, as in timeout(1).
 EXIT_TIMED_OUT = 124
 
-# A job that has used up its grace period has this time between SIGTERM and SIGKILL.
+# Delay between SIGTERM and SIGKILL for a job that has already used up its grace period.
 _KILL_DELAY_S = 1.0
 
 _ERROR_BYTES = 1024
@@ -52,10 +55,13 @@ _TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 
 
 class Watchdog:
-    """The process that stops a process group when its lease ends, or when this process dies.
+    """A handle to the watchdog process, which stops a process group on lease expiry or if this process dies.
 
-    The watchdog and this process may be killed at once, as by ``pkill -9 -f raftkv``. So they are the only
-    writers of a pipe, and the kernel kills the group when that pipe is closed.
+    The watchdog sends SIGTERM ``grace_s`` before the lease deadline, and SIGKILL ``margin_s`` before it.
+
+    The watchdog and this process may be killed together, for example by ``pkill -9 -f raftkv``. To cover that
+    case, they hold the only write ends of a pipe, and the kernel kills the group when both ends are closed
+    (see ``watchdog.kill_group_when_closed``).
     """
 
     def __init__(self, grace_s: float, margin_s: float) -> None:
@@ -81,51 +87,58 @@ class Watchdog:
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._input, self._output = self._process.stdin, self._process.stdout
+        self._input = self._process.stdin
+        self._output = self._process.stdout
         os.set_blocking(self._output.fileno(), False)
 
     def spawn_command(
         self, command: tuple[str, ...], env: Mapping[str, str], until_s: float, stdin: IO[bytes] | None
     ) -> subprocess.Popen[bytes]:
-        """Run ``command`` in its own process group, which is watched from the beginning."""
-        # NB: only this process sends deadlines. A deadline from the new process might overwrite a later one.
+        """Start ``command`` in a new process group, which registers with the watchdog before the exec."""
+        # Only this process may send deadlines, because a stale one from the child could overwrite a newer
+        # one.
         self._input.write(_encode_deadline(until_s))
         fds = self._input.fileno(), self._pipe_reader, self._errors_writer
-        line = [*_WATCHDOG_COMMAND, "start", *map(str, fds), *command]
+        argv = [*_WATCHDOG_COMMAND, "start", *map(str, fds), *command]
         return spawn_tracked_process(
-            lambda: subprocess.Popen(line, env=env, stdin=stdin, process_group=0, pass_fds=fds)
+            lambda: subprocess.Popen(argv, env=env, stdin=stdin, process_group=0, pass_fds=fds)
         )
 
     def read_start_error(self) -> str | None:
-        """Return why the command couldn't be started, if so. An exit code may also be the command's own."""
+        """Return the reason why the command couldn't be started, or None if no error was reported.
+
+        The exit code can't show this, because the command itself may exit with 126 or 127.
+        """
         try:
             return os.read(self._errors_reader, _ERROR_BYTES).decode(errors="replace")
         except BlockingIOError:
             return None
 
     def set_deadline(self, group: int, until_s: float) -> None:
-        """Tell the watchdog to let ``group`` run until ``until_s``. Restarts the watchdog if it has ended."""
-        line = f"group {group}\n".encode() + _encode_deadline(until_s)
+        """Allow ``group`` to run until ``until_s``, restarting the watchdog if it has exited."""
+        message = f"group {group}\n".encode() + _encode_deadline(until_s)
         try:
-            self._input.write(line)
+            self._input.write(message)
         except BrokenPipeError:
-            # The watchdog was killed, or has killed the group. Its report is read before it is replaced.
+            # The watchdog was killed, or exited after killing the group. Record whether it fired before its
+            # output pipe is replaced.
             self.has_fired()
             self._kill()
             self._spawn_process()
-            self._input.write(line)
+            self._input.write(message)
 
     def has_fired(self) -> bool:
-        """Return whether the watchdog has begun to stop the group."""
+        """Return whether the watchdog has started to stop the group."""
         if not self._output.closed and self._output.read():
             self._has_fired = True
         return self._has_fired
 
     def reap(self) -> None:
-        """Reap the watchdog if it was killed, because its zombie would hide the zombies of orphans."""
+        """Reap the watchdog if it was killed, because its zombie would block the reaper in ``orphans.py``."""
         self._process.poll()
 
     def close(self) -> None:
+        # Clear O_ASYNC first, so that closing the pipe doesn't make the kernel send SIGKILL.
         fcntl.fcntl(self._pipe_reader, fcntl.F_SETFL, 0)
         self._kill()
         self._pipes.close()
@@ -148,13 +161,13 @@ def _open_pipe() -> Iterator[tuple[int, int]]:
 
 
 def _encode_deadline(until_s: float) -> bytes:
-    """Return the line that tells the watchdog a ``time.monotonic()``, in the time of its own clock."""
+    """Encode a ``time.monotonic()`` deadline as a watchdog input line, converted to the watchdog's clock."""
     suspended_s = watchdog.time_since_boot_s() - time.monotonic()
     return f"until {until_s + suspended_s!r}\n".encode()
 
 
 class ProcessGroup:
-    """The processes of a command. This class acts on them, and ``ChildProcess`` decides when."""
+    """Polling and signaling of a command's process group. ``ChildProcess`` decides when to send signals."""
 
     def __init__(self, process: subprocess.Popen[bytes], watchdog: Watchdog, until_s: float) -> None:
         self._process = process
@@ -168,14 +181,14 @@ class ProcessGroup:
             self._watchdog.set_deadline(self._process.pid, until_s)
 
     def has_lost_lease(self) -> bool:
-        """Return whether the watchdog has begun to stop the group, because its lease ends."""
+        """Return whether the watchdog has started to stop the group because its lease is ending."""
         return self._watchdog.has_fired()
 
     def read_start_error(self) -> str | None:
         return self._watchdog.read_start_error()
 
     def poll(self) -> int | None:
-        """Return the first process's exit code, or 128 plus the signal that killed it. None means it runs."""
+        """Return the group leader's exit code (128 + N if killed by signal N), or None if it is alive."""
         self._watchdog.reap()
         if self._process.returncode is None:
             pid, status = os.waitpid(self._process.pid, os.WNOHANG | os.WUNTRACED)
@@ -188,38 +201,41 @@ class ProcessGroup:
         return code if code is None or code >= 0 else 128 - code
 
     def has_exited(self) -> bool:
-        """Return whether all processes of the group have ended.
+        """Return whether all processes in the group have exited.
 
-        Zombies count as ended, because the first process of a container may never reap them.
+        Zombies count as exited, because PID 1 of a container may never reap them.
         """
         if not watchdog.signal_group(self._process.pid, 0):
             return True
         if set(self._read_process_states()) != {b"Z"}:
             return False
-        # A process may have been forked while the states were read.
+        # Kill any process that was forked during the scan of /proc, and was therefore missed.
         self.signal_all(signal.SIGKILL)
         return True
 
     def _read_process_states(self) -> Iterator[bytes]:
-        """Yield the state of each process in the group, such as ``Z`` for a zombie. This needs Linux."""
+        """Yield the state of each process in the group, such as ``Z`` for a zombie. Linux only."""
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
                 if os.getpgid(int(path.name)) == self._process.pid:
-                    # NB: a process whose first thread has ended looks like a zombie.
+                    # A process whose main thread has exited looks like a zombie, even if other threads run.
                     has_threads = len(list((path / "task").iterdir())) > 1
                     yield b"R" if has_threads else (path / "stat").read_bytes().rpartition(b") ")[2][:1]
 
-    def signal_group_leader(self, number: int) -> None:
+    def signal_group_leader(self, signum: int) -> None:
         if self._process.returncode is None:
             with suppress(ProcessLookupError, PermissionError):
-                os.kill(self._process.pid, number)
+                os.kill(self._process.pid, signum)
 
-    def signal_all(self, number: int) -> None:
-        watchdog.signal_group(self._process.pid, number)
+    def signal_all(self, signum: int) -> None:
+        watchdog.signal_group(self._process.pid, signum)
 
 
 class ChildProcess:
-    """A running command. Created by ``supervise_command``. Its deadlines are enforced while ``wait`` is called."""
+    """A running command, created by ``supervise_command``.
+
+    The time limit and the grace period are enforced only during calls to ``wait``.
+    """
 
     def __init__(
         self, group: ProcessGroup, grace_s: float, time_limit_s: float, on_stop: Callable[[], object] | None
@@ -229,19 +245,24 @@ class ChildProcess:
         self._time_limit_s = time_limit_s
         self._on_stop = on_stop
         self._limit_at_s = time.monotonic() + time_limit_s
-        self._interrupt_at_s = self._kill_at_s = inf
+
+        # When to interrupt a job that was allowed to finish after SIGTERM. ``inf`` means not scheduled.
+        self._interrupt_at_s = inf
+
+        # When to send SIGKILL to the group. ``inf`` means not scheduled.
+        self._kill_at_s = inf
         self._has_group_exited = False
 
-        # The exit code as a shell reports it, once the first process has exited.
+        # The exit code as a shell reports it; None until the group leader exits.
         self.exit_code: int | None = None
 
-        # Why the command couldn't be started. It is known together with ``exit_code``.
+        # The reason why the command couldn't be started, if any. Set together with ``exit_code``.
         self.start_error: str | None = None
 
-        # Whether this process was told to stop.
+        # Whether this process has received SIGINT or SIGTERM.
         self.stop_requested = False
 
-        # Whether that request to stop has cut the command short.
+        # Whether that stop request interrupted the command before it finished.
         self.was_interrupted = False
 
         self.timed_out = False
@@ -257,30 +278,31 @@ class ChildProcess:
         return self._kill_at_s < inf
 
     def set_deadline(self, until_s: float) -> None:
-        """Report that the lease certainly lasts until ``until_s``, by the monotonic clock.
+        """Report that the lease is guaranteed to be valid until ``until_s`` (``time.monotonic()``).
 
-        The call is cheap if the time hasn't changed.
+        The call is cheap if the deadline hasn't changed.
         """
         self._group.set_deadline(until_s)
 
     def wait(self, timeout_s: float) -> int | None:
-        """Wait for the command, and return ``exit_code``, or None if its group still runs after ``timeout_s``."""
-        end_s = time.monotonic() + timeout_s
-        pause_s = 0.0005 if self.exit_code is None else POLL_S
+        """Wait for the whole group to exit. Return ``exit_code``, or None if ``timeout_s`` elapses first."""
+        deadline_s = time.monotonic() + timeout_s
+        poll_interval_s = 0.0005 if self.exit_code is None else POLL_S
         while not self._poll_exit():
-            left_s = end_s - time.monotonic()
-            if left_s <= 0:
+            remaining_s = deadline_s - time.monotonic()
+            if remaining_s <= 0:
                 return None
-            time.sleep(min(pause_s, left_s))
-            pause_s = min(4 * pause_s, POLL_S)
+            time.sleep(min(poll_interval_s, remaining_s))
+            poll_interval_s = min(4 * poll_interval_s, POLL_S)
         return self.exit_code
 
     def stop(self) -> None:
-        """Send SIGTERM, and begin the grace period. Does nothing if the grace period has begun."""
+        """Send SIGTERM and start the grace period, unless the command is already stopping."""
         if not self.is_stopping:
             self._signal_with_grace(signal.SIGTERM, self._grace_s)
 
     def _poll_exit(self) -> bool:
+        """Send any signals that are due, and return whether the whole group has exited."""
         if self._has_group_exited:
             return True
         if self.exit_code is None:
@@ -314,54 +336,58 @@ class ChildProcess:
             self._group.signal_all(signal.SIGTERM)
             self._group.signal_all(signal.SIGCONT)
 
-    def _signal_with_grace(self, number: int, grace_s: float) -> None:
+    def _signal_with_grace(self, signum: int, grace_s: float) -> None:
         self._schedule_kill(grace_s)
-        self._send_signal(number)
+        self._send_signal(signum)
 
-        # A suspended process can't act on a signal.
+        # Resume the group, because a suspended process can't handle the signal.
         self._group.signal_all(signal.SIGCONT)
 
     def _schedule_kill(self, grace_s: float) -> None:
+        """Schedule SIGKILL for at most ``grace_s`` from now. An earlier deadline is never postponed."""
         latest_s = self._interrupt_at_s + _KILL_DELAY_S
         self._kill_at_s = min(self._kill_at_s, time.monotonic() + grace_s, latest_s)
 
     # -- signals to this process ---------------------------------------------------------------------------
 
-    def forward_signal(self, number: int, frame: FrameType | None = None) -> None:
-        """Pass a signal on to the command.
+    def forward_signal(self, signum: int, frame: FrameType | None = None) -> None:
+        """Forward a signal to the command.
 
-        SIGTERM and SIGINT also begin the grace period. Other signals may only ask for a reload or a report.
+        SIGTERM and SIGINT also start the grace period. Other signals don't, because they may only request a
+        reload or a status report.
         """
-        if number not in _STOP_SIGNALS:
-            self._send_signal(number)
-            if number in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
-                # Between two jobs, these signals end this process, so they also end it after this job.
+        if signum not in _STOP_SIGNALS:
+            self._send_signal(signum)
+            if signum in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
+                # These signals terminate this process between jobs, so they must also stop it after this job.
                 self._on_stop()
             return
-        is_first = not self.stop_requested
+        is_first_request = not self.stop_requested
         self.stop_requested = True
-        if is_first and self._on_stop is not None:
+        if is_first_request and self._on_stop is not None:
             self._on_stop()
-            if number == signal.SIGTERM:
+            if signum == signal.SIGTERM:
+                # Give the job the grace period to finish before interrupting it.
                 self._interrupt_at_s = time.monotonic() + self._grace_s
                 return
         self.was_interrupted |= self.exit_code is None
-        self._signal_with_grace(number, self._grace_s)
+        self._signal_with_grace(signum, self._grace_s)
 
-    def suspend(self, number: int, frame: FrameType | None = None) -> None:
-        """Suspend the command together with this process, as for Ctrl-Z. ``fg`` and ``bg`` continue both."""
-        self._group.signal_all(number)
-        former = signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
-        signal.signal(number, former)
+    def suspend(self, signum: int, frame: FrameType | None = None) -> None:
+        """Suspend both the command and this process on Ctrl-Z. ``fg`` and ``bg`` resume both."""
+        self._group.signal_all(signum)
+        previous_handler = signal.signal(signum, signal.SIG_DFL)
+        os.kill(os.getpid(), signum)
+        signal.signal(signum, previous_handler)
         self._group.signal_all(signal.SIGCONT)
 
-    def _send_signal(self, number: int) -> None:
-        # A terminal sends Ctrl-C to a whole group. Shells rely on that: they wait for their current command.
-        if number in _TERMINAL_SIGNALS and is_in_foreground():
-            self._group.signal_all(number)
+    def _send_signal(self, signum: int) -> None:
+        # Signal the whole group, as a terminal does for Ctrl-C. Shells rely on this, because they only wait
+        # for their current command.
+        if signum in _TERMINAL_SIGNALS and is_in_foreground():
+            self._group.signal_all(signum)
         else:
-            self._group.signal_group_leader(number)
+            self._group.signal_group_leader(signum)
 
 
 @contextmanager
@@ -375,31 +401,34 @@ def supervise_command(
     on_stop: Callable[[], object] | None = None,
     stdin: IO[bytes] | None = None,
 ) -> Iterator[ChildProcess]:
-    """Run ``command`` with additional environment ``variables``.
+    """Run ``command`` under supervision for the duration of the ``with`` block.
 
-    At the end of the block, the command is stopped if necessary, and its process group is awaited. If the
-    command can't be started, it gets the exit code that a shell would report.
+    Leaving the block stops the command if necessary, and waits for its process group to exit. A command that
+    can't be started gets the exit code that a shell would report.
 
-    ``lease`` is the TTL of the lease that the command needs, and the time until which that lease lasts (see
-    ``set_deadline``).
+    ``variables`` are added to the command's environment.
 
-    ``on_stop`` makes the command a job. It is called, in a signal handler, when this process is told to stop.
-    A job gets the first SIGTERM only after the grace period, so that it can finish.
+    ``lease`` is ``(ttl_s, valid_until_s)`` of the lease that the command depends on. Report renewals with
+    ``ChildProcess.set_deadline``.
+
+    ``on_stop`` is called from a signal handler when this process is asked to stop. Passing it marks the
+    command as a *job*: the first SIGTERM is forwarded only after the grace period, so that the job can
+    finish.
     """
     with (
-        _buffer_signals() as (numbers, kept),
+        _buffer_signals() as (forwarded_signals, pending_signals),
         spawn_process_group(command, variables, grace_s, lease, stdin) as group,
     ):
-        running = ChildProcess(group, grace_s, time_limit_s, on_stop)
+        child = ChildProcess(group, grace_s, time_limit_s, on_stop)
         try:
-            for number in numbers:
-                signal.signal(number, running.suspend if number == signal.SIGTSTP else running.forward_signal)
-            for number in kept:
-                running.forward_signal(number)
-            yield running
+            for signum in forwarded_signals:
+                signal.signal(signum, child.suspend if signum == signal.SIGTSTP else child.forward_signal)
+            for signum in pending_signals:
+                child.forward_signal(signum)
+            yield child
         finally:
-            running.stop()
-            running.wait(inf)
+            child.stop()
+            child.wait(inf)
 
 
 @contextmanager
@@ -410,7 +439,7 @@ def spawn_process_group(
     lease: tuple[float, float] | None,
     stdin: IO[bytes] | None,
 ) -> Iterator[ProcessGroup]:
-    """Start the processes of a command, which a watchdog watches within the block."""
+    """Start ``command`` in a new process group, guarded by a watchdog until the ``with`` block exits."""
     if lease is None:
         watchdog = Watchdog(grace_s, 0)
         until_s = inf
@@ -427,22 +456,23 @@ def spawn_process_group(
 
 @contextmanager
 def _buffer_signals() -> Iterator[tuple[list[int], list[int]]]:
-    """Yield the signals to pass on to the command, and a list that collects the signals that arrive.
+    """Buffer signals while the command starts, and restore the previous handlers when the block exits.
 
-    The list begins with SIGTERM if that came before the block, such as while a job was claimed. Signals that
-    are ignored, for example because of ``nohup``, remain ignored, also by the command.
+    Yields the signals to forward to the command, and the list in which incoming signals are buffered. That
+    list starts with SIGTERM if one arrived before the block, for example while a job was being claimed.
+    Ignored signals (as under ``nohup``) stay ignored, both here and in the command.
     """
-    kept: list[int] = []
+    pending_signals: list[int] = []
     handlers = {
-        number: signal.getsignal(number) for number in (*_STOP_SIGNALS, *_OTHER_SIGNALS, signal.SIGTSTP)
+        signum: signal.getsignal(signum) for signum in (*_STOP_SIGNALS, *_OTHER_SIGNALS, signal.SIGTSTP)
     }
-    former = {number: handler for number, handler in handlers.items() if handler != signal.SIG_IGN}
-    for number in former:
-        signal.signal(number, lambda number, frame: kept.append(number))
+    previous_handlers = {signum: handler for signum, handler in handlers.items() if handler != signal.SIG_IGN}
+    for signum in previous_handlers:
+        signal.signal(signum, lambda signum, frame: pending_signals.append(signum))
     if has_seen_sigterm(handlers[signal.SIGTERM]):
-        kept.insert(0, signal.SIGTERM)
+        pending_signals.insert(0, signal.SIGTERM)
     try:
-        yield list(former), kept
+        yield list(previous_handlers), pending_signals
     finally:
-        for number, handler in former.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)

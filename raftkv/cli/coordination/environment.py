@@ -22,10 +22,10 @@ from raftkv.cli.output import CliError
 from raftkv.cli.prefixes import warn_about_wildcard
 from raftkv.client.encoding import to_directory_prefix
 
-# Linux starts no program with a longer environment variable.
+# Linux can't start a program with an environment variable longer than this.
 _MAX_VARIABLE_BYTES = 128 << 10
 
-# A restart waits at most this many settle times. Otherwise, a key that keeps changing would prevent it.
+# Maximum restart delay, as a multiple of --settle, so that a constantly changing key can't prevent restarts.
 _MAX_SETTLE_TIMES = 10
 
 
@@ -76,30 +76,30 @@ def exec_command(
     from raftkv.cli.coordination.child import POLL_S, supervise_command  # noqa: PLC0415 - it needs Unix
 
     with ExitStack() as stack:
-        folders = [
-            _WatchedPrefix(each, stack.enter_context(client.view(each)))
-            for each in map(to_directory_prefix, prefixes)
+        watched_prefixes = [
+            _WatchedPrefix(directory_prefix, stack.enter_context(client.view(directory_prefix)))
+            for directory_prefix in map(to_directory_prefix, prefixes)
         ]
         stack.enter_context(show_client_warnings())
-        wanted = _DebouncedEnvironment(folders, settle_s)
+        environment = _DebouncedEnvironment(watched_prefixes, settle_s)
         while True:
-            given = wanted.variables
-            restarts = False
+            variables = environment.variables
+            should_restart = False
             with supervise_command(
-                command, given, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s
-            ) as running:
-                while (code := running.wait(POLL_S)) is None:
-                    wanted.update()
-                    if wanted.variables != given and not running.is_stopping:
+                command, variables, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s
+            ) as child:
+                while (code := child.wait(POLL_S)) is None:
+                    environment.update()
+                    if environment.variables != variables and not child.is_stopping:
                         warn("The keys have changed: restarting the command")
-                        restarts = True
-                        running.stop()
-            if running.stop_requested or not restarts:
+                        should_restart = True
+                        child.stop()
+            if child.stop_requested or not should_restart:
                 sys.exit(code)
 
 
 class _WatchedPrefix:
-    """The keys below one prefix, as they were last seen."""
+    """A copy of the keys under one prefix, as of the last ``refresh``."""
 
     def __init__(self, prefix: str, view: View) -> None:
         self.prefix = prefix
@@ -109,25 +109,28 @@ class _WatchedPrefix:
             warn(f"Warning: there are no keys below {prefix!r}")
 
     def refresh(self) -> bool:
-        former, self.items = self.items, self._view.copy()
-        return self.items != former
+        """Update ``items`` from the view, and return whether they changed."""
+        previous_items = self.items
+        self.items = self._view.copy()
+        return self.items != previous_items
 
 
 class _DebouncedEnvironment:
-    """The environment variables from the folders' keys. ``variables`` has them once the keys stop changing.
+    """Environment variables built from the watched keys, updated only once changes have settled.
 
-    The constructor raises ``CliError`` if the keys can't be variables.
+    The constructor raises ``CliError`` if the keys can't be converted to variables.
     """
 
-    def __init__(self, folders: Sequence[_WatchedPrefix], settle_s: float) -> None:
-        self._prefixes = folders
+    def __init__(self, prefixes: Sequence[_WatchedPrefix], settle_s: float) -> None:
+        self._prefixes = prefixes
         self._settle_s = settle_s
         self._settles_at_s = self._overdue_at_s = inf
         self.variables = self._build_variables()
 
     def update(self) -> None:
-        for folder in self._prefixes:
-            if folder.refresh():
+        """Poll the keys, and rebuild ``variables`` once changes settle or the maximum delay passes."""
+        for watched_prefix in self._prefixes:
+            if watched_prefix.refresh():
                 self._settles_at_s = time.monotonic() + self._settle_s
                 self._overdue_at_s = min(
                     self._overdue_at_s, time.monotonic() + _MAX_SETTLE_TIMES * self._settle_s
@@ -141,25 +144,25 @@ class _DebouncedEnvironment:
 
     def _build_variables(self) -> dict[str, str]:
         values: dict[str, bytes] = {}
-        for folder in self._prefixes:
-            values |= _keys_to_variables(folder.items, folder.prefix)
+        for watched_prefix in self._prefixes:
+            values |= _keys_to_variables(watched_prefix.items, watched_prefix.prefix)
 
-        # The other half is left for the arguments and the other variables.
-        most_bytes = os.sysconf("SC_ARG_MAX") // 2
-        if (size_bytes := sum(len(name) + len(value) + 10 for name, value in values.items())) > most_bytes:
-            raise CliError(f"as variables, the keys are {format_over_limit(size_bytes, most_bytes)}")
+        # Leave half of ARG_MAX for the arguments and the inherited variables.
+        max_bytes = os.sysconf("SC_ARG_MAX") // 2
+        if (size_bytes := sum(len(name) + len(value) + 10 for name, value in values.items())) > max_bytes:
+            raise CliError(f"as variables, the keys are {format_over_limit(size_bytes, max_bytes)}")
         return {name: os.fsdecode(value) for name, value in values.items()}
 
 
 def _keys_to_variables(items: Mapping[str, Item], prefix: str) -> dict[str, bytes]:
-    """Return the keys' values by variable name. Raises ``CliError`` if a key can't be a variable."""
-    keys: dict[str, str] = {}
+    """Map variable names to the keys' values. Raises ``CliError`` if a key can't be converted."""
+    keys_by_name: dict[str, str] = {}
     for key in sorted(items.keys() - {prefix}):
         if is_sync_message(items[key]):
             continue
         name = re.sub("[^A-Za-z0-9]", "_", key.removeprefix(prefix).lstrip("/")).upper()
-        if (other := keys.setdefault(name, key)) != key:
-            raise CliError(f"the keys {other!r} and {key!r} would both be {name}: delete one")
+        if (other_key := keys_by_name.setdefault(name, key)) != key:
+            raise CliError(f"the keys {other_key!r} and {key!r} would both be {name}: delete one")
         if (
             not name
             or b"\0" in items[key].value
@@ -168,4 +171,4 @@ def _keys_to_variables(items: Mapping[str, Item], prefix: str) -> dict[str, byte
             raise CliError(
                 f"the key {key!r} can't be a variable: that needs a name, no NUL, and at most 128 KiB"
             )
-    return {name: items[key].value for name, key in keys.items()}
+    return {name: items[key].value for name, key in keys_by_name.items()}

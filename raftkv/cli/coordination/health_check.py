@@ -1,4 +1,4 @@
-"""Health checks of a service's instance, for ``raftkv service register``."""
+"""HTTP, TCP and shell command health checks for ``raftkv service register``."""
 
 from __future__ import annotations
 
@@ -18,16 +18,13 @@ from raftkv.base.threads import run_in_daemon_thread
 from raftkv.cli.coordination.orphans import spawn_tracked_process
 
 HealthProbe = Callable[[float], None]
-"""A function that checks the instance once, within a time limit in seconds.
-
-It raises an exception to fail.
-"""
+"""A function that checks the instance once, given a timeout in seconds. It raises if the check fails."""
 
 
 class HealthCheck:
-    """Repeats a probe in the background, and says when its result changes.
+    """A health check that runs a probe periodically in a background thread, and reports changes on stderr.
 
-    ``on_result`` is called after each probe, in its thread.
+    ``on_result`` is called from that thread after each probe.
     """
 
     def __init__(
@@ -40,22 +37,21 @@ class HealthCheck:
     def _run_probe_loop(self, probe: HealthProbe, interval_s: float) -> None:
         was_healthy = None
         while True:
-            next_s = time.monotonic() + interval_s
+            next_probe_s = time.monotonic() + interval_s
             try:
                 probe(interval_s)
-                self.is_healthy, news = True, "the health check passes"
+                self.is_healthy = True
+                message = "the health check passes"
             except Exception as error:
-                # Any error counts as a failure, so that an earlier success never stays in effect.
-                self.is_healthy, news = (
-                    False,
-                    f"the health check fails, so the instance isn't listed: {error}",
-                )
+                # Treat any exception as a failure, so that a stale success never stays in effect.
+                self.is_healthy = False
+                message = f"the health check fails, so the instance isn't listed: {error}"
             if self.is_healthy != was_healthy:
                 with suppress(OSError):
-                    click.echo(news, err=True)
+                    click.echo(message, err=True)
             was_healthy = self.is_healthy
             self._on_result()
-            time.sleep(max(0.0, next_s - time.monotonic()))
+            time.sleep(max(0.0, next_probe_s - time.monotonic()))
 
 
 def make_http_probe(ctx: click.Context, parameter: click.Parameter, url: str | None) -> HealthProbe | None:
@@ -84,15 +80,17 @@ def make_tcp_probe(ctx: click.Context, parameter: click.Parameter, address: str 
 
 
 def make_command_probe(
-    ctx: click.Context, parameter: click.Parameter, line: str | None
+    ctx: click.Context, parameter: click.Parameter, command: str | None
 ) -> HealthProbe | None:
-    if line is None:
+    if command is None:
         return None
 
     def probe(timeout_s: float) -> None:
-        nowhere = subprocess.DEVNULL
+        devnull = subprocess.DEVNULL
         with spawn_tracked_process(
-            lambda: subprocess.Popen(["/bin/sh", "-c", line], stdin=nowhere, stdout=nowhere, process_group=0)
+            lambda: subprocess.Popen(
+                ["/bin/sh", "-c", command], stdin=devnull, stdout=devnull, process_group=0
+            )
         ) as process:
             try:
                 code = process.wait(timeout_s)

@@ -1,4 +1,4 @@
-"""How the command line shows jobs, and how it recognizes the tasks of Django among them."""
+"""Table and JSON formatting of queue jobs, including recognition of Django tasks and their ids."""
 
 from __future__ import annotations
 
@@ -19,23 +19,28 @@ _PREVIEW_CHARACTERS = 60
 _TASK_ID_PATTERN = re.compile(r"(.+)\.([0-9a-f]{24})", re.DOTALL)
 
 
-def list_candidate_ids(queue_name: str, given: str) -> list[str]:
-    """Return the ids to try, in order. Django's id of a task is its queue, a dot, and its job's id."""
-    match = _TASK_ID_PATTERN.fullmatch(given)
-    return [given, match[2]] if match and unquote(queue_name).endswith(f".{match[1]}") else [given]
+def list_candidate_ids(queue_name: str, job_or_task_id: str) -> list[str]:
+    """Return the job ids that a user-supplied id may refer to, in lookup order.
+
+    A Django task id has the form ``<queue>.<job id>``.
+    """
+    match = _TASK_ID_PATTERN.fullmatch(job_or_task_id)
+    if match and unquote(queue_name).endswith(f".{match[1]}"):
+        return [job_or_task_id, match[2]]
+    return [job_or_task_id]
 
 
 def job_to_json(job: JobInfo | DeadLetter) -> dict[str, object]:
-    """Return all fields of a job, for JSON."""
+    """Return all fields of a job as a JSON-serializable dict."""
     return {
-        name: each.isoformat() if isinstance(each, datetime) else each
-        for name, each in asdict(job).items()
+        name: value.isoformat() if isinstance(value, datetime) else value
+        for name, value in asdict(job).items()
         if name != "value"
     } | encode_field("value", job.value)
 
 
 def format_job_row(job: JobInfo) -> list[str]:
-    """Return the cells for ``JOB_COLUMNS``. The time of a running job is its start."""
+    """Return the cells for ``JOB_COLUMNS``. For a running job, the time column shows its start time."""
     time = _format_time(job.started if job.state == "running" else job.time)
     numbers = str(job.priority), str(job.attempts)
     return [
@@ -71,7 +76,7 @@ def format_group_row(group: DeadLetterGroup) -> list[str]:
 
 
 def format_job_details(job: JobInfo) -> str:
-    """Return a line for each field, with the whole value, and then the traceback."""
+    """Format a job with one line per field, including the full value, followed by the traceback."""
     fields = dict(zip(JOB_COLUMNS, format_job_row(job), strict=True))
     fields |= {"time": _format_time(job.time), "value": escape_bytes(job.value)}
     optional = {"started": _format_time(job.started), "task": _format_task_call(job)}
@@ -85,16 +90,18 @@ def _format_preview(job: JobInfo | DeadLetter) -> str:
 
 
 def _format_task_call(job: JobInfo | DeadLetter) -> str:
-    """Return a task's name and the start of its arguments, or "" if the job isn't a task."""
+    """Format a task as ``name(arguments)``, truncating long arguments. Return "" if the job isn't a task."""
     try:
         value = json.loads(job.value)
     except (ValueError, RecursionError):
         return ""
     match value:
         case {"task": str(task), "args": list(args), "kwargs": dict(kwargs)}:
-            text = ", ".join([*map(repr, args), *(f"{name}={each!r}" for name, each in kwargs.items())])
-            rest = "..." if len(text) > _PREVIEW_CHARACTERS else ""
-            return _escape_text(f"{task}({text[:_PREVIEW_CHARACTERS]}{rest})")
+            arguments = ", ".join(
+                [*map(repr, args), *(f"{name}={argument!r}" for name, argument in kwargs.items())]
+            )
+            ellipsis = "..." if len(arguments) > _PREVIEW_CHARACTERS else ""
+            return _escape_text(f"{task}({arguments[:_PREVIEW_CHARACTERS]}{ellipsis})")
     return ""
 
 

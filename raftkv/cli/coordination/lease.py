@@ -37,8 +37,8 @@ def lease() -> None:
 @write_options
 def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, output: str) -> None:
     """Create a lease, and print its id. Without renewal, it expires after TTL (30s, 5m)."""
-    done = client.grant(ttl, id=wanted, key=key)
-    print_result(done.document, output, str(done.lease))
+    result = client.grant(ttl, id=wanted, key=key)
+    print_result(result.document, output, str(result.lease))
 
 
 @lease.command()
@@ -46,8 +46,8 @@ def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, outpu
 @write_options
 def keepalive(lease_id: int, client: Client, output: str) -> None:
     """Renew LEASE, so that its TTL starts again."""
-    done = client.keep_alive(lease_id)
-    print_result(done.document, output, f"renewed lease {lease_id} for {_format_ttl(done.ttl_s)}")
+    result = client.keep_alive(lease_id)
+    print_result(result.document, output, f"renewed lease {lease_id} for {_format_ttl(result.ttl_s)}")
 
 
 @lease.command()
@@ -55,9 +55,9 @@ def keepalive(lease_id: int, client: Client, output: str) -> None:
 @write_options
 def revoke(lease_id: int, client: Client, output: str) -> None:
     """Revoke LEASE, and delete the keys attached to it."""
-    done = client.revoke(lease_id)
+    result = client.revoke(lease_id)
     print_result(
-        done.document, output, f"revoked lease {lease_id} and deleted {format_count(done.deleted, 'key')}"
+        result.document, output, f"revoked lease {lease_id} and deleted {format_count(result.deleted, 'key')}"
     )
 
 
@@ -66,27 +66,27 @@ def revoke(lease_id: int, client: Client, output: str) -> None:
 @read_options
 def get(lease_id: int, client: Client, output: str) -> None:
     """Show the remaining time of LEASE, and its keys."""
-    found = client.lease(lease_id)
-    keys = (escape_bytes(encode_key(key)) for key in found.keys)
-    lines = (f"lease {lease_id}: {_format_remaining_time(found)} of {_format_ttl(found.ttl_s)} left", *keys)
-    print_result(found.document, output, "\n".join(lines))
+    info = client.lease(lease_id)
+    keys = (escape_bytes(encode_key(key)) for key in info.keys)
+    lines = (f"lease {lease_id}: {_format_remaining_time(info)} of {_format_ttl(info.ttl_s)} left", *keys)
+    print_result(info.document, output, "\n".join(lines))
 
 
 @lease.command("list")
 @read_options
 def list_leases(client: Client, output: str) -> None:
     """List all leases."""
-    found = client.leases()
-    rows = [(str(each.lease), _format_ttl(each.ttl_s), _format_remaining_time(each)) for each in found]
+    leases = client.leases()
+    rows = [(str(info.lease), _format_ttl(info.ttl_s), _format_remaining_time(info)) for info in leases]
     print_result_rows(
-        [each.document for each in found], output, ("lease", "ttl", "remaining"), rows, empty="no leases"
+        [info.document for info in leases], output, ("lease", "ttl", "remaining"), rows, empty="no leases"
     )
 
 
 def _format_remaining_time(lease: LeaseInfo) -> str:
-    """Format the remaining time. A node that isn't the leader only knows an upper limit."""
-    left = format_duration(round((lease.remaining_s or 0.0) * 1000))
-    return left if lease.exact else f"at most {left}"
+    """Format a lease's remaining time, which is only an upper bound unless the leader reported it."""
+    remaining = format_duration(round((lease.remaining_s or 0.0) * 1000))
+    return remaining if lease.exact else f"at most {remaining}"
 
 
 def _format_ttl(ttl_s: float) -> str:

@@ -1,6 +1,6 @@
-"""The common parts of ``raftkv lock`` and ``raftkv election``.
+"""Code shared by ``raftkv lock`` and ``raftkv election``: acquire a lock and run a command under it.
 
-Clients wait in order, and the first client holds the lock or is the leader.
+Locks and elections work the same way: clients wait in a FIFO queue, and the first is the holder or leader.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ _LATE_RENEWAL_MESSAGE = (
 
 @dataclass(frozen=True, slots=True)
 class LockTarget:
-    """A lock or an election. Its text names what the holder holds, such as "the lock NAME".
+    """The lock or election to acquire. ``str()`` describes it for messages, such as "the lock NAME".
 
-    ``label`` is "lock" or "leadership of". ``limit`` is the number of holders that a semaphore allows.
+    ``label`` is "lock" or "leadership of". ``limit`` is the maximum number of holders of a semaphore.
     """
 
     api: Locks | Elections
@@ -58,23 +58,23 @@ class LockTarget:
     limit: int | None = None
 
     def acquire(self, lease: int, value: bytes, wait_s: float) -> Holder:
-        limit_s = None if wait_s == inf else wait_s
-        return self.api.acquire(self.name, lease, value=value, wait=limit_s, limit=self.limit)
+        timeout_s = None if wait_s == inf else wait_s
+        return self.api.acquire(self.name, lease, value=value, wait=timeout_s, limit=self.limit)
 
     def __str__(self) -> str:
         return f"the {self.label} {escape_bytes(encode_key(self.name))}"
 
 
-def show_holder(target: LockTarget, found: LockInfo, title: str, output: str) -> None:
+def show_holder(target: LockTarget, info: LockInfo, title: str, output: str) -> None:
     """Show the holder in a column named ``title``. Raises ``CliError`` if there is no holder."""
     if output == "json":
-        print_json(found.document)
-    elif found.holder is not None:
-        row = (*format_holder_cells(found.holder), str(found.waiters))
+        print_json(info.document)
+    elif info.holder is not None:
+        row = (*format_holder_cells(info.holder), str(info.waiters))
         print_rows((title, "fencing token", "lease", "waiting"), [row], styles={title: "green"})
-        if found.holders > 1:
-            click.echo(f"{found.holders} hold it together. This is the first of them.")
-    if found.holder is None:
+        if info.holders > 1:
+            click.echo(f"{info.holders} hold it together. This is the first of them.")
+    if info.holder is None:
         raise CliError(f"{target} is not held")
 
 
@@ -83,7 +83,7 @@ def format_holder_cells(holder: Holder) -> tuple[str, str, str]:
     return escape_bytes(holder.value), str(holder.fencing_token), str(holder.lease)
 
 
-# -- a command that runs while its process holds the lock ---------------------------------------------------
+# -- running a command under a lock -------------------------------------------------------------------------
 
 
 lock_options = combine_options(
@@ -112,9 +112,11 @@ def run_under_lock(
     wait_s: float,
     value: bytes,
 ) -> int:
-    """Wait for ``target``, run ``command`` once, and release ``target``.
+    """Acquire ``target``, run ``command`` once, release ``target``, and return the command's exit code.
 
-    Returns the exit code. Raises ``RaftkvError``, and ``CliError`` if ``target`` was lost.
+    If the lease is lost before the command starts, acquisition is retried with a new lease within ``wait_s``.
+    Raises ``RaftkvError`` if acquisition fails, and ``CliError`` if no process can be created or ``target``
+    is lost while the command runs.
     """
     init_supervisor()
     waiter = _LockWaiter(target, value, wait_s)
@@ -124,31 +126,31 @@ def run_under_lock(
         try:
             lease.start()
             with show_client_warnings():
-                held = waiter.acquire(lease)
-            lease.track_lock(held.fencing_token)
+                holder = waiter.acquire(lease)
+            lease.track_lock(holder.fencing_token)
 
             variables = {
-                "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
+                "RAFTKV_FENCING_TOKEN": str(holder.fencing_token),
                 "RAFTKV_HELD_LEASE": str(lease.id),
             }
-            ended = run_under_lease(lease, command, variables, supervision, ttl_s=lease.ttl_s)
+            child = run_under_lease(lease, command, variables, supervision, ttl_s=lease.ttl_s)
 
-            # A client that is stopping waits only briefly for the release.
-            if ended.stop_requested:
+            # Stop the client, so that it waits only briefly for the release below.
+            if child.stop_requested:
                 client.stop()
-            return ended.exit_code or 0
+            return child.exit_code or 0
         except (KeyboardInterrupt, SystemExit):
             client.stop()
             raise
         except CommandSpawnFailed as error:
             raise CliError(str(error)) from None
-        except CommandNotStarted as prevented:
-            failure: RaftkvError = LockLost(f"{target} was lost, so {prevented}: {lease.why_lost}")
-        except CommandAborted as prevented:
+        except CommandNotStarted as aborted:
+            failure: RaftkvError = LockLost(f"{target} was lost, so {aborted}: {lease.why_lost}")
+        except CommandAborted as aborted:
             was_lost = True
             client.stop()
-            why = lease.why_lost if lease.lost else _LATE_RENEWAL_MESSAGE
-            raise CliError(f"{target} was lost, so {prevented}: {why}") from None
+            reason = lease.why_lost if lease.lost else _LATE_RENEWAL_MESSAGE
+            raise CliError(f"{target} was lost, so {aborted}: {reason}") from None
         except RaftkvError as error:
             failure = error
         finally:
@@ -161,7 +163,10 @@ def run_under_lock(
 
 
 def acquire_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
-    """Wait for ``target``. ``lease`` outlives this process, so giving up includes leaving the queue."""
+    """Acquire ``target`` with an existing lease.
+
+    The lease outlives this process, so on a timeout or interrupt it must leave the wait queue explicitly.
+    """
     exit_on_sigterm()
     try:
         with show_client_warnings():
@@ -176,7 +181,7 @@ def acquire_with_lease(target: LockTarget, lease: int, wait_s: float, value: byt
 
 
 class _LockWaiter:
-    """Waits for a lock with one lease after the other, for as long as ``wait_s`` allows."""
+    """Lock acquisition across several attempts, each with a new lease, within a total time of ``wait_s``."""
 
     def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
         self._target = target
@@ -186,28 +191,29 @@ class _LockWaiter:
         self._retry_state.deadline = time.monotonic() + wait_s
 
     def acquire(self, lease: KeptLease) -> Holder:
-        """Wait for the lock, and say so on a terminal. Raises ``LockLost`` as soon as the lease is lost."""
+        """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""
         self._retry_state.retries_at_startup = True
         if self._wait_s and sys.stderr.isatty():
             with suppress(LockHeld):
                 return self._target.acquire(lease.id, self._value, 0)
-            limit = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
-            warn(f"Waiting for {self._target}{limit}")
-        left_s = max(0.0, self._retry_state.deadline - time.monotonic())
-        waiting = run_in_daemon_thread(self._target.acquire, lease.id, self._value, left_s)
-        while not (waiting.done() or lease.lost):
-            wait([waiting], _POLL_S)
+            limit_text = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
+            warn(f"Waiting for {self._target}{limit_text}")
+        remaining_s = max(0.0, self._retry_state.deadline - time.monotonic())
+        future = run_in_daemon_thread(self._target.acquire, lease.id, self._value, remaining_s)
+        while not (future.done() or lease.lost):
+            wait([future], _POLL_S)
 
-        # Even a successful response doesn't count if the lease is lost, because the response may be old.
-        if lease.lost and not (waiting.done() and waiting.exception()):
+        # If the lease is lost, even a successful response may be stale and must be ignored.
+        if lease.lost and not (future.done() and future.exception()):
             raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
-        return waiting.result()
+        return future.result()
 
     def backoff_or_raise(self, error: RaftkvError) -> None:
-        """Wait before the next attempt. Raises ``error`` if no further attempt should be made."""
-        # Only a waiter that was accepted can lose its place.
+        """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
+        # These errors imply that the waiter had been accepted, so the stricter startup policy no longer
+        # applies.
         if isinstance(error, LockLost | NoSuchLease):
             self._retry_state.has_started = True
         with show_client_warnings():
-            pause_s = self._retry_state.backoff_or_raise(error)
-        time.sleep(pause_s)
+            backoff_s = self._retry_state.backoff_or_raise(error)
+        time.sleep(backoff_s)

@@ -1,4 +1,7 @@
-"""Reaps orphans. Processes whose parent has died become children of a container's first process."""
+"""Reaping of orphaned processes when raftkv runs as a container's PID 1 or as a subreaper.
+
+In these roles it inherits processes whose parent has died, and they remain zombies until they are reaped.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from weakref import WeakSet
 
 from raftkv.base.threads import run_in_daemon_thread
 
-# The number is from prctl(2).
+# See prctl(2).
 _PR_GET_CHILD_SUBREAPER = 37
 
 _POLL_S = 0.1
@@ -24,18 +27,20 @@ _spawn_lock = threading.Lock()
 
 
 def spawn_tracked_process(start: Callable[[], subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
-    """Start a process that its caller reaps.
+    """Start a process that the caller will reap, and exclude it from orphan reaping.
 
-    NB: start all processes with this. ``Popen`` reports exit code 0 for a process that was reaped elsewhere.
+    All processes must be started through this function, because ``Popen`` reports exit code 0 for a process
+    that was reaped elsewhere.
     """
     with _spawn_lock:
-        _tracked_processes.add(process := start())
+        process = start()
+        _tracked_processes.add(process)
     return process
 
 
 @cache
 def reap_orphans() -> None:
-    """If this process adopts orphans, reap them from now on, in the background."""
+    """Start the background reaper thread if this process inherits orphans. Repeated calls do nothing."""
     if _is_init_or_subreaper():
         run_in_daemon_thread(_reap_forever)
 
@@ -61,10 +66,12 @@ def _reap_forever() -> None:
 
 
 def _maybe_reap_one() -> bool:
+    """Reap the next exited child unless it is tracked, and return whether a child was reaped."""
     with _spawn_lock, suppress(ChildProcessError):
+        # WNOWAIT only peeks, which leaves a tracked process's exit status for its owner.
         exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         if exited and not any(
-            each.pid == exited.si_pid and each.returncode is None for each in _tracked_processes
+            process.pid == exited.si_pid and process.returncode is None for process in _tracked_processes
         ):
             os.waitpid(exited.si_pid, os.WNOHANG)
             return True

@@ -1,4 +1,4 @@
-"""``raftkv partitions NAME``: which worker owns which partitions."""
+"""``raftkv partitions NAME``: show or watch the assignment of work partitions to workers."""
 
 from __future__ import annotations
 
@@ -72,30 +72,31 @@ def partitions(
 
 
 def _show_owner(table: PartitionTable, key: bytes, output: str) -> None:
-    number = table.partition_of(key)
+    partition = table.partition_of(key)
     owner = table.owner_of(key)
     if output == "json":
-        print_json(_partition_to_json(number, owner))
+        print_json(_partition_to_json(partition, owner))
     elif owner is not None:
-        print_rows(OWNER_COLUMNS, [_format_owner_row(number, owner)], styles=STYLES)
+        print_rows(OWNER_COLUMNS, [_format_owner_row(partition, owner)], styles=STYLES)
     if owner is None:
-        raise CliError(f"partition {number} has no owner")
+        raise CliError(f"partition {partition} has no owner")
 
 
-def _format_owner_row(number: int, owner: Holder) -> tuple[str, ...]:
-    return str(number), escape_bytes(owner.value), str(owner.lease), str(owner.fencing_token)
+def _format_owner_row(partition: int, owner: Holder) -> tuple[str, ...]:
+    return str(partition), escape_bytes(owner.value), str(owner.lease), str(owner.fencing_token)
 
 
 def _format_worker_rows(table: PartitionTable) -> Iterator[tuple[str, ...]]:
     """Yield a row for each worker, and a row for the partitions without an owner."""
-    shares = defaultdict[str, list[int]](list)
+    # Workers are identified by their lease id. The key "" collects the unowned partitions.
+    by_worker = defaultdict[str, list[int]](list)
     owners = table.owners
-    for number in range(len(table.assigned)):
-        shares[str(owners[number].lease) if number in owners else ""].append(number)
-    for worker, value in sorted(table.workers.items(), key=lambda each: int(each[0])):
-        yield escape_bytes(value), worker, str(len(shares[worker])), format_ranges(shares[worker])
-    if shares[""]:
-        yield "", "", str(len(shares[""])), format_ranges(shares[""])
+    for partition in range(len(table.assigned)):
+        by_worker[str(owners[partition].lease) if partition in owners else ""].append(partition)
+    for worker, value in sorted(table.workers.items(), key=lambda item: int(item[0])):
+        yield escape_bytes(value), worker, str(len(by_worker[worker])), format_ranges(by_worker[worker])
+    if by_worker[""]:
+        yield "", "", str(len(by_worker[""])), format_ranges(by_worker[""])
 
 
 def _table_to_json(table: PartitionTable) -> dict[str, Any]:
@@ -105,16 +106,20 @@ def _table_to_json(table: PartitionTable) -> dict[str, Any]:
             {"lease": int(worker), **encode_field("value", value)} for worker, value in table.workers.items()
         ],
         "partitions": [
-            _partition_to_json(number, owners.get(number)) for number in range(len(table.assigned))
+            _partition_to_json(partition, owners.get(partition)) for partition in range(len(table.assigned))
         ],
     }
 
 
-def _partition_to_json(number: int, owner: Holder | None) -> dict[str, Any]:
+def _partition_to_json(partition: int, owner: Holder | None) -> dict[str, Any]:
     if owner is None:
-        return {"partition": number, "owner": None}
-    shown = {"lease": owner.lease, "fencing_token": owner.fencing_token, **encode_field("value", owner.value)}
-    return {"partition": number, "owner": shown}
+        return {"partition": partition, "owner": None}
+    owner_json = {
+        "lease": owner.lease,
+        "fencing_token": owner.fencing_token,
+        **encode_field("value", owner.value),
+    }
+    return {"partition": partition, "owner": owner_json}
 
 
 # -- watch ---------------------------------------------------------------------------------------------------
@@ -137,11 +142,14 @@ def _watch_partitions(client: Client, name: str, limit: int | None, output: str)
 
 
 def _format_owner_changes(tables: Iterator[PartitionTable]) -> Iterator[str]:
-    before: dict[int, Holder] = {}
+    """Yield a line for each ownership change between consecutive tables, with losses before gains."""
+    previous: dict[int, Holder] = {}
     for table in tables:
-        now = table.owners
-        for word, old, new in (("lost", before, now), ("gained", now, before)):
-            for number, owner in old.items():
-                if new.get(number) != owner:
-                    yield "\t".join((click.style(word, fg=COLOURS[word]), *_format_owner_row(number, owner)))
-        before = now
+        current = table.owners
+        for label, owners, other_owners in (("lost", previous, current), ("gained", current, previous)):
+            for partition, owner in owners.items():
+                if other_owners.get(partition) != owner:
+                    yield "\t".join(
+                        (click.style(label, fg=COLOURS[label]), *_format_owner_row(partition, owner))
+                    )
+        previous = current

@@ -1,4 +1,7 @@
-"""Warnings about mistyped queue names. An empty queue has no keys, so an unknown name can't be an error."""
+"""Warnings about mistyped queue names.
+
+An unknown name can't be treated as an error, because an empty queue has no keys either.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +13,14 @@ from raftkv.cli.client_log import warn
 from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import encode_key
 
-# In an outage, the check delays the command's own error by this long.
+# Timeout for the check. During an outage, it delays the command's own error by this long.
 _TIMEOUT_S = 2.0
 _MIN_SIMILARITY = 0.75
 _MAX_SUGGESTIONS = 3
 
 
 def warn_if_unknown(client: Client, name: str, *, may_be_new: bool = False) -> None:
-    """Warn about a queue without jobs or workers. With ``may_be_new``, only warn if a similar one exists."""
+    """Warn if the queue has no jobs or workers. With ``may_be_new``, warn only if a similar name exists."""
     timeout_s = min(_TIMEOUT_S, client.timeout_s)
     try:
         stats = client.queue(name).stats(timeout=timeout_s)
@@ -25,10 +28,10 @@ def warn_if_unknown(client: Client, name: str, *, may_be_new: bool = False) -> N
             return
         queues = client.queues(timeout=timeout_s)
     except RaftkvError:
-        # The command may still succeed, for example for a user who may only write.
+        # The command itself may still succeed, for example for a user with write-only permission.
         return
 
-    # An empty queue is listed if it has a worker, but also if a mistyped name was paused.
+    # An empty queue is listed if it has a worker or is paused. A paused one may itself stem from a typo.
     if name in queues and not stats.paused:
         return
     similar = [escape_bytes(encode_key(other)) for other in queues if _is_similar(name, other)]

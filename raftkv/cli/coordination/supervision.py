@@ -1,4 +1,7 @@
-"""What the commands that run a COMMAND share: their options, and how the COMMAND depends on a lease."""
+"""Shared support for CLI commands that run a user's COMMAND: their options, and running it under a lease.
+
+The Unix-only process handling is in ``child.py``.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +31,17 @@ MIN_TTL_S = 0.1
 
 @dataclass(frozen=True, slots=True)
 class SupervisionLimits:
-    """How long a command may take to stop, and how long it may run."""
+    """A command's shutdown grace period and maximum run time."""
 
     grace_s: float
     time_limit_s: float = inf
 
 
 def supervision_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add ``--grace`` and ``--time-limit`` to a command, which gets them as ``supervision``."""
+    """Add ``--grace`` and ``--time-limit`` to a click command, passed as one ``supervision`` argument."""
 
     @functools.wraps(command)
-    def run(*, grace_s: float, time_limit_s: float, **rest: Any) -> None:
+    def wrapper(*, grace_s: float, time_limit_s: float, **rest: Any) -> None:
         command(supervision=SupervisionLimits(grace_s, time_limit_s), **rest)
 
     return combine_options(
@@ -57,11 +60,14 @@ def supervision_options(command: Callable[..., None]) -> Callable[..., None]:
             metavar="DURATION",
             help="Stop COMMAND when it has run for so long. Default: no limit.",
         ),
-    )(run)
+    )(wrapper)
 
 
 def init_supervisor(stop: Callable[[], object] | None = None) -> None:
-    """Prepare this process for running commands. While none runs, SIGTERM calls ``stop``, or else exits."""
+    """Prepare this process for supervising commands.
+
+    While no command is running, SIGTERM calls ``stop``, or exits the process if ``stop`` is None.
+    """
     require_unix("Running a COMMAND")
     if stop is None:
         exit_on_sigterm()
@@ -71,11 +77,11 @@ def init_supervisor(stop: Callable[[], object] | None = None) -> None:
     restore_gc_threshold()
 
 
-# -- a command that needs a lease ---------------------------------------------------------------------------
+# -- running a command under a lease ------------------------------------------------------------------------
 
 
 class LeasedResource(Protocol):
-    """A lease, or something that depends on one."""
+    """A lease, or a resource that is held through a lease, such as a job or a scheduled run."""
 
     @property
     def lost(self) -> bool: ...
@@ -85,26 +91,26 @@ class LeasedResource(Protocol):
 
 
 class CommandAborted(Exception):
-    """A command couldn't run to its end, through no fault of its own."""
+    """A command couldn't finish for an external reason: a lost lease or a stop request."""
 
 
 class CommandNotStarted(CommandAborted):
-    """A command wasn't started: its lease had ended, or was in doubt when this process was told to stop."""
+    """A command wasn't started, because its lease was lost or a stop request came while awaiting renewal."""
 
 
 class CommandFailed(Exception):
-    """A job's command has exited with another code than 0, or has exceeded its time limit."""
+    """A job's command exited with a nonzero code or exceeded its time limit."""
 
     def __repr__(self) -> str:
-        """Return only the message, because the log and the records of jobs show the ``repr``."""
+        """Return only the message, because logs and job records show the ``repr``."""
         return str(self)
 
 
 class CommandSpawnFailed(CommandFailed):
-    """The system couldn't start a command, as for a missing file or a lack of memory."""
+    """The OS couldn't start a command, for example because of a missing file or insufficient memory."""
 
-    def __init__(self, command: tuple[str, ...], why: object) -> None:
-        super().__init__(f"can't start {command[0]}: {why}")
+    def __init__(self, command: tuple[str, ...], reason: object) -> None:
+        super().__init__(f"can't start {command[0]}: {reason}")
 
 
 def run_under_lease(
@@ -117,19 +123,19 @@ def run_under_lease(
     on_stop: Callable[[], object] | None = None,
     stdin: IO[bytes] | None = None,
 ) -> ChildProcess:
-    """Run ``command`` until its process group is gone.
+    """Run ``command`` while ``lease`` is valid, and return once its whole process group has exited.
 
-    See ``supervise_command`` for the arguments. Raises ``CommandAborted`` if the lease has ended, or was about to,
-    and ``CommandSpawnFailed`` if no process can be created.
+    See ``supervise_command`` for the arguments. Raises ``CommandAborted`` if the lease was lost or about to
+    expire, and ``CommandSpawnFailed`` if no process can be created.
     """
     from raftkv.cli.coordination.child import POLL_S, SIGTERM_TTL_FRACTION, supervise_command  # noqa: PLC0415 - it needs Unix
 
-    # With so little left of the lease, the command would be stopped at once. Wait for a renewal.
+    # Wait for a renewal if the lease is so close to expiry that the command would be stopped immediately.
     while lease.valid_until - time.monotonic() <= ttl_s * SIGTERM_TTL_FRACTION:
         if lease.lost or (on_stop is not None and has_seen_sigterm(signal.getsignal(signal.SIGTERM))):
             raise CommandNotStarted("the command was not started")
         time.sleep(POLL_S)
-    starting = supervise_command(
+    supervisor = supervise_command(
         command,
         variables,
         grace_s=supervision.grace_s,
@@ -140,14 +146,14 @@ def run_under_lease(
     )
     with ExitStack() as stack:
         try:
-            running = stack.enter_context(starting)
+            child = stack.enter_context(supervisor)
         except OSError as error:
             raise CommandSpawnFailed(command, error) from None
-        while running.wait(POLL_S) is None:
-            running.set_deadline(lease.valid_until)
-        if running.has_lost_lease or lease.lost:
+        while child.wait(POLL_S) is None:
+            child.set_deadline(lease.valid_until)
+        if child.has_lost_lease or lease.lost:
             raise CommandAborted("the command was stopped")
-        return running
+        return child
 
 
 def run_job(
@@ -160,19 +166,20 @@ def run_job(
     on_stop: Callable[[], object],
     stdin: IO[bytes] | None = None,
 ) -> None:
-    """Run ``command`` as one of many jobs.
+    """Run ``command`` for one queue job or scheduled run, and raise unless it succeeds.
 
-    If this process is told to stop, ``on_stop`` is called, and the command may finish within the grace
-    period. Raises ``CommandFailed``, or ``CommandAborted`` if the lease or the stop has ended the command.
+    If this process is asked to stop, ``on_stop`` is called, and the command may finish within the grace
+    period. Raises ``CommandAborted`` if a lost lease or the stop request interrupted the command, and
+    ``CommandFailed`` for other failures.
     """
-    ended = run_under_lease(lease, command, variables, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
-    if ended.start_error is not None:
-        raise CommandSpawnFailed(command, ended.start_error)
-    if ended.timed_out:
+    child = run_under_lease(lease, command, variables, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
+    if child.start_error is not None:
+        raise CommandSpawnFailed(command, child.start_error)
+    if child.timed_out:
         raise CommandFailed(f"time limit of {supervision.time_limit_s:g} s exceeded")
 
-    # By default, systemd sends its SIGTERM to the command, too.
-    if ended.was_interrupted or (ended.stop_requested and ended.exit_code == 128 + signal.SIGTERM):
+    # By default, systemd also sends SIGTERM directly to the command, which counts as an interruption too.
+    if child.was_interrupted or (child.stop_requested and child.exit_code == 128 + signal.SIGTERM):
         raise CommandAborted("the command was stopped")
-    if ended.exit_code:
-        raise CommandFailed(f"exit code {ended.exit_code}")
+    if child.exit_code:
+        raise CommandFailed(f"exit code {child.exit_code}")

@@ -1,20 +1,27 @@
-"""Stop a process group when its lease ends, or when the process that renews the lease is gone.
+"""A watchdog that stops a process group before its lease expires, or when the renewing process dies.
 
-``child.py`` runs this file in separate processes. They must start quickly, so it only imports built-in
-modules. Usage:
+``child.py`` runs this file as a script. It must start quickly, so it imports only built-in modules. There are
+two modes.
 
-``watchdog.py watch DEFAULT_GRACE_S MARGIN_S`` runs in its own session, so that signals to the job or from the
-terminal don't reach it. Standard input has lines of ``group NUMBER`` and ``until SECONDS``; the last line of
-each kind counts. The lease certainly lasts until that time of ``time_since_boot_s``, which all processes share.
-The group's first process gets a SIGTERM ``DEFAULT_GRACE_S`` before that time, and the other processes when the first
-is gone. All get a SIGKILL ``MARGIN_S`` before that time. The end of the input means that the group must stop
-now: it gets a SIGTERM in the same way, and a SIGKILL at most ``DEFAULT_GRACE_S`` later. Before either signal, a line
-is written to standard output. The process exits when the group is gone.
+``watchdog.py watch GRACE_S MARGIN_S`` is the watchdog itself. It runs in its own session, so that signals
+from the terminal or to the shell job don't reach it.
 
-``watchdog.py start FD PIPE ERRORS COMMAND...`` runs in its own process group. It writes that group to the
-watchdog's input ``FD``, and then becomes COMMAND. So the command is watched from its first moment. If it
-can't become COMMAND, it writes why to the file descriptor ``ERRORS``. On Linux, the kernel kills the group
-when the file descriptor ``PIPE`` has no writer any more: see ``child.Watchdog``.
+- It reads ``group NUMBER`` and ``until SECONDS`` lines from stdin, and the latest of each kind wins.
+  ``until`` is the deadline up to which the lease is guaranteed, on the system-wide ``time_since_boot_s``
+  clock.
+- ``GRACE_S`` before the deadline, the group leader gets SIGTERM. The other processes get SIGTERM once the
+  leader has exited.
+- ``MARGIN_S`` before the deadline, the whole group gets SIGKILL.
+- EOF on stdin stops the group immediately: SIGTERM as above, and SIGKILL at most ``GRACE_S`` later.
+- It writes a line to stdout before either signal, and exits once the group is gone.
+
+``watchdog.py start FD PIPE ERRORS COMMAND...`` is the launcher. It runs in a new process group, and its first
+three arguments are file descriptors.
+
+- It writes its group id to ``FD`` (the watchdog's stdin) and then execs COMMAND, so the command never runs
+  unwatched.
+- If the exec fails, it writes the reason to ``ERRORS``.
+- On Linux, the kernel kills the group when the last writer of ``PIPE`` closes it. See ``child.Watchdog``.
 """
 
 import fcntl
@@ -24,105 +31,115 @@ import signal
 import sys
 import time
 
-# How often to check the clock, and whether a group is gone after its SIGTERM.
+# How often to check the clock, and to check whether a signaled group has exited.
 POLL_S = 0.02
 
-# A shell uses the same exit codes.
+# The exit codes that a shell uses when it can't run a command.
 EXIT_NOT_FOUND = 127
 EXIT_NOT_EXECUTABLE = 126
 
-# How long to wait for the group to end after a SIGKILL.
+# How long to wait for the group to exit after SIGKILL.
 KILL_TIMEOUT_S = 1.0
 
-# Scripts don't reuse a file descriptor with such a high number.
+# A file descriptor number high enough that scripts won't reuse it.
 UNUSED_FD = 100
 
 
 def time_since_boot_s() -> float:
-    """Return the time of a monotonic clock that goes on while the machine is suspended."""
+    """Read a monotonic clock that keeps running while the machine is suspended."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.clock_gettime(time.CLOCK_MONOTONIC_RAW if sys.platform == "darwin" else time.CLOCK_MONOTONIC)
 
 
 def watch_process_group(grace_s: float, margin_s: float) -> None:
+    """Run the main loop of ``watch`` mode, as described in the module docstring."""
+    # 0 until the first ``group`` line arrives.
     group = 0
     until_s = float("inf")
-    warned = False
-    follows = True
-    data = b""
-    all_warned = False
+    leader_signaled = False
+    is_stdin_open = True
+    partial_line = b""
+    group_signaled = False
     while True:
         now_s = time_since_boot_s()
         if group and now_s >= until_s - margin_s:
             report_stopping()
-            end_s = now_s + KILL_TIMEOUT_S
-            while signal_group(group, signal.SIGKILL) and time_since_boot_s() < end_s:
+            kill_deadline_s = now_s + KILL_TIMEOUT_S
+            while signal_group(group, signal.SIGKILL) and time_since_boot_s() < kill_deadline_s:
                 time.sleep(POLL_S)
             return
-        if group and not warned and now_s >= until_s - grace_s:
-            warned = True
+        if group and not leader_signaled and now_s >= until_s - grace_s:
+            leader_signaled = True
             report_stopping()
             signal_group_leader(group, signal.SIGTERM)
 
-            # A suspended process can't act on a SIGTERM.
+            # Resume the group, because a suspended process can't handle SIGTERM.
             signal_group(group, signal.SIGCONT)
-        if warned and not all_warned and not signal_group_leader(group, 0):
-            all_warned = True
+        if leader_signaled and not group_signaled and not signal_group_leader(group, 0):
+            group_signaled = True
             signal_group(group, signal.SIGTERM)
-        if warned and not signal_group(group, 0):
+        if leader_signaled and not signal_group(group, 0):
             return
-        due_s = until_s - (margin_s if warned else grace_s) - now_s if group else POLL_S
-        # NB: never use one long wait. On Linux, its timeout stands still while the process is paused.
-        if not select.select([0] if follows else [], [], [], min(due_s, POLL_S))[0]:
+        if not group:
+            wait_s = POLL_S
+        elif leader_signaled:
+            wait_s = until_s - margin_s - now_s
+        else:
+            wait_s = until_s - grace_s - now_s
+
+        # Never use one long wait: on Linux, the timeout doesn't advance while the process is paused.
+        readable, _, _ = select.select([0] if is_stdin_open else [], [], [], min(wait_s, POLL_S))
+        if not readable:
             continue
-        more = os.read(0, 65536)
-        if more:
-            *lines, data = (data + more).split(b"\n")
-            told = dict(map(bytes.split, lines))
-            group = int(told.get(b"group", group))
-            until_s = float(told.get(b"until", until_s))
+        chunk = os.read(0, 65536)
+        if chunk:
+            *lines, partial_line = (partial_line + chunk).split(b"\n")
+            updates = dict(map(bytes.split, lines))
+            group = int(updates.get(b"group", group))
+            until_s = float(updates.get(b"until", until_s))
         elif group:
-            follows = False
+            # EOF: move the deadline up, so that SIGTERM is due now.
+            is_stdin_open = False
             until_s = min(until_s, time_since_boot_s() + grace_s)
         else:
             return
 
 
 def report_stopping() -> None:
-    """Report that the group is being stopped. Otherwise, the command would seem to have ended by itself."""
+    """Notify the parent that the group is being stopped, so that it isn't mistaken for a normal exit."""
     try:  # noqa: SIM105  (contextlib takes long to import)
         os.write(1, b"stopping\n")
     except BrokenPipeError:
-        # The process that would read the report is gone.
+        # The parent has already exited.
         pass
 
 
-def signal_group(group: int, number: int) -> bool:
-    """Send a signal to a process group. Returns whether the group exists."""
+def signal_group(group: int, signum: int) -> bool:
+    """Send a signal to a process group, and return whether the group exists."""
     try:
-        os.killpg(group, number)
+        os.killpg(group, signum)
     except ProcessLookupError:
         return False
     except PermissionError:
-        # On macOS, only zombies are left. Elsewhere, the group now belongs to another user.
+        # On macOS, this means that only zombies remain. Elsewhere, the group now belongs to another user.
         return False
     return True
 
 
-def signal_group_leader(group: int, number: int) -> bool:
-    """Signal only the group's first process. Returns whether that process exists."""
+def signal_group_leader(group: int, signum: int) -> bool:
+    """Send a signal to the group leader only, and return whether that process exists."""
     try:
-        os.kill(group, number)
+        os.kill(group, signum)
     except (ProcessLookupError, PermissionError):
         return False
     return True
 
 
 def kill_group_when_closed(pipe: int) -> None:
-    """Let the kernel kill this process group when the last writer closes ``pipe``.
+    """Make the kernel kill this process group when the last writer closes ``pipe``.
 
-    This works as long as any process keeps the reading end open. See "Managing signals" in fcntl(2).
+    This works as long as any process keeps the read end open. See "Managing signals" in fcntl(2).
     """
     if sys.platform == "linux":
         fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
@@ -132,20 +149,21 @@ def kill_group_when_closed(pipe: int) -> None:
     os.close(pipe)
 
 
-def exec_command(watched_by: int, errors: int, command: list[str]) -> None:
-    os.set_inheritable(errors, False)
-    os.set_inheritable(watched_by, False)
-    os.write(watched_by, f"group {os.getpid()}\n".encode())
+def exec_command(watchdog_fd: int, errors_fd: int, command: list[str]) -> None:
+    """Register this process group with the watchdog, and replace this process with ``command``."""
+    os.set_inheritable(errors_fd, False)
+    os.set_inheritable(watchdog_fd, False)
+    os.write(watchdog_fd, f"group {os.getpid()}\n".encode())
 
     # Python ignores these signals, and the command must not inherit that.
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)
+    for signum in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(signum, signal.SIG_DFL)
     try:
         os.execvp(command[0], command)  # noqa: S606 - the command that the user gave, without a shell
     except OSError as error:
-        why = (error.strerror or str(error)).lower()
-        os.write(errors, why.encode())
-        os.write(2, f"Error: {command[0]}: {why}\n".encode())
+        reason = (error.strerror or str(error)).lower()
+        os.write(errors_fd, reason.encode())
+        os.write(2, f"Error: {command[0]}: {reason}\n".encode())
         sys.exit(EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE)
 
 

@@ -1,7 +1,7 @@
-"""Who has changed keys, and why: the history's versions, with the messages of ``raftkv sync``.
+"""Key history annotated with ``raftkv sync --message`` texts, to show who changed a key and why.
 
-A message is an ordinary key. Its name is the prefix that was synced, and its content type marks it. It
-explains the changes below it that were made in the same transaction.
+A *sync message* is stored as an ordinary key. The key is the synced prefix itself, and has the content type
+``SYNC_MESSAGE_TYPE``. The message describes the changes under that prefix made in the same transaction.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ SYNC_MESSAGE_TYPE = "text/x-sync-message"
 
 _PAGE_VERSIONS = 100
 
-# A revision alone doesn't identify a transaction, because each group of a sharded store counts its own.
+# Revision and time. The revision alone isn't unique, because each group of a sharded store has its own
+# counter.
 _TransactionId = tuple[int, datetime | None]
 
 
@@ -30,7 +31,7 @@ def is_sync_message(item: Item | None) -> bool:
 
 
 def is_in_one_shard(client: Client, prefix: bytes) -> bool:
-    """Return whether a transaction can cover the prefix. That is always so in a store without shards."""
+    """Return whether a single transaction can cover the prefix. Always true in an unsharded store."""
     try:
         client.commit(Txn(then=(GetRange(prefix, limit=1, keys_only=True),)))
     except CrossShard:
@@ -40,7 +41,7 @@ def is_in_one_shard(client: Client, prefix: bytes) -> bool:
 
 @dataclass(frozen=True)
 class AnnotatedChange:
-    """A version of a key, with the message of its transaction, or None if that had none."""
+    """A version of a key, with the sync message of the transaction that wrote it, if any."""
 
     key: str
     version: KeyVersion
@@ -53,61 +54,87 @@ class AnnotatedChange:
 
 
 class ChangeHistoryReader:
-    """Reads changes, the newest first. It needs a request for each key, and one for each folder above it."""
+    """A reader of annotated changes, newest first.
+
+    It needs a request for each key, and another for each parent directory to look for sync messages.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._messages: dict[str, dict[_TransactionId, bytes]] = {}
 
     def annotate_version(self, key: str, version: KeyVersion) -> AnnotatedChange:
-        """Return the version with its message."""
-        folders = [key[: at + 1] for at, character in enumerate(key) if character == "/"]
-        found = (self._load_sync_messages(each).get(_get_transaction_id(version)) for each in folders)
-        return AnnotatedChange(key, version, next((each for each in found if each is not None), None))
+        """Attach the sync message that the same transaction wrote to a parent directory of ``key``."""
+        directories = [key[: index + 1] for index, character in enumerate(key) if character == "/"]
+        for directory in directories:
+            message = self._load_sync_messages(directory).get(_get_transaction_id(version))
+            if message is not None:
+                return AnnotatedChange(key, version, message)
+        return AnnotatedChange(key, version, None)
 
     def list_for_prefix(self, prefix: bytes, limit: int) -> list[AnnotatedChange]:
-        """Return the last ``limit`` changes of the keys that begin with ``prefix``."""
-        latest = {each.key: each.revision for each in self._client.history.deleted(prefix)}
+        """Return the newest ``limit`` changes to keys that start with ``prefix``."""
+        last_revisions = {deleted.key: deleted.revision for deleted in self._client.history.deleted(prefix)}
 
-        # NB: a listing without values has no revisions either.
-        latest |= {each.key: each.mod_revision for each in self._client.scan(prefix)}
+        # A keys-only scan won't do, because it omits the revisions along with the values.
+        last_revisions |= {item.key: item.mod_revision for item in self._client.scan(prefix)}
+
+        # Revisions of different groups aren't comparable, so sort by time if the prefix spans shards.
         by_revision = is_in_one_shard(self._client, prefix)
 
-        def order(change: tuple[str, KeyVersion]) -> tuple[float, int, str]:
+        def newest_first(change: tuple[str, KeyVersion]) -> tuple[float, int, str]:
             key, version = change
             time_s = 0 if by_revision or version.time is None else version.time.timestamp()
             return -time_s, -version.revision, key
 
-        found: list[tuple[str, KeyVersion]] = []
+        changes: list[tuple[str, KeyVersion]] = []
         messages: list[tuple[str, KeyVersion]] = []
-        for key in sorted(latest, key=lambda key: (-latest[key], key)):
-            if by_revision and len(found) == limit and latest[key] < found[-1][1].revision:
+        for key in sorted(last_revisions, key=lambda key: (-last_revisions[key], key)):
+            if by_revision and len(changes) == limit and last_revisions[key] < changes[-1][1].revision:
                 break
             for version in islice(self._iter_versions(key), limit):
-                (messages if is_sync_message(version.item) else found).append((key, version))
-            found = sorted(found, key=order)[:limit]
+                if is_sync_message(version.item):
+                    messages.append((key, version))
+                else:
+                    changes.append((key, version))
+            changes = sorted(changes, key=newest_first)[:limit]
 
-        # A message is only a change of its own if it was written alone.
-        shown = {_get_transaction_id(version) for _, version in found}
-        found += [(key, version) for key, version in messages if _get_transaction_id(version) not in shown]
-        return [self.annotate_version(*each) for each in sorted(found, key=order)[:limit]]
+        # List a sync message as a separate change only if no other listed change is from its transaction.
+        listed_txns = {_get_transaction_id(version) for _, version in changes}
+        changes += [
+            (key, version) for key, version in messages if _get_transaction_id(version) not in listed_txns
+        ]
+        return [self.annotate_version(*change) for change in sorted(changes, key=newest_first)[:limit]]
 
     def list_for_diff(self, difference: Difference, limit: int, *, until_now: bool) -> list[AnnotatedChange]:
-        """Return the last ``limit`` changes that have led to a difference, which must have its items."""
+        """Return the newest ``limit`` changes that led to ``difference``.
+
+        ``difference`` must include its items, so it can't come from a keys-only diff. ``until_now`` means
+        that the diff ends at the present.
+        """
         before = difference.before
         after = difference.after
         if difference.change == "unknown":
             return []
-        first = before.mod_revision + 1 if before else after.create_revision if after else 0
-        versions = takewhile(lambda each: each.revision >= first, self._iter_versions(difference.key))
-        if after is not None:
-            found = list(islice(dropwhile(lambda each: each.revision > after.mod_revision, versions), limit))
-        elif until_now:
-            found = list(islice(dropwhile(lambda each: each.item is not None, versions), limit))
+        if before:
+            first_revision = before.mod_revision + 1
+        elif after:
+            first_revision = after.create_revision
         else:
-            # Only the first deletion is certainly before the second moment.
-            found = [each for each in versions if each.item is None][-1:]
-        return [self.annotate_version(difference.key, each) for each in found]
+            first_revision = 0
+        versions = takewhile(
+            lambda version: version.revision >= first_revision, self._iter_versions(difference.key)
+        )
+        if after is not None:
+            selected = list(
+                islice(dropwhile(lambda version: version.revision > after.mod_revision, versions), limit)
+            )
+        elif until_now:
+            selected = list(islice(dropwhile(lambda version: version.item is not None, versions), limit))
+        else:
+            # Only the oldest deletion is guaranteed to precede the end of the diff's time range.
+            selected = [version for version in versions if version.item is None][-1:]
+        return [self.annotate_version(difference.key, version) for version in selected]
 
     def _iter_versions(self, key: str) -> Iterator[KeyVersion]:
         cursor = None
@@ -117,16 +144,16 @@ class ChangeHistoryReader:
             if (cursor := page.cursor) is None:
                 return
 
-    def _load_sync_messages(self, folder: str) -> dict[_TransactionId, bytes]:
-        if folder not in self._messages:
-            found = self._messages[folder] = {}
+    def _load_sync_messages(self, directory: str) -> dict[_TransactionId, bytes]:
+        if directory not in self._messages:
+            messages = self._messages[directory] = {}
 
-            # A user may be allowed to read a key, but not the folders above it.
+            # A user may have permission to read a key, but not its parent directories.
             with suppress(PermissionDenied):
-                for each in self._iter_versions(folder):
-                    if each.item is not None and is_sync_message(each.item):
-                        found[_get_transaction_id(each)] = each.item.value
-        return self._messages[folder]
+                for version in self._iter_versions(directory):
+                    if version.item is not None and is_sync_message(version.item):
+                        messages[_get_transaction_id(version)] = version.item.value
+        return self._messages[directory]
 
 
 def _get_transaction_id(version: KeyVersion) -> _TransactionId:

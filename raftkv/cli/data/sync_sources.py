@@ -1,7 +1,8 @@
-"""The sources of ``raftkv sync``: a folder, or a file in YAML, TOML or JSON. See docs/guide/sync.md.
+"""Parsing of ``raftkv sync`` sources (a directory, or a YAML, TOML or JSON file), and export to YAML.
 
-A source becomes values by name, such as ``db/port``, in the form that ``raftkv.settings`` reads. Whatever is
-unclear is an error, and is never skipped: ``--prune`` would delete the keys that were left out.
+A source is flattened into a mapping from names such as ``db/port`` to values, in the encoding that
+``raftkv.settings`` reads. Ambiguous input raises an error instead of being skipped, because ``--prune`` would
+delete the skipped keys. See docs/guide/sync.md.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from raftkv.client.encoding import decode_key, encode_value
 
 _DECIMAL = re.compile(r"[-+]?[0-9]*\.?[0-9]+([eE][-+]?[0-9]+)?")
 _ALIAS_OR_TAG = re.compile(r"""(alias|tag|tag handle) ['"].*""")
+# A single line of UTF-8 text (group 1), with an optional byte order mark and trailing newline.
 _ONE_LINE = re.compile(r"\ufeff?([^\0\r\n\udc80-\udcff]*)(\r?\n)?")
 
 
@@ -54,7 +56,10 @@ def read_source(path: Path) -> dict[bytes, StoredSetting]:
 
 
 def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
-    """Return a source with exactly these values by name. Raises ``CliError`` if it can't have a name."""
+    """Return a YAML source that ``read_source`` would parse into exactly ``values``.
+
+    Raises ``CliError`` if a name can't be represented in a source.
+    """
     for name in values:
         if is_hidden(name) or not all(name.split(b"/")) or isinstance(_decode_if_utf8(name), bytes):
             raise CliError(
@@ -65,37 +70,41 @@ def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
 
 
 def is_hidden(name: bytes) -> bool:
-    """Return whether a part of the name begins with a dot."""
+    """Return whether any path segment of ``name`` starts with a dot."""
     return b"/." in b"/" + name
 
 
 def _build_unique_dict(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     """Return the pairs as a dict. Raises ``ValueError`` if a name occurs twice."""
-    listed = list(pairs)
-    for name, count in Counter(name for name, _ in listed).items():
+    items = list(pairs)
+    for name, count in Counter(name for name, _ in items).items():
         if count > 1:
             raise ValueError(f"{os.fsdecode(name)!r} occurs twice")
-    return dict(listed)
+    return dict(items)
 
 
-# -- folders -------------------------------------------------------------------------------------------------
+# -- directories ---------------------------------------------------------------------------------------------
 
 
 def _read_directory(
-    folder: Path, above: bytes, visiting: tuple[Path, ...]
+    directory: Path, name_prefix: bytes, ancestors: tuple[Path, ...]
 ) -> Iterator[tuple[bytes, StoredSetting]]:
-    """Yield a folder's names and values. ``visiting`` has the real folders from the source down to it."""
-    for path in sorted(folder.iterdir()):
-        name = above + os.fsencode(path.name)
+    """Yield a ``(name, value)`` pair for each non-hidden file under ``directory``, recursively.
+
+    ``ancestors`` holds the resolved paths from the source root down to ``directory``. It is used to reject
+    symlinks that leave the root or form a cycle.
+    """
+    for path in sorted(directory.iterdir()):
+        name = name_prefix + os.fsencode(path.name)
         if is_hidden(name):
             continue
         target = path.resolve(strict=True)
-        if not target.is_relative_to(visiting[0]):
+        if not target.is_relative_to(ancestors[0]):
             raise ValueError(f"{escape_bytes(name)} is a link out of the folder")
-        if target in visiting:
+        if target in ancestors:
             raise ValueError(f"{escape_bytes(name)} is a link to a folder that contains it")
         if target.is_dir():
-            yield from _read_directory(target, name + b"/", (*visiting, target))
+            yield from _read_directory(target, name + b"/", (*ancestors, target))
         elif target.is_file():
             yield name, StoredSetting(_normalize_file_value(target.read_bytes()))
         else:
@@ -103,7 +112,7 @@ def _read_directory(
 
 
 def _normalize_file_value(data: bytes) -> bytes:
-    """Return a single line of text without what editors add to it, and anything else as it is."""
+    """Strip the byte order mark and trailing newline from one-line text. Return other data unchanged."""
     line = _ONE_LINE.fullmatch(decode_key(data))
     return data if line is None else line[1].encode()
 
@@ -113,7 +122,7 @@ def _normalize_file_value(data: bytes) -> bytes:
 
 @dataclass(frozen=True)
 class _NumberLiteral:
-    """A number with its spelling, so that the version 3.10 doesn't become 3.1."""
+    """A number together with its source text, so that a version such as 3.10 doesn't become 3.1."""
 
     written: str
     value: float
@@ -123,13 +132,13 @@ class _NumberLiteral:
 
 
 class _VerbatimScalar(str):
-    """A date, or a value with the tag ``!literal``. It is stored as it is written."""
+    """A date, or a value tagged ``!literal``, which is stored exactly as written."""
 
     __slots__ = ()
 
 
-def _parse_float(written: str) -> _NumberLiteral:
-    return _NumberLiteral(written, float(written))
+def _parse_float(text: str) -> _NumberLiteral:
+    return _NumberLiteral(text, float(text))
 
 
 def _parse_file(path: Path) -> Any:
@@ -145,11 +154,12 @@ def _parse_file(path: Path) -> Any:
 
 
 def _load_yaml(text: str) -> Any:
-    # Only the parser that is written in Python follows YAML 1.2, in which "no" and "12:30" are text.
+    # Only the pure-Python parser follows YAML 1.2, in which "no" and "12:30" are strings.
     yaml = YAML(typ="safe", pure=True)
     yaml.Constructor = _YamlConstructor
     try:
-        # The parser's warnings and errors quote the file, which may have secrets.
+        # The parser's warnings and errors quote the file, which may contain secrets. Suppress the warnings,
+        # and rebuild the error messages without the quotations.
         with warnings.catch_warnings(action="ignore"):
             document = yaml.load(text)
     except MarkedYAMLError as error:
@@ -157,25 +167,26 @@ def _load_yaml(text: str) -> Any:
         reason = _ALIAS_OR_TAG.sub(r"\1. Put text that begins with * or ! in quotes", reason)
         raise ValueError(f"line {error.problem_mark.line + 1}: {reason}") from error
     except AssertionError as error:
-        # The parser checks the version of YAML with an assertion.
+        # The parser checks the YAML version with an assertion.
         raise ValueError(f"it isn't YAML 1.1 or 1.2: {error}") from error
     return {} if document is None else document
 
 
-def _flatten_settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, StoredSetting]]:
+def _flatten_settings(mapping: Any, name_prefix: str = "") -> Iterator[tuple[bytes, StoredSetting]]:
+    """Flatten nested mappings into ``(name, value)`` pairs, joining the levels of a name with slashes."""
     if not isinstance(mapping, dict):
         raise ValueError("it must be a mapping of names to values")
     for part, value in _stringify_keys(mapping).items():
-        name = above + part
+        name = name_prefix + part
         if is_hidden(name.encode()):
             continue
         if not all(part.split("/")):
             raise ValueError(f"the name {name!r} has an empty part")
 
-        # The settings would take such a name for two levels.
-        if above and "/" in part:
+        # ``raftkv.settings`` would misread the slash as another nesting level.
+        if name_prefix and "/" in part:
             raise ValueError(
-                f"the name {part!r} in {above} has a slash: write that mapping as JSON in quotes"
+                f"the name {part!r} in {name_prefix} has a slash: write that mapping as JSON in quotes"
             )
         if (
             isinstance(value, _NumberLiteral)
@@ -187,13 +198,17 @@ def _flatten_settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, St
                 "write it in decimal, or put it in quotes"
             )
         if isinstance(value, dict):
-            yield from list(_flatten_settings(value, f"{name}/")) or [(name.encode(), _encode_setting({}))]
+            children = list(_flatten_settings(value, f"{name}/"))
+            if children:
+                yield from children
+            else:
+                yield name.encode(), _encode_setting({})
         else:
             yield name.encode(), _encode_setting(value)
 
 
 def _stringify_keys(mapping: dict[Any, Any]) -> dict[str, Any]:
-    """Return the mapping with text as its names."""
+    """Return a copy of ``mapping`` with string keys. Numeric keys keep their source text."""
     for name in mapping:
         if not isinstance(name, str | _NumberLiteral):
             raise ValueError(f"the name {name!r} isn't text: put it in quotes")
@@ -201,7 +216,7 @@ def _stringify_keys(mapping: dict[Any, Any]) -> dict[str, Any]:
 
 
 def _encode_setting(value: Any) -> StoredSetting:
-    """Return the value as it is stored. Text and bytes only get a type if they could be misread."""
+    """Encode a value for storage. Strings and bytes get a content type only if they could be misread."""
     match value:
         case _NumberLiteral() | _VerbatimScalar():
             return StoredSetting(str(value).encode(), LITERAL_TYPE)
@@ -209,9 +224,10 @@ def _encode_setting(value: Any) -> StoredSetting:
             return StoredSetting(value, BYTES_TYPE if isinstance(_decode_if_utf8(value), str) else None)
         case str():
             return StoredSetting(encode_value(value), TEXT_TYPE if _is_json_container(value) else None)
-    plain = _to_json_value(value)
+    json_value = _to_json_value(value)
     return StoredSetting(
-        encode_value(plain if isinstance(plain, str | list | dict) else json.dumps(plain)), LITERAL_TYPE
+        encode_value(json_value if isinstance(json_value, str | list | dict) else json.dumps(json_value)),
+        LITERAL_TYPE,
     )
 
 
@@ -222,12 +238,12 @@ def _is_json_container(text: str) -> bool:
 
 
 def _to_json_value(value: Any) -> Any:
-    """Return the value in the types of JSON."""
+    """Convert a parsed value to JSON-compatible types, or raise ``ValueError``."""
     match value:
         case dict():
-            return {name: _to_json_value(each) for name, each in _stringify_keys(value).items()}
+            return {name: _to_json_value(item) for name, item in _stringify_keys(value).items()}
         case list():
-            return [_to_json_value(each) for each in value]
+            return [_to_json_value(item) for item in value]
         case date() | time():
             return value.isoformat()
         case _NumberLiteral(value=number) if isinstance(number, int) or math.isfinite(number):
@@ -243,20 +259,19 @@ def _to_json_value(value: Any) -> Any:
 
 
 class _YamlConstructor(SafeConstructor):
-    """Keeps the spelling of numbers and dates, and rejects duplicate names."""
+    """A YAML constructor that preserves the source text of numbers and dates, and rejects duplicate keys."""
 
     def flatten_mapping(self, node: MappingNode) -> None:
-        # NB: ruamel.yaml doesn't look for duplicates in a mapping that merges another one with "<<"
+        # ruamel.yaml doesn't check for duplicate keys in a mapping that uses a "<<" merge
         # (findings/ruamel-yaml-merge-hides-duplicates.sh).
-        own = node.value[len(node.merge or ()) :]
-        _build_unique_dict((name.value, None) for name, _ in own if isinstance(name, ScalarNode))
+        explicit_pairs = node.value[len(node.merge or ()) :]
+        _build_unique_dict((name.value, None) for name, _ in explicit_pairs if isinstance(name, ScalarNode))
         super().flatten_mapping(node)
 
     def construct_number(self, node: ScalarNode) -> _NumberLiteral:
-        is_whole = str(node.tag).endswith(":int")
-        return _NumberLiteral(
-            node.value, (self.construct_yaml_int if is_whole else self.construct_yaml_float)(node)
-        )
+        if str(node.tag).endswith(":int"):
+            return _NumberLiteral(node.value, self.construct_yaml_int(node))
+        return _NumberLiteral(node.value, self.construct_yaml_float(node))
 
     def construct_literal(self, node: ScalarNode) -> _VerbatimScalar:
         return _VerbatimScalar(self.construct_scalar(node))
@@ -270,7 +285,7 @@ _YamlConstructor.add_constructor("tag:yaml.org,2002:value", _YamlConstructor.con
 
 
 class _YamlRepresenter(SafeRepresenter):
-    """Writes text with line breaks or control characters in double quotes, which keep it exactly."""
+    """A YAML representer that double-quotes text with line breaks or control characters to preserve it."""
 
     def represent_text(self, text: str) -> ScalarNode:
         return self.represent_scalar("tag:yaml.org,2002:str", text, None if text.isprintable() else '"')
@@ -283,14 +298,16 @@ _YamlRepresenter.add_representer(ScalarNode, lambda _, node: node)
 def _dump_yaml(document: dict[str, Any]) -> str:
     yaml = YAML(typ="safe", pure=True)
     out = StringIO()
-    yaml.Representer, yaml.default_flow_style, yaml.width = _YamlRepresenter, False, 1 << 30
+    yaml.Representer = _YamlRepresenter
+    yaml.default_flow_style = False
+    yaml.width = 1 << 30
     yaml.representer.sort_base_mapping_type_on_output = False
     yaml.dump(document, out)
     return out.getvalue()
 
 
 def _to_yaml_value(setting: StoredSetting) -> Any:
-    """Return what to write in YAML, so that reading it gives the same bytes and the same type."""
+    """Return a YAML value that parses back to the same bytes and content type as ``setting``."""
     text = setting.value if setting.content_type == BYTES_TYPE else _decode_if_utf8(setting.value)
     if setting.content_type != LITERAL_TYPE or isinstance(text, bytes):
         return text
@@ -299,10 +316,11 @@ def _to_yaml_value(setting: StoredSetting) -> Any:
         tag = {int: "int", float: "float", date: "timestamp", datetime: "timestamp"}.get(type(value))
         if tag and text not in ("inf", "-inf", "nan"):
             value = ScalarNode(f"tag:yaml.org,2002:{tag}", text)
+        # Use the native YAML value only if it survives a round trip.
         if list(_flatten_settings(_load_yaml(_dump_yaml({"a": value})))) == [(b"a", setting)]:
             return value
 
-    # YAML has no time of day, and would lose the layout of JSON that was edited by hand.
+    # Fall back to ``!literal``: YAML has no time-of-day type, and would lose the layout of hand-edited JSON.
     return ScalarNode("!literal", text, style='"')
 
 

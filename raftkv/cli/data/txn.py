@@ -1,4 +1,4 @@
-"""``txn``, ``batch``: several operations in one request, in the format of the REST API."""
+"""The ``txn`` and ``batch`` commands: run several operations in one request, given as REST API JSON."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ def txn(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
        "then": [{"put": {"key": "k", "value": "new"}}],
        "else": [{"get": {"key": "k"}}]}
 
-    All operations take effect at once, or none does. Exits with 1 if "else" ran.
+    All operations take effect atomically. Exits with 1 if "else" ran.
     """
-    done = _submit_request(client.commit, file, options)
+    response = _submit_request(client.commit, file, options)
     if output == "json":
-        print_json(done)
+        print_json(response)
     else:
-        branch = "then" if done.get("succeeded") else "else"
-        click.echo(f"applied '{branch}' (revision {done.get('revision')})")
-        _print_results(done)
-    if not done.get("succeeded"):
+        branch = "then" if response.get("succeeded") else "else"
+        click.echo(f"applied '{branch}' (revision {response.get('revision')})")
+        _print_results(response)
+    if not response.get("succeeded"):
         raise SystemExit(ExitCode.FAILED)
 
 
@@ -57,27 +57,27 @@ def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
 
     Exits with 1 if an operation failed.
     """
-    done = _submit_request(client.batch, file, options)
+    response = _submit_request(client.batch, file, options)
     if output == "json":
-        print_json(done)
+        print_json(response)
     else:
-        _print_results(done)
-        click.echo(f"revision {done.get('revision')}")
+        _print_results(response)
+        click.echo(f"revision {response.get('revision')}")
 
     # Without the results, any operation may have failed.
-    if done.get("results") is None:
+    if response.get("results") is None:
         raise SystemExit(ExitCode.UNKNOWN)
-    if any("error" in each for each in done["results"]):
+    if any("error" in result for result in response["results"]):
         raise SystemExit(ExitCode.FAILED)
 
 
-def _print_results(done: Mapping[str, Any], indent: str = "") -> None:
+def _print_results(response: Mapping[str, Any], indent: str = "") -> None:
     """Print a line for each operation, and a line for each item that it returned."""
-    # The detail says why there are no results.
-    if "detail" in done:
-        click.echo(done["detail"], err=True)
-    for each in done.get("results") or ():
-        for name, result in each.items():
+    # ``detail`` is present if the results were not retained, and explains why.
+    if "detail" in response:
+        click.echo(response["detail"], err=True)
+    for operation in response.get("results") or ():
+        for name, result in operation.items():
             click.echo(indent + _format_result(name, result))
             for item in _get_result_items(result):
                 key = decode_field(item, "key")
@@ -90,8 +90,8 @@ def _print_results(done: Mapping[str, Any], indent: str = "") -> None:
 def _format_result(name: str, result: Mapping[str, Any]) -> str:
     match name:
         case "put":
-            what = "created" if result.get("created") else "replaced"
-            return f"put: {what} (version {result.get('version')})"
+            verb = "created" if result.get("created") else "replaced"
+            return f"put: {verb} (version {result.get('version')})"
         case "get":
             more = ", and more" if result.get("more") else ""
             return f"get: {len(_get_result_items(result))} found{more}"
@@ -118,7 +118,7 @@ def _submit_request(
 ) -> Mapping[str, Any]:
     """Send the request in ``file``, and return the node's response.
 
-    Its ``results`` are None if they were too large to be kept for a retry.
+    The response's ``results`` field is None if the results were too large to be retained for a retry.
     """
     try:
         return call(read_text(file).encode(), **options).document

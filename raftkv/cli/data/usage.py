@@ -1,4 +1,4 @@
-"""``raftkv du``: which prefixes have the most data."""
+"""``raftkv du``: show key counts and data size by prefix."""
 
 from __future__ import annotations
 
@@ -43,24 +43,24 @@ def show_usage_by_prefix(
     """
     if not delimiter:
         raise click.UsageError("--delimiter must not be empty.")
-    keys = Counter[bytes]()
+    key_counts = Counter[bytes]()
     sizes = Counter[bytes]()
     with show_progress_bar("keys", None, output) as advance:
         for item in client.scan(prefix, at=at):
             key = encode_key(item.key)
-            below = key[len(prefix) :].split(delimiter, depth)[-1]
-            folder = key[: len(key) - len(below)]
-            keys[folder] += 1
-            sizes[folder] += len(key) + len(item.value)
+            suffix = key[len(prefix) :].split(delimiter, depth)[-1]
+            directory = key[: len(key) - len(suffix)]
+            key_counts[directory] += 1
+            sizes[directory] += len(key) + len(item.value)
             advance(1)
-    found = [(folder, keys[folder], size_bytes) for folder, size_bytes in sizes.most_common()]
+    usage = [(directory, key_counts[directory], size_bytes) for directory, size_bytes in sizes.most_common()]
     document = {
         "prefixes": [
-            {**encode_field("prefix", name), "keys": count, "bytes": size} for name, count, size in found
+            {**encode_field("prefix", name), "keys": count, "bytes": size} for name, count, size in usage
         ],
-        "keys": keys.total(),
+        "keys": key_counts.total(),
         "bytes": sizes.total(),
     }
-    rows = [(str(size), str(count), escape_bytes(name) or "(no prefix)") for name, count, size in found]
-    rows.append((str(sizes.total()), str(keys.total()), "(total)"))
+    rows = [(str(size), str(count), escape_bytes(name) or "(no prefix)") for name, count, size in usage]
+    rows.append((str(sizes.total()), str(key_counts.total()), "(total)"))
     print_result_rows(document, output, ("bytes", "keys", "prefix"), rows, numbers=("bytes", "keys"))

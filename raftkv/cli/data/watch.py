@@ -1,4 +1,4 @@
-"""``raftkv watch``: changes as they happen."""
+"""``raftkv watch``: print key changes as they happen."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from raftkv.errors import RevisionCompacted
 COLOURS = {"put": "green", "delete": "red"}
 
 
-def _report_failover(why: str) -> None:
+def _report_failover(reason: str) -> None:
     if is_stdout_terminal():
-        click.echo(f"{why}. Continuing at another node", err=True)
+        click.echo(f"{reason}. Continuing at another node", err=True)
 
 
 STREAM_OPTIONS: dict[str, Any] = {"on_moved": _report_failover}
-"""The options of a stream that a command follows."""
+"""Client keyword arguments shared by the CLI commands that follow a stream."""
 
 
 @click.command(cls=KeyPrefixCommand)
@@ -56,9 +56,13 @@ def watch(
     """
     if key is not None and prefix:
         raise click.UsageError("Use either --prefix or --key.")
-    first = None if since is None else _resolve_start_revision(client, key, prefix, since)
+    start_revision = None if since is None else _resolve_start_revision(client, key, prefix, since)
     changes = client.watch(
-        key, prefix=prefix if key is None else None, from_revision=first, previous=prev, **STREAM_OPTIONS
+        key,
+        prefix=prefix if key is None else None,
+        from_revision=start_revision,
+        previous=prev,
+        **STREAM_OPTIONS,
     )
     with run_until_interrupted(limit), show_client_warnings(), closing(changes):
         try:
@@ -66,25 +70,26 @@ def watch(
                 _print_event(event, output)
         except RevisionCompacted as error:
             oldest = error.extra.get("oldest")
-            why = "compacted, or from before the cluster was restored"
+            reason = "compacted, or from before the cluster was restored"
             raise CliError(
-                f"the changes before revision {oldest} are {why}: read the current state, and watch "
+                f"the changes before revision {oldest} are {reason}: read the current state, and watch "
                 f"with --from {oldest} or later"
             ) from error
 
 
-def _resolve_start_revision(client: Client, key: bytes | None, prefix: bytes, moment: str) -> int:
-    """Return the revision to watch from: ``moment`` if it is one, or else the first one after it."""
-    if moment.isdecimal():
-        if not int(moment):
+def _resolve_start_revision(client: Client, key: bytes | None, prefix: bytes, since: str) -> int:
+    """Return the revision to watch from: ``since`` if it is a revision, or the first one after that time."""
+    if since.isdecimal():
+        if not int(since):
             raise click.UsageError("--from can't be 0: the first revision is 1.")
-        return int(moment)
+        return int(since)
 
-    # A read at a time returns the revision of one group, which may not have owned these keys at that time.
+    # In a sharded store, a point-in-time read returns the revision of a single group, which may not have
+    # owned these keys at that time.
     if client.shards.table().version:
         raise CliError("in a sharded store, --from must be a revision. raftkv history shows those of a key")
-    keys: dict[str, Any] = {"prefix": prefix} if key is None else {"start": key, "end": key + b"\0"}
-    return client.page(**keys, limit=1, keys_only=True, at=moment).revision + 1
+    key_range: dict[str, Any] = {"prefix": prefix} if key is None else {"start": key, "end": key + b"\0"}
+    return client.page(**key_range, limit=1, keys_only=True, at=since).revision + 1
 
 
 def _print_event(event: Event, output: str) -> None:

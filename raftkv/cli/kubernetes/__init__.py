@@ -1,1 +1,1 @@
-"""``raftkv kubernetes``: what the Helm chart runs before and after it changes a cluster."""
+"""``raftkv kubernetes``: the hooks that the Helm chart runs before and after it changes a cluster."""

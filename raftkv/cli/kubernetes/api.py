@@ -1,4 +1,4 @@
-"""The few requests to the API server of Kubernetes that the chart's hooks need."""
+"""A minimal Kubernetes API client for the Helm chart's hooks."""
 
 from __future__ import annotations
 
@@ -19,17 +19,22 @@ _TIMEOUT_S = 20.0
 
 
 class KubernetesClient(Protocol):
-    def request(self, method: str, path: str, body: object = None) -> dict[str, Any] | None:
-        """Send a request for the objects at ``path``, such as ``pods`` or ``statefulsets/raftkv``.
+    """Access to the Kubernetes resources of one namespace."""
 
-        Returns the response, or None if the object doesn't exist, or exists already and can't be created.
+    def request(self, method: str, path: str, body: object = None) -> dict[str, Any] | None:
+        """Send a request for the resource at ``path``, such as ``pods`` or ``statefulsets/raftkv``.
+
+        Returns the decoded response, or None if the object doesn't exist or, for a POST, already exists.
         Raises ``CliError`` for all other errors.
         """
         ...
 
 
 class InClusterClient:
-    """The namespace of the pod in which this process runs. Raises ``CliError`` outside a pod."""
+    """A ``KubernetesClient`` that uses the current pod's service account and namespace.
+
+    The constructor raises ``CliError`` outside a pod.
+    """
 
     def __init__(self) -> None:
         try:
@@ -44,15 +49,17 @@ class InClusterClient:
             ) from None
 
     def request(self, method: str, path: str, body: object = None) -> dict[str, Any] | None:
-        group = "apis/apps/v1" if path.startswith("statefulsets") else "api/v1"
+        api_prefix = "apis/apps/v1" if path.startswith("statefulsets") else "api/v1"
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body)
         try:
             with closing(
                 HTTPSConnection(self._host, self._port, timeout=_TIMEOUT_S, context=self._tls)
-            ) as api:
-                api.request(method, f"/{group}/namespaces/{self._namespace}/{path}", data, headers)
-                response = api.getresponse()
+            ) as connection:
+                connection.request(
+                    method, f"/{api_prefix}/namespaces/{self._namespace}/{path}", data, headers
+                )
+                response = connection.getresponse()
                 document: dict[str, Any] = json.load(response)
         except (OSError, HTTPException, ValueError) as error:
             raise CliError(f"Kubernetes didn't answer {method} {path}: {error}. Try again") from error

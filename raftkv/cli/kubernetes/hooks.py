@@ -1,4 +1,4 @@
-"""The commands of ``raftkv kubernetes``."""
+"""The ``raftkv kubernetes`` subcommands, which the Helm chart runs as hooks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _TIMEOUT_S = 30.0
 _ATTEMPT_TIMEOUT_S = 2.0
 _POLL_S = 1.0
 
-# The usual options require the files of the Secrets, which don't exist before the installation.
+# The standard client options require the Secrets' files, which don't exist before installation.
 _endpoints_option = click.option(
     "--endpoints",
     required=True,
@@ -65,13 +65,13 @@ def prepare(
 ) -> None:
     """Check and prepare a change of RELEASE.
 
-    Before an installation, it creates the Secrets that are missing. Before an upgrade, it fails if a member
-    is out. With --scale, it removes the members beyond --replicas, and deletes their disks.
+    Before an installation, it creates any missing Secrets. Before an upgrade, it fails if a member is down.
+    With --scale, it removes the members beyond --replicas, and deletes their disks.
     """
     hosts = certificate_for.split(",") if certificate_for else []
     with translate_client_errors(endpoints, "It is safe to run the upgrade again"):
-        found = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
-        found.prepare_change(ReleaseChange(replicas, scale, restore, rollback, hosts))
+        helm_release = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
+        helm_release.prepare_change(ReleaseChange(replicas, scale, restore, rollback, hosts))
 
 
 @kubernetes.command("verify-backup")
@@ -79,7 +79,8 @@ def prepare(
 @_endpoints_option
 def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoints: tuple[str, ...]) -> None:
     """Check the backup before a restore stops any member."""
-    # The backup of a finished restore may be gone. Before an installation, the Secrets' files are missing.
+    # Skip verification if the restore is already complete, because the backup may since have been deleted.
+    # Ignore errors from this check, because the Secrets' files don't exist before installation.
     with suppress(click.ClickException, RaftkvError):
         if not _explain_pending_restore(
             endpoints, compute_restore_fingerprint(restore_from, restore_at, restore_name)
@@ -87,8 +88,8 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
             click.echo("The cluster was already restored from this backup")
             return
     try:
-        moment = None if restore_at in ("", "latest") else parse_time_or_age(restore_at)
-        backup.verify(restore_from, moment=moment)
+        restore_time = None if restore_at in ("", "latest") else parse_time_or_age(restore_at)
+        backup.verify(restore_from, moment=restore_time)
     except (BackupError, ValueError) as error:
         raise CliError(
             f"Restore refused: {error}. Nothing was changed. Check restore.from, restore.at and s3Secret"
@@ -103,23 +104,27 @@ def wait_for_restore(
     restore_from: str, restore_at: str, restore_name: str, endpoints: tuple[str, ...]
 ) -> None:
     """Wait until the restored cluster serves requests."""
-    mark = compute_restore_fingerprint(restore_from, restore_at, restore_name)
-    said = ""
-    while reason := _explain_pending_restore(endpoints, mark):
-        if reason != said:
+    fingerprint = compute_restore_fingerprint(restore_from, restore_at, restore_name)
+    last_reason = ""
+    while reason := _explain_pending_restore(endpoints, fingerprint):
+        if reason != last_reason:
             click.echo(f"Waiting for the restore: {reason}. The members' logs show its progress", err=True)
-            said = reason
+            last_reason = reason
         time.sleep(_POLL_S)
     click.echo("The restored cluster serves requests")
 
 
-def _explain_pending_restore(endpoints: tuple[str, ...], mark: str) -> str:
-    # A client stays with the first cluster that it meets, so each attempt needs a new client.
+def _explain_pending_restore(endpoints: tuple[str, ...], fingerprint: str) -> str:
+    """Return the reason why the restored cluster isn't serving yet, or "" if it is.
+
+    The restored cluster is recognized by its id, which starts with ``fingerprint``.
+    """
+    # A client stays bound to the first cluster that it reaches, so each attempt needs a new client.
     with connect(endpoints, _ATTEMPT_TIMEOUT_S) as client:
         try:
             leader = client.members().leader
         except RaftkvError as error:
             return str(error)
-        if not client.cluster_id.startswith(mark):
+        if not client.cluster_id.startswith(fingerprint):
             return "the former cluster still answers"
         return "" if leader else "there is no leader yet"

@@ -1,9 +1,11 @@
-"""Checks and prepares a change of a Helm release, before Helm makes it.
+"""Safety checks and preparation before Helm installs, upgrades or rolls back a release.
 
-- Kubernetes restarts one pod after the other, even if another pod is out. So an upgrade needs all members.
-- A member is removed before its pod is, and only if the number of members was asked for.
-- A restore and a rollback are ways out of a failure, so they don't need all members.
-- Each step can be repeated, because Helm may fail after any of them.
+- An upgrade requires all members to be healthy, because Kubernetes restarts the pods one by one even if
+  another pod is down.
+- A member is removed from the cluster before its pod is deleted, and only if the user explicitly set the
+  member count.
+- Restores and rollbacks don't require all members, because they are used to recover from failures.
+- Every step is idempotent, because Helm may fail after any of them.
 """
 
 from __future__ import annotations
@@ -32,47 +34,50 @@ _UNCHANGED = "Nothing was changed"
 
 @dataclass(frozen=True, slots=True)
 class ReleaseChange:
-    """What Helm is about to apply."""
+    """The change that Helm is about to apply to a release."""
 
     replicas: int
     may_scale: bool = False
-    """Whether the user has asked for this number of members."""
+    """Whether the user explicitly requested this member count."""
     restore_digest: str = ""
-    """A digest of the restore values, or "" if there is nothing to restore."""
+    """A digest of the chart's restore values, or "" if there is nothing to restore."""
     is_rollback: bool = False
     hosts: Sequence[str] = ()
-    """The names for the certificate of a new cluster. Without any, no certificate is created."""
+    """Host names for a new cluster's certificate. If empty, no certificate is created."""
 
 
 class HelmRelease:
-    """The objects of the release ``name``. ``connect`` returns a client of its cluster."""
+    """The Kubernetes resources of the Helm release ``name``. ``connect`` opens a client for its cluster."""
 
     def __init__(
-        self, name: str, namespace: KubernetesClient, connect: Callable[[], AbstractContextManager[Client]]
+        self, name: str, kubernetes: KubernetesClient, connect: Callable[[], AbstractContextManager[Client]]
     ) -> None:
         self._name = name
-        self._kubernetes = namespace
+        self._kubernetes = kubernetes
         self._connect = connect
 
     def prepare_change(self, change: ReleaseChange) -> None:
-        """Raises ``CliError`` if Helm must not make the change, or ``RaftkvError`` if a removal fails."""
-        current = self._kubernetes.request("GET", f"statefulsets/{self._name}")
-        if current is None:
+        """Check that ``change`` is safe, and prepare the release for it.
+
+        Raises ``CliError`` if Helm must not proceed, or ``RaftkvError`` if removing a member fails.
+        """
+        stateful_set = self._kubernetes.request("GET", f"statefulsets/{self._name}")
+        if stateful_set is None:
             self._prepare_installation(change)
             return
-        replicas = current["spec"]["replicas"]
-        restored = current["metadata"].get("annotations", {}).get(_RESTORE_ANNOTATION, "")
-        is_restore = change.restore_digest not in ("", restored)
-        resizes = f"it would change the number of members from {replicas} to {change.replicas}"
+        replicas = stateful_set["spec"]["replicas"]
+        applied_digest = stateful_set["metadata"].get("annotations", {}).get(_RESTORE_ANNOTATION, "")
+        is_restore = change.restore_digest not in ("", applied_digest)
+        resize_reason = f"it would change the number of members from {replicas} to {change.replicas}"
         if change.is_rollback:
             if is_restore:
                 raise self._make_rollback_error(
                     "that revision has other restore values, and would replace the data"
                 )
             if change.replicas != replicas:
-                raise self._make_rollback_error(resizes)
+                raise self._make_rollback_error(resize_reason)
         elif change.replicas != replicas and not change.may_scale:
-            raise CliError(f"Upgrade refused: {resizes}. {_UNCHANGED}. Add --set members={replicas}")
+            raise CliError(f"Upgrade refused: {resize_reason}. {_UNCHANGED}. Add --set members={replicas}")
         elif not is_restore:
             self._prepare_upgrade(change, replicas)
         elif change.replicas < replicas:
@@ -82,23 +87,24 @@ class HelmRelease:
             )
 
     def _make_rollback_error(self, reason: str) -> CliError:
-        # NB: Helm 4.2 leaves the release pending if this hook fails, and then rejects all upgrades.
+        # Helm 4.2 leaves the release pending if this hook fails, and then rejects all upgrades.
         return CliError(
             f"Rollback refused: {reason}. {_UNCHANGED}. Helm keeps this rollback pending: end it with "
             f"'helm rollback {self._name}', without a revision. Then use helm upgrade instead"
         )
 
     def _prepare_installation(self, change: ReleaseChange) -> None:
-        # An earlier installation may have left its disks, whose members all need a pod.
-        needed = max(self._list_member_resources("persistentvolumeclaims"), default=-1) + 1
-        if needed > change.replicas:
+        # An earlier installation may have left volumes behind, and each of their members needs a pod.
+        min_replicas = max(self._list_member_resources("persistentvolumeclaims"), default=-1) + 1
+        if min_replicas > change.replicas:
             raise CliError(
-                f"Installation refused: there are disks of {needed} members, but only {change.replicas} "
-                f"would start. {_UNCHANGED}. Use --set members={needed}, or delete the disks"
+                f"Installation refused: there are disks of {min_replicas} members, "
+                f"but only {change.replicas} would start. {_UNCHANGED}. "
+                f"Use --set members={min_replicas}, or delete the disks"
             )
         self._create_secret("root-token", {"root.token": secrets.token_hex(32)})
         if change.hosts:
-            # The key of the CA isn't kept, so nothing else can ever be signed with it.
+            # The CA's private key is discarded, so that it can never sign anything else.
             with tempfile.TemporaryDirectory() as directory:
                 files = load_or_create_ca(Path(directory)).issue_node_cert(change.hosts, MAX_VALIDITY_DAYS)
                 self._create_secret("tls", {file.name: file.read_text() for file in files})
@@ -110,63 +116,68 @@ class HelmRelease:
             click.echo(f"Created the Secret {name}")
 
     def _prepare_upgrade(self, change: ReleaseChange, replicas: int) -> None:
-        staying = range(min(replicas, change.replicas))
-        _require_no_blockers(list(self._describe_unready_pods(staying)))
+        """Check that the remaining members are healthy, then remove surplus members and their volumes."""
+        retained = range(min(replicas, change.replicas))
+        _require_no_blockers(list(self._describe_unready_pods(retained)))
         with self._connect() as client:
             try:
-                found = client.members()
+                membership = client.members()
             except RaftkvError as error:
                 raise _make_upgrade_error([f"the cluster doesn't answer ({error})"]) from error
-            numbers = {each.id: self._parse_ordinal(each.id) for each in found.members}
+            ordinals = {member.id: self._parse_ordinal(member.id) for member in membership.members}
             leaving = [
-                node for node, number in numbers.items() if change.may_scale and number >= change.replicas
+                node for node, ordinal in ordinals.items() if change.may_scale and ordinal >= change.replicas
             ]
-            # A member whose pod was stopped by hand returns with this upgrade, if it is asked for.
-            needed = {
-                node for node, number in numbers.items() if not change.may_scale or number < len(staying)
+            # With an explicit member count, a member whose pod was stopped manually isn't required, because
+            # this upgrade brings it back.
+            required = {
+                node for node, ordinal in ordinals.items() if not change.may_scale or ordinal < len(retained)
             }
-            needed |= {f"{self._name}-{number}" for number in staying}
-            _require_no_blockers(list(_describe_unready_members(found, sorted(needed))))
-            # Members that are out are removed first, so that the working members stay a majority.
-            for node in sorted(leaving, key=lambda node: found[node].healthy):
+            required |= {f"{self._name}-{ordinal}" for ordinal in retained}
+            _require_no_blockers(list(_describe_unready_members(membership, sorted(required))))
+            # Remove unhealthy members first, so that the healthy ones remain a majority.
+            for node in sorted(leaving, key=lambda node: membership[node].healthy):
                 client.remove_member(node)
                 click.echo(f"Removed the member {node}")
         if change.may_scale:
-            # Kubernetes keeps each disk until its pod is gone.
-            for number in sorted(
-                self._list_member_resources("persistentvolumeclaims").keys() - range(change.replicas)
-            ):
-                self._kubernetes.request("DELETE", f"persistentvolumeclaims/data-{self._name}-{number}")
+            # Kubernetes defers deleting each volume until its pod is gone.
+            claims = self._list_member_resources("persistentvolumeclaims")
+            for ordinal in sorted(claims.keys() - range(change.replicas)):
+                self._kubernetes.request("DELETE", f"persistentvolumeclaims/data-{self._name}-{ordinal}")
 
-    def _describe_unready_pods(self, numbers: range) -> Iterator[str]:
+    def _describe_unready_pods(self, ordinals: range) -> Iterator[str]:
         pods = self._list_member_resources("pods")
-        for number in numbers:
-            conditions = pods.get(number, {}).get("status", {}).get("conditions", [])
-            if not any(each["type"] == "Ready" and each["status"] == "True" for each in conditions):
-                yield f"the pod {self._name}-{number} isn't ready"
+        for ordinal in ordinals:
+            conditions = pods.get(ordinal, {}).get("status", {}).get("conditions", [])
+            if not any(
+                condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions
+            ):
+                yield f"the pod {self._name}-{ordinal} isn't ready"
 
     def _list_member_resources(self, kind: str) -> dict[int, dict[str, Any]]:
-        """Return the members' pods or disks by their number, except for objects that are being deleted."""
+        """Return the members' pods or volume claims by ordinal, excluding any that are being deleted."""
         labels = f"app.kubernetes.io/instance={self._name},app.kubernetes.io/component=member"
-        found = self._kubernetes.request("GET", f"{kind}?{urlencode({'labelSelector': labels})}") or {}
-        return {
-            number: each
-            for each in found.get("items", [])
-            if "deletionTimestamp" not in each["metadata"]
-            and (number := self._parse_ordinal(each["metadata"]["name"])) >= 0
-        }
+        response = self._kubernetes.request("GET", f"{kind}?{urlencode({'labelSelector': labels})}") or {}
+        resources: dict[int, dict[str, Any]] = {}
+        for resource in response.get("items", []):
+            if "deletionTimestamp" in resource["metadata"]:
+                continue
+            ordinal = self._parse_ordinal(resource["metadata"]["name"])
+            if ordinal >= 0:
+                resources[ordinal] = resource
+        return resources
 
     def _parse_ordinal(self, name: str) -> int:
-        """Return the number in the name of a member or its disk, or -1 if it isn't from this release."""
-        found = re.fullmatch(rf"(?:data-)?{re.escape(self._name)}-([0-9]+)", name)
-        return int(found[1]) if found else -1
+        """Return the StatefulSet ordinal in a member or volume name, or -1 if it isn't in this release."""
+        match = re.fullmatch(rf"(?:data-)?{re.escape(self._name)}-([0-9]+)", name)
+        return int(match[1]) if match else -1
 
 
-def _describe_unready_members(found: Members, needed: Sequence[str]) -> Iterator[str]:
-    if not found.leader:
+def _describe_unready_members(membership: Members, required: Sequence[str]) -> Iterator[str]:
+    if not membership.leader:
         yield "the cluster has no leader"
-    members = {each.id: each for each in found.members}
-    for node in needed:
+    members = {member.id: member for member in membership.members}
+    for node in required:
         if node not in members:
             yield f"{node} isn't a member"
         elif not members[node].healthy:
@@ -175,13 +186,13 @@ def _describe_unready_members(found: Members, needed: Sequence[str]) -> Iterator
             yield f"the member {node} doesn't vote yet"
 
 
-def _require_no_blockers(obstacles: Sequence[str]) -> None:
-    if obstacles:
-        raise _make_upgrade_error(obstacles)
+def _require_no_blockers(blockers: Sequence[str]) -> None:
+    if blockers:
+        raise _make_upgrade_error(blockers)
 
 
-def _make_upgrade_error(obstacles: Sequence[str]) -> CliError:
+def _make_upgrade_error(blockers: Sequence[str]) -> CliError:
     return CliError(
-        f"Upgrade refused: {', and '.join(obstacles)}. Restarting another member could stop the store. "
+        f"Upgrade refused: {', and '.join(blockers)}. Restarting another member could stop the store. "
         f"{_UNCHANGED}. Try again when all members work, or force the upgrade with --no-hooks"
     )

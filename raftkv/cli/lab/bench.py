@@ -1,6 +1,6 @@
-"""``raftkv bench``: measure a cluster with Python clients.
+"""``raftkv bench``: measure a cluster's throughput and latency with Python clients.
 
-If the clients run on the same machine as a node, they take processor time from it. ``scripts/bench`` uses wrk
+Clients that run on the same machine as a node compete with it for CPU time. ``scripts/bench`` uses wrk
 instead.
 """
 
@@ -32,7 +32,7 @@ from raftkv.errors import RaftkvError
 
 @dataclass(slots=True)
 class BenchWorkload:
-    """The clients' requests and their results: seconds by operation, and failed requests by code."""
+    """The workload shared by all clients, and its results: latencies by operation and errors by code."""
 
     prefix: str
     read_percent: int
@@ -44,13 +44,13 @@ class BenchWorkload:
     request_counter: count[int] = field(default_factory=count)
 
     async def create_keys(self, client: AsyncClient, numbers: range) -> None:
-        """Create keys, before the measurement."""
+        """Create the keys with the given numbers, before the measurement starts."""
         for number in numbers:
             await client.put(f"{self.prefix}{number}", self.value)
 
     async def run_client(self, client: AsyncClient, until_s: float) -> None:
-        """Send one operation after the other until ``until_s``, and record the results."""
-        while (began_s := time.perf_counter()) < until_s:
+        """Send requests back to back until ``until_s`` (``time.perf_counter()``), and record the results."""
+        while (started_s := time.perf_counter()) < until_s:
             number = next(self.request_counter)
             key = f"{self.prefix}{number % self.key_count}"
             kind = "get" if number % 100 < self.read_percent else "put"
@@ -62,7 +62,7 @@ class BenchWorkload:
             except RaftkvError as error:
                 self.errors[error.code] += 1
             else:
-                self.latencies_s[kind].append(time.perf_counter() - began_s)
+                self.latencies_s[kind].append(time.perf_counter() - started_s)
 
 
 def _validate_value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
@@ -121,60 +121,69 @@ def bench(
     The keys begin with raftkv-bench/. They are created first, and deleted at the end. Like all changes, these
     stay in the history.
     """
-    load = BenchWorkload(
+    workload = BenchWorkload(
         f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency
     )
-    turned = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
+    endpoint_lists = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
     with translate_client_errors(endpoints):
-        lasted_s = asyncio.run(_run_benchmark(load, turned, timeout_s, clients, time_s))
-    found = {
-        kind: _summarize_latencies(times_s, lasted_s) for kind, times_s in load.latencies_s.items() if times_s
+        elapsed_s = asyncio.run(_run_benchmark(workload, endpoint_lists, timeout_s, clients, time_s))
+    summaries = {
+        kind: _summarize_latencies(latencies_s, elapsed_s)
+        for kind, latencies_s in workload.latencies_s.items()
+        if latencies_s
     }
     if output == "json":
-        print_json({"seconds": round(lasted_s, 3), **found, "errors": dict(load.errors)})
+        print_json({"seconds": round(elapsed_s, 3), **summaries, "errors": dict(workload.errors)})
     else:
-        for kind, summary in found.items():
+        for kind, summary in summaries.items():
             click.echo(
                 f"{kind}  {summary['per_second']:,.0f}/s  p50 {summary['p50_ms']:.2f} ms"
                 f"  p99 {summary['p99_ms']:.2f} ms  max {summary['max_ms']:.2f} ms"
             )
-    if load.errors:
-        codes = ", ".join(f"{number} {code}" for code, number in load.errors.most_common())
-        raise CliError(f"{load.errors.total()} requests failed: {codes}")
+    if workload.errors:
+        codes = ", ".join(f"{number} {code}" for code, number in workload.errors.most_common())
+        raise CliError(f"{workload.errors.total()} requests failed: {codes}")
 
 
 async def _run_benchmark(
-    load: BenchWorkload, turned: Sequence[Sequence[str]], timeout_s: float, clients: int, time_s: float
+    workload: BenchWorkload,
+    endpoint_lists: Sequence[Sequence[str]],
+    timeout_s: float,
+    concurrency: int,
+    time_s: float,
 ) -> float:
-    """Create the keys, run the load, and return its duration in seconds.
+    """Create the keys, run the workload, delete the keys, and return the measured duration in seconds.
 
-    ``turned`` has the endpoints in each rotation, to spread the clients over the nodes. Raises
+    ``endpoint_lists`` holds every rotation of the endpoints, to spread the clients across the nodes. Raises
     ``RaftkvError`` if the keys can't be created.
     """
-    several = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in turned]
+    clients = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in endpoint_lists]
     try:
-        # One key is created first, so that an unreachable cluster causes only one error.
-        await load.create_keys(several[0], range(1))
-        each = [several[i % len(several)] for i in range(clients)]
+        # Create a single key first, so that an unreachable cluster causes only one error.
+        await workload.create_keys(clients[0], range(1))
+        task_clients = [clients[i % len(clients)] for i in range(concurrency)]
         await asyncio.gather(
-            *(load.create_keys(one, range(i, load.key_count, clients)) for i, one in enumerate(each, 1))
+            *(
+                workload.create_keys(client, range(i, workload.key_count, concurrency))
+                for i, client in enumerate(task_clients, 1)
+            )
         )
-        began_s = time.perf_counter()
-        until_s = began_s + time_s
-        await asyncio.gather(*(load.run_client(one, until_s) for one in each))
-        lasted_s = time.perf_counter() - began_s
-        await several[0].delete_prefix(load.prefix)
-        return lasted_s
+        started_s = time.perf_counter()
+        until_s = started_s + time_s
+        await asyncio.gather(*(workload.run_client(client, until_s) for client in task_clients))
+        elapsed_s = time.perf_counter() - started_s
+        await clients[0].delete_prefix(workload.prefix)
+        return elapsed_s
     finally:
-        for client in several:
+        for client in clients:
             await client.close()
 
 
-def _summarize_latencies(times_s: list[float], lasted_s: float) -> dict[str, float]:
-    ordered = sorted(times_s)
+def _summarize_latencies(latencies_s: list[float], elapsed_s: float) -> dict[str, float]:
+    ordered = sorted(latencies_s)
     return {
         "requests": len(ordered),
-        "per_second": round(len(ordered) / lasted_s, 1),
+        "per_second": round(len(ordered) / elapsed_s, 1),
         "p50_ms": round(ordered[len(ordered) // 2] * 1e3, 3),
         "p99_ms": round(ordered[len(ordered) * 99 // 100] * 1e3, 3),
         "max_ms": round(ordered[-1] * 1e3, 3),

@@ -1,4 +1,4 @@
-"""``raftkv compare``: the same scenario with Raft and with Paxos, side by side."""
+"""``raftkv compare``: simulate one scenario with Raft and with Paxos, and show the results side by side."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
     if record is not None:
         write_trace(record, recordings.values())
     if output == "json":
-        print_json({algorithm: asdict(each) for algorithm, each in recordings.items()})
+        print_json({algorithm: asdict(recording) for algorithm, recording in recordings.items()})
         return
     from raftkv.cli.lab.side_by_side import render_comparison  # noqa: PLC0415 - rich is slow to import
 
-    screen = make_console()
-    with screen.capture() as capture:
-        screen.print(render_comparison(SCENARIOS[name], recordings, screen.width))
+    console = make_console()
+    with console.capture() as capture:
+        console.print(render_comparison(SCENARIOS[name], recordings, console.width))
     click.echo("\n".join(line.rstrip() for line in capture.get().rstrip().splitlines()))

@@ -1,4 +1,4 @@
-"""``raftkv playground``: a cluster on this machine, and a web page with which to break it."""
+"""``raftkv playground``: run a local cluster, with a web page for injecting faults."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ def playground(*, nodes: int, consensus: str, port: int, trace: BinaryIO | None,
 
     settings = PlaygroundSettings(port, nodes, consensus, read_trace(trace, "--trace") if trace else ())
     require_free_ports(
-        [port, *settings.node_ports, *(each + PEER_PORT_OFFSET for each in settings.node_ports)]
+        [port, *settings.node_ports, *(node_port + PEER_PORT_OFFSET for node_port in settings.node_ports)]
     )
     for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
-        # These variables are meant for another cluster, and the nodes would read them.
+        # The nodes would inherit these variables, which are meant for another cluster.
         del os.environ[name]
     try:
         with suppress(asyncio.CancelledError):
@@ -66,8 +66,14 @@ async def _run_playground(settings: PlaygroundSettings, *, opens: bool) -> None:
 
     task = asyncio.current_task()
     assert task is not None
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, lambda: task.cancelling() or task.cancel())
+
+    def cancel_once() -> None:
+        # A second cancellation would interrupt the cleanup.
+        if not task.cancelling():
+            task.cancel()
+
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(signum, cancel_once)
     async with run_playground(settings) as cluster:
         url = f"http://{HOST}:{settings.port}/ui{'#traces' if settings.traces else ''}"
         click.echo(f"The playground is at {url}")

@@ -1,7 +1,11 @@
-"""Runs a node whose disk is slow or full while the file ``DATA_DIR.slow`` or ``DATA_DIR.full`` exists.
+"""Entry point of the playground's node processes: the regular CLI, plus disk fault injection.
 
-It changes what the node's system calls do, so it needs no privileges, and the user's own disk stays usable.
-The node ends when the playground ends, even if the playground is killed.
+The node's disk appears slow while the file ``DATA_DIR.slow`` exists, and full while ``DATA_DIR.full`` exists.
+The faults are injected by patching the node's file operations, so they need no privileges and leave the real
+disk usable.
+
+The first argument is the playground's PID. The node exits with that process, even if the playground is
+killed.
 """
 
 from __future__ import annotations
@@ -21,43 +25,48 @@ from raftkv.storage.files import DiskUsage
 
 SLOW_SYNC_S = 0.25
 
-# The number is from prctl(2).
+# See prctl(2).
 _PR_SET_PDEATHSIG = 1
 
 
 def install_faults(data_dir: Path) -> None:
+    """Patch the storage layer to simulate a slow or full disk while the matching marker file exists."""
     is_slow = data_dir.with_suffix(".slow").exists
     is_full = data_dir.with_suffix(".full").exists
-    sync = OsAppendFile.sync
-    append = OsAppendFile.append
-    space = OsFileSystem.disk_usage
+    real_sync = OsAppendFile.sync
+    real_append = OsAppendFile.append
+    real_disk_usage = OsFileSystem.disk_usage
 
     def faulty_sync(self: OsAppendFile) -> None:
         if is_slow():
             time.sleep(SLOW_SYNC_S)
-        sync(self)
+        real_sync(self)
 
     def faulty_append(self: OsAppendFile, data: bytes) -> None:
         if is_full():
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        append(self, data)
+        real_append(self, data)
 
-    def faulty_space(self: OsFileSystem, path: Path) -> DiskUsage:
-        return DiskUsage(0, space(self, path).total_bytes) if is_full() else space(self, path)
+    def faulty_disk_usage(self: OsFileSystem, path: Path) -> DiskUsage:
+        if is_full():
+            return DiskUsage(0, real_disk_usage(self, path).total_bytes)
+        return real_disk_usage(self, path)
 
-    OsAppendFile.sync, OsAppendFile.append = faulty_sync, faulty_append  # type: ignore[method-assign]
-    OsFileSystem.disk_usage = faulty_space  # type: ignore[method-assign]
+    OsAppendFile.sync = faulty_sync  # type: ignore[method-assign]
+    OsAppendFile.append = faulty_append  # type: ignore[method-assign]
+    OsFileSystem.disk_usage = faulty_disk_usage  # type: ignore[method-assign]
 
 
-def _exit_when_parent_dies(parent: int) -> None:
-    while os.getppid() == parent:
+def _exit_when_parent_dies(parent_pid: int) -> None:
+    while os.getppid() == parent_pid:
         time.sleep(1)
     os._exit(1)
 
 
 if __name__ == "__main__":
     if sys.platform == "linux":
-        # The kernel kills the node when its parent dies, because a paused node can't notice that itself.
+        # Have the kernel kill the node when its parent dies, because a paused node can't run the polling
+        # thread below.
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     threading.Thread(target=_exit_when_parent_dies, args=(int(sys.argv.pop(1)),), daemon=True).start()
     install_faults(Path(sys.argv[sys.argv.index("--data-dir") + 1]))

@@ -1,4 +1,4 @@
-"""The output of ``raftkv compare``: the situation, two diagrams, figures and an explanation."""
+"""Output of ``raftkv compare``: the scenario, two sequence diagrams, statistics and an explanation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.sim.explain.recording import ProtocolRecording
 
 MAX_LINE = 100  # characters in a line of prose
 
-# Two diagrams fit side by side on a terminal with this many columns.
+# The minimum terminal width, in columns, at which two diagrams fit side by side.
 MIN_WIDTH = 76
 
 ELECTION_RULES = {
@@ -43,7 +43,7 @@ STAT_FORMATTERS: Mapping[str, Callable[[ProtocolRecording], str]] = {
 def render_comparison(
     scenario: ComparisonScenario, recordings: Mapping[str, ProtocolRecording], width: int
 ) -> RenderableType:
-    """Return the whole output for a terminal of ``width`` characters."""
+    """Render the complete comparison for a terminal that is ``width`` columns wide."""
     parts = (
         Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_LINE),
         _render_legend(),
@@ -56,16 +56,16 @@ def render_comparison(
 
 def _render_legend() -> Table:
     grid = Table.grid(padding=(0, 2))
-    for sign, meaning in LEGEND:
-        grid.add_row(Text(sign, style="bold"), Text(meaning, style="dim"))
+    for symbol, meaning in LEGEND:
+        grid.add_row(Text(symbol, style="bold"), Text(meaning, style="dim"))
     return grid
 
 
 def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) -> RenderableType:
-    """Draw the diagrams side by side if there is room, otherwise one below the other."""
+    """Render the diagrams side by side if they fit, and stacked otherwise."""
     is_wide = width >= MIN_WIDTH
     table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
-    heads = [Text.assemble((name.upper(), "bold"), f"  {ELECTION_RULES[name]}") for name in recordings]
+    headings = [Text.assemble((name.upper(), "bold"), f"  {ELECTION_RULES[name]}") for name in recordings]
     diagrams = [
         SequenceDiagram(recording, (width - 3) // 2 if is_wide else width).render()
         for recording in recordings.values()
@@ -73,11 +73,11 @@ def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) ->
     if is_wide:
         for _ in recordings:
             table.add_column(ratio=1)
-        table.add_row(*heads, end_section=True)
+        table.add_row(*headings, end_section=True)
         table.add_row(*diagrams)
     else:
-        for head, diagram in zip(heads, diagrams, strict=True):
-            table.add_row(head, end_section=True)
+        for heading, diagram in zip(headings, diagrams, strict=True):
+            table.add_row(heading, end_section=True)
             table.add_row(diagram, end_section=True)
     return table
 
@@ -86,6 +86,6 @@ def _render_stats(recordings: Mapping[str, ProtocolRecording]) -> Table:
     table = Table("", box=None, pad_edge=False, header_style="bold")
     for name in recordings:
         table.add_column(name.upper(), justify="right")
-    for name, figure in STAT_FORMATTERS.items():
-        table.add_row(name, *map(figure, recordings.values()))
+    for name, format_stat in STAT_FORMATTERS.items():
+        table.add_row(name, *map(format_stat, recordings.values()))
     return table

@@ -1,4 +1,4 @@
-"""``raftkv simulate``: clusters in virtual time, with failures, checked after every step."""
+"""``raftkv simulate``: run clusters in virtual time, inject faults, and check invariants after every step."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def simulate(
     from raftkv.sim.probes import PROBES, find_missed_probes  # noqa: PLC0415 - no other command needs the simulator
     from raftkv.sim.report import record_story  # noqa: PLC0415
 
-    chosen = _parse_fault_numbers(only)
-    if chosen is not None and seeds != 1:
+    fault_numbers = _parse_fault_numbers(only)
+    if fault_numbers is not None and seeds != 1:
         raise click.UsageError("--only needs a single seed: add --seeds 1 --from SEED.")
     if record is not None and seeds != 1:
         raise click.UsageError("--record needs a single seed: add --seeds 1 --from SEED.")
@@ -80,27 +80,34 @@ def simulate(
     if history and groups > 1:
         raise click.UsageError("With --history, each seed chooses its groups: leave out --groups.")
     if record is not None:
-        write_trace(record, [record_story(first, chosen, consensus, groups, history)])
+        write_trace(record, [record_story(first, fault_numbers, consensus, groups, history)])
     started = time.perf_counter()
-    total = _simulate_seeds(
-        first, seeds, jobs=jobs, only=chosen, consensus=consensus, groups=groups, history=history, trace=trace
+    totals = _simulate_seeds(
+        first,
+        seeds,
+        jobs=jobs,
+        only=fault_numbers,
+        consensus=consensus,
+        groups=groups,
+        history=history,
+        trace=trace,
     )
-    seconds = time.perf_counter() - started
+    elapsed_s = time.perf_counter() - started
     click.echo(
-        f"{seeds} seeds, {len(total.failed_seeds)} failed; {total.events} events, "
-        f"{total.virtual_ms / 1000:.0f} virtual s in {seconds:.1f} s ({total.events / seconds:.0f} events/s)"
-        f"; hash {total.digest.hexdigest()}"
+        f"{seeds} seeds, {len(totals.failed_seeds)} failed; {totals.events} events, "
+        f"{totals.virtual_ms / 1000:.0f} virtual s in {elapsed_s:.1f} s "
+        f"({totals.events / elapsed_s:.0f} events/s); hash {totals.digest.hexdigest()}"
     )
     if probes:
         for name in PROBES:
-            click.echo(f"{total.probe_hits[name]:>10}  {name}")
-        if never := find_missed_probes(total.probe_hits):
-            raise CliError("rare cases that never occurred: " + ", ".join(never))
-    if total.failed_seeds:
-        shown = ", ".join(map(str, total.failed_seeds[:20])) + (
-            ", ..." if len(total.failed_seeds) > 20 else ""
-        )
-        raise CliError(f"failing seeds: {shown}")
+            click.echo(f"{totals.probe_hits[name]:>10}  {name}")
+        if missed_probes := find_missed_probes(totals.probe_hits):
+            raise CliError("rare cases that never occurred: " + ", ".join(missed_probes))
+    if totals.failed_seeds:
+        seed_list = ", ".join(map(str, totals.failed_seeds[:20]))
+        if len(totals.failed_seeds) > 20:
+            seed_list += ", ..."
+        raise CliError(f"failing seeds: {seed_list}")
 
 
 def _parse_fault_numbers(only: str | None) -> frozenset[int] | None:
@@ -119,7 +126,7 @@ class _SimulationTotals:
     probe_hits: Counter[str] = field(default_factory=Counter)
     failed_seeds: list[int] = field(default_factory=list)
 
-    # This combines the hashes of all runs.
+    # The combined hash of all runs.
     digest: blake2b = field(default_factory=partial(blake2b, digest_size=8))
 
     def add(self, report: SimulationReport) -> None:
@@ -132,8 +139,8 @@ class _SimulationTotals:
 
 
 def _simulate_seeds(
-    first: int,
-    seeds: int,
+    first_seed: int,
+    seed_count: int,
     *,
     jobs: int | None,
     only: frozenset[int] | None,
@@ -142,45 +149,55 @@ def _simulate_seeds(
     history: bool | None,
     trace: bool,
 ) -> _SimulationTotals:
+    """Run the seeds with a progress bar, print the first few failures, and return the totals.
+
+    Unless ``only`` selects the faults, the first failing run is also shrunk to the faults that it needs.
+    """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
     from raftkv.sim.report import play, play_seeds  # noqa: PLC0415
     from raftkv.sim.shrink import shrink  # noqa: PLC0415
 
-    play_one = partial(play, consensus=consensus, groups=groups, history=history)
-    options = "" if consensus == "raft" else f" --consensus {consensus}"
-    options += "" if groups == 1 else f" --groups {groups}"
-    options += "" if history is None else " --history" if history else " --no-history"
-    total = _SimulationTotals()
+    play_seed = partial(play, consensus=consensus, groups=groups, history=history)
+    repeat_options = ""
+    if consensus != "raft":
+        repeat_options += f" --consensus {consensus}"
+    if groups != 1:
+        repeat_options += f" --groups {groups}"
+    if history is not None:
+        repeat_options += " --history" if history else " --no-history"
+    totals = _SimulationTotals()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(*columns, disable=not is_stdout_terminal(), transient=True) as progress:
-        say = partial(progress.console.print, markup=False, highlight=False, soft_wrap=True)
-        task = progress.add_task("simulating", total=seeds)
-        for report in play_seeds(range(first, first + seeds), partial(play_one, only=only), jobs):
+        echo = partial(progress.console.print, markup=False, highlight=False, soft_wrap=True)
+        task = progress.add_task("simulating", total=seed_count)
+        for report in play_seeds(
+            range(first_seed, first_seed + seed_count), partial(play_seed, only=only), jobs
+        ):
             progress.advance(task)
-            total.add(report)
+            totals.add(report)
             if report.failure is not None:
-                progress.update(task, description=f"simulating, {len(total.failed_seeds)} failed")
-                if len(total.failed_seeds) == 1 and only is None:
+                progress.update(task, description=f"simulating, {len(totals.failed_seeds)} failed")
+                if len(totals.failed_seeds) == 1 and only is None:
                     _show_minimized_failure(
-                        shrink(report, play_only=play_one), len(report.faults), options, say
+                        shrink(report, play_only=play_seed), len(report.faults), repeat_options, echo
                     )
-            if (report.failure is not None and len(total.failed_seeds) <= SHOWN_FAILURES) or trace:
-                say(report.trace)
-                say(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
-    return total
+            if (report.failure is not None and len(totals.failed_seeds) <= SHOWN_FAILURES) or trace:
+                echo(report.trace)
+                echo(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
+    return totals
 
 
 def _show_minimized_failure(
-    report: SimulationReport, before: int, options: str, say: Callable[[str], None]
+    report: SimulationReport, original_count: int, repeat_options: str, echo: Callable[[str], None]
 ) -> None:
-    """Show the first failed run, reduced from ``before`` faults to as few as necessary.
+    """Print a failing run that was shrunk from ``original_count`` faults, and the command to reproduce it.
 
-    ``options`` are the command-line options that are needed to repeat the run.
+    ``repeat_options`` holds the additional command-line options that this command needs.
     """
-    say(f"seed {report.seed} also fails with only {len(report.faults)} of its {before} faults:")
+    echo(f"seed {report.seed} also fails with only {len(report.faults)} of its {original_count} faults:")
     for fault in report.faults:
-        say(f"  {fault}")
-    say(f"  {report.failure}")
+        echo(f"  {fault}")
+    echo(f"  {report.failure}")
     numbers = ",".join(str(fault.number) for fault in report.faults)
-    say(f"  repeat it: raftkv simulate --seeds 1 --from {report.seed} --only '{numbers}'{options}\n")
+    echo(f"  repeat it: raftkv simulate --seeds 1 --from {report.seed} --only '{numbers}'{repeat_options}\n")

@@ -35,13 +35,14 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
         click.echo(f"{story.title}\n\n{render_story(story, make_console())}\n")
 
 
-def read_trace(file: BinaryIO, parameter: str) -> list[Story]:
+def read_trace(file: BinaryIO, param_hint: str) -> list[Story]:
+    """Decode the stories in a trace file. ``param_hint`` names the CLI parameter in error messages."""
     from raftkv.sim.world.story import decode_stories  # noqa: PLC0415
 
     try:
         return decode_stories(file.read())
     except ValueError as error:
-        raise click.BadParameter(f"it is not a recorded simulation: {error}", param_hint=parameter) from None
+        raise click.BadParameter(f"it is not a recorded simulation: {error}", param_hint=param_hint) from None
 
 
 def write_trace(path: Path, stories: Iterable[Story]) -> None:

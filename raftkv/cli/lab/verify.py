@@ -1,7 +1,7 @@
-"""``raftkv verify``: check a recorded history.
+"""``raftkv verify``: check a recorded history for linearizability.
 
-It exits with 0 if the history is linearizable, with 1 if it isn't or if there is no result in time, and with
-2 if the file is invalid.
+The exit code is 0 if the history is linearizable, 1 if it isn't or the check times out, and 2 if the file is
+invalid.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def verify(history: BinaryIO, model: str, html: Path | None, timeout_s: float) -
         specification = checks.Register() if model == "register" else None
         verdict = checks.check(operations, specification, timeout_s=timeout_s)
     except ValueError as error:
-        # The history is invalid, or has an operation that the model doesn't know.
+        # The history is malformed, or contains an operation that the model doesn't support.
         raise click.BadParameter(str(error), param_hint="HISTORY.jsonl") from error
     if verdict:
         click.echo(f"{len(operations):,} operations: linearizable")

@@ -1,4 +1,4 @@
-"""``raftkv local --groups``: where the nodes of each group are, and how the groups become one store."""
+"""Support for ``raftkv local --groups``: lay out the group directories, and form a sharded store."""
 
 from __future__ import annotations
 
@@ -12,35 +12,35 @@ from raftkv.cli.output import CliError, translate_client_errors
 
 MAX_GROUPS = 16
 
-# The distance from the first port of a group to the first port of the next group.
+# The offset between the first ports of consecutive groups.
 PORTS_PER_GROUP = 10
 
 REQUEST_TIMEOUT_S = 30.0
 
 
 def resolve_group_directories(data_dir: Path, groups: int, nodes: int) -> dict[str, Path]:
-    """Return the data directory of each group by its name, which is "" if there is only one group.
+    """Map each group name to its data directory. The name is "" for a single group stored in ``data_dir``.
 
-    Raises ``CliError`` if ``data_dir`` has the data of another number of nodes, or of more groups.
+    Raises ``CliError`` if the existing data in ``data_dir`` has a different node count, or more groups.
     """
-    known = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
-    if known > groups:
+    existing = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
+    if existing > groups:
         raise CliError(
-            f"{data_dir} has the data of {known} groups: use --groups {known}, or another --data-dir"
+            f"{data_dir} has the data of {existing} groups: use --groups {existing}, or another --data-dir"
         )
     if groups > 1 and _count_node_directories(data_dir):
         raise CliError(
             f"{data_dir} has the data of a single group. To make it the first one of several, move it: "
             f"mkdir {data_dir}/g1 && mv {data_dir}/n* {data_dir}/g1"
         )
-    found = {"": data_dir} if groups == 1 and not known else _build_group_paths(data_dir, groups)
-    for directory in found.values():
-        # With another number of nodes, majorities of the old and the new cluster may not overlap.
+    directories = {"": data_dir} if groups == 1 and not existing else _build_group_paths(data_dir, groups)
+    for directory in directories.values():
+        # If the node count changed, majorities of the old and the new cluster might not overlap.
         if (size := _count_node_directories(directory)) not in (0, nodes):
             raise CliError(
                 f"{directory} has the data of {size} nodes: use --nodes {size}, or another --data-dir"
             )
-    return found
+    return directories
 
 
 def _build_group_paths(data_dir: Path, groups: int) -> dict[str, Path]:
@@ -52,19 +52,19 @@ def _count_node_directories(directory: Path) -> int:
 
 
 def add_groups_and_rebalance(groups: Mapping[str, Sequence[str]], stopping: threading.Event) -> None:
-    """Add the groups that the first group doesn't know yet, and wait until all groups have shards.
+    """Register any new groups with the home cluster, and rebalance until every group owns shards.
 
-    ``groups`` has the URLs of each group's nodes, by its name. If all groups have shards already, no shard is
-    moved.
+    ``groups`` maps each group name to its node URLs, home cluster first. No shard is moved if every group
+    already owns some.
     """
-    first, *others = groups
-    with translate_client_errors(groups[first]), connect(groups[first], REQUEST_TIMEOUT_S) as client:
+    home, *other_groups = groups
+    with translate_client_errors(groups[home]), connect(groups[home], REQUEST_TIMEOUT_S) as client:
         table = client.shards.table()
-        known = {group.name for group in table.groups}
-        for name in others:
+        registered = {group.name for group in table.groups}
+        for name in other_groups:
             if stopping.is_set():
                 return
-            if name not in known:
+            if name not in registered:
                 table = client.shards.add_group(name, groups[name])
         if not all(group.shards for group in table.groups):
             table = client.shards.rebalance()

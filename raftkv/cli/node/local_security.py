@@ -1,4 +1,4 @@
-"""How to reach the cluster of ``cli_options local``: what its nodes need, and what to tell the user."""
+"""Certificates and root token for ``raftkv local --secure``, and the options that use them."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from raftkv.launcher import HOST
 class SecuritySetup(NamedTuple):
     """The files and options that the nodes and the clients of a local cluster need."""
 
-    # The certificate, the key and the CA of each node.
+    # Paths of the certificate, private key and CA certificate, which all nodes share.
     tls: tuple[Path, Path, Path] | None = None
 
-    # Further options for ``cli_options serve``.
+    # Extra options for ``raftkv serve``.
     serve_options: tuple[str, ...] = ()
 
-    # The options for curl, with a space before them.
+    # Options for curl, with a leading space.
     curl_options: str = ""
 
-    # The options for ``cli_options``, with a space before them.
+    # Options for the ``raftkv`` CLI, with a leading space.
     cli_options: str = ""
 
-    # The assignments of environment variables for all clients.
+    # Environment variables for all clients, as space-separated shell assignments.
     variables: str = ""
 
 
@@ -37,26 +37,37 @@ NOT_SECURED = SecuritySetup()
 
 
 def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup:
-    """Create certificates and a root token in ``directory``. Clients of this process use them, too."""
+    """Create certificates and a root token in ``directory``.
+
+    Their paths are also exported to ``os.environ``, so that clients in this process use them.
+    """
     ca = load_or_create_ca(directory)
-    node = ca.issue_node_cert([HOST])
-    token = directory / "root.token"
-    if not token.exists():
-        token.touch(0o600)
-        token.write_text(f"{token_hex(32)}\n", "ascii")
-    options = [f"--root-token-file={token}"]
-    files = {CA_VARIABLE: ca.path, TOKEN_FILE_VARIABLE: token}
-    curl = f' --cacert {_shell_quote(ca.path)} -H "Authorization: Bearer $(cat {_shell_quote(token)})"'
-    raftkv = f" --ca {_shell_quote(ca.path)} --token-file {_shell_quote(token)}"
+    node_cert = ca.issue_node_cert([HOST])
+    token_path = directory / "root.token"
+    if not token_path.exists():
+        token_path.touch(0o600)
+        token_path.write_text(f"{token_hex(32)}\n", "ascii")
+    serve_options = [f"--root-token-file={token_path}"]
+    env_paths = {CA_VARIABLE: ca.path, TOKEN_FILE_VARIABLE: token_path}
+    curl_options = (
+        f' --cacert {_shell_quote(ca.path)} -H "Authorization: Bearer $(cat {_shell_quote(token_path)})"'
+    )
+    cli_options = f" --ca {_shell_quote(ca.path)} --token-file {_shell_quote(token_path)}"
     if client_cert_auth:
         _, certificate, key = ca.issue_user_cert("client")
-        options.append("--client-cert-auth")
-        files |= {CERT_VARIABLE: certificate, KEY_VARIABLE: key}
-        curl += f" --cert {_shell_quote(certificate)} --key {_shell_quote(key)}"
-        raftkv += f" --cert {_shell_quote(certificate)} --cert-key {_shell_quote(key)}"
-    os.environ.update({name: str(path) for name, path in files.items()})
-    variables = " ".join(f"{name}={_shell_quote(path)}" for name, path in files.items())
-    return SecuritySetup((node.certificate, node.key, node.ca), tuple(options), curl, raftkv, variables)
+        serve_options.append("--client-cert-auth")
+        env_paths |= {CERT_VARIABLE: certificate, KEY_VARIABLE: key}
+        curl_options += f" --cert {_shell_quote(certificate)} --key {_shell_quote(key)}"
+        cli_options += f" --cert {_shell_quote(certificate)} --cert-key {_shell_quote(key)}"
+    os.environ.update({name: str(path) for name, path in env_paths.items()})
+    variables = " ".join(f"{name}={_shell_quote(path)}" for name, path in env_paths.items())
+    return SecuritySetup(
+        (node_cert.certificate, node_cert.key, node_cert.ca),
+        tuple(serve_options),
+        curl_options,
+        cli_options,
+        variables,
+    )
 
 
 def _shell_quote(path: Path) -> str:

@@ -1,6 +1,6 @@
-"""``raftkv wal``: inspect a node's write-ahead log, without changing it. The node may be running.
+"""``raftkv wal``: read-only inspection of a node's write-ahead log. The node may be running.
 
-If the log is damaged, the exit code is 1, and the message says whether the node would repair it.
+If the log is corrupt, the exit code is 1, and the message says whether the node would repair it.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ def dump(directory: Path, output: str) -> None:
     from raftkv.cli.node.wal_formatting import format_record, record_to_json  # noqa: PLC0415
     from raftkv.storage import inspect  # noqa: PLC0415 - no other command needs the storage
 
-    empty = True
-    file = ""
+    is_empty = True
+    current_file = ""
     with translate_node_errors():
-        for line in inspect.dump_wal(directory):
-            empty = False
+        for record in inspect.dump_wal(directory):
+            is_empty = False
             if output == "json":
-                print_json(record_to_json(line))
+                print_json(record_to_json(record))
                 continue
-            if line.file != file:
-                file = line.file
-                click.secho(file, bold=True)
-            place = f"{line.offset:>10}  {line.size_bytes:>7}  batch {line.batch:<6}"
-            click.echo(f"{place}  {line.type.name:<10} {format_record(line.detail)}")
-    if empty:
+            if record.file != current_file:
+                current_file = record.file
+                click.secho(current_file, bold=True)
+            position = f"{record.offset:>10}  {record.size_bytes:>7}  batch {record.batch:<6}"
+            click.echo(f"{position}  {record.type.name:<10} {format_record(record.detail)}")
+    if is_empty:
         raise _make_missing_log_error(directory)
 
 
@@ -78,15 +78,16 @@ def verify(directory: Path, output: str) -> None:
         raise CliError(f"the node would not start. {report['damage']}")
 
 
-def _print_report(document: Mapping[str, Any]) -> None:
-    starts = format_count(document["incarnation"], "time")
-    click.echo(f"node {document['node']}, cluster {document['cluster_id']}, started {starts}")
+def _print_report(report: Mapping[str, Any]) -> None:
+    starts = format_count(report["incarnation"], "time")
+    click.echo(f"node {report['node']}, cluster {report['cluster_id']}, started {starts}")
     sizes = (
-        f"{format_count(document['batches'], 'batch', 'batches')}, {format_count(document['records'], 'record')}, "
-        f"{format_size(document['total_bytes'])}"
+        f"{format_count(report['batches'], 'batch', 'batches')}, "
+        f"{format_count(report['records'], 'record')}, "
+        f"{format_size(report['total_bytes'])}"
     )
-    click.echo(f"{format_count(document['segments'], 'segment')}, {sizes}")
-    log = document["log"]
+    click.echo(f"{format_count(report['segments'], 'segment')}, {sizes}")
+    log = report["log"]
     entries = format_count(log["entries"], "entry", "entries")
     if log["entries"]:
         entries += f", {log['first_index']} to {log['last_index']}, the last of term {log['last_term']}"
@@ -94,21 +95,21 @@ def _print_report(document: Mapping[str, Any]) -> None:
         entries += f", after {log['begins_after_index']} of term {log['begins_after_term']}"
     vote = f"voted for {log['voted_for']}" if log["voted_for"] else "no vote"
     click.echo(f"log: {entries}; in term {log['term']}, {vote}")
-    for snapshot in document["snapshots"]:
+    for snapshot in report["snapshots"]:
         if snapshot["damage"] is not None:
             click.secho(f"a snapshot that can't be used: {snapshot['damage']}", fg="yellow")
             continue
         size = f"{format_count(snapshot['chunks'], 'chunk')}, {format_size(snapshot['size_bytes'])}"
-        use = "; a start restores it" if snapshot["used"] else ""
-        click.echo(f"snapshot up to {snapshot['index']} of term {snapshot['term']}: {size}{use}")
-    if document["torn_tail"]:
-        tail = f"{format_size(document['torn_tail_bytes'])} at the end were never acknowledged"
-        click.echo(f"{tail}; the next start drops them: {document['torn_tail']}")
-    if document["manifest_damage"]:
-        click.secho(f"the next start replaces the manifest: {document['manifest_damage']}", fg="yellow")
-    if document["repairing"]:
+        usage_note = "; a start restores it" if snapshot["used"] else ""
+        click.echo(f"snapshot up to {snapshot['index']} of term {snapshot['term']}: {size}{usage_note}")
+    if report["torn_tail"]:
+        tail = f"{format_size(report['torn_tail_bytes'])} at the end were never acknowledged"
+        click.echo(f"{tail}; the next start drops them: {report['torn_tail']}")
+    if report["manifest_damage"]:
+        click.secho(f"the next start replaces the manifest: {report['manifest_damage']}", fg="yellow")
+    if report["repairing"]:
         click.secho("a repair isn't complete: the node needs entries from the other nodes", fg="yellow")
-    if document["damage"] is None:
+    if report["damage"] is None:
         click.secho("intact", fg="green")
 
 
@@ -117,6 +118,6 @@ def _make_missing_log_error(directory: Path) -> CliError:
 
     if (directory / IDENTITY_NAME).exists():
         return CliError(f"there is no log in {directory} yet: its node has not joined a cluster so far")
-    inner = sorted(path.parent.name for path in directory.glob("*/wal-*.log"))
-    hint = f": did you mean {directory / inner[0]}?" if inner else ": give a node's --data-dir"
+    node_dirs = sorted(path.parent.name for path in directory.glob("*/wal-*.log"))
+    hint = f": did you mean {directory / node_dirs[0]}?" if node_dirs else ": give a node's --data-dir"
     return CliError(f"there is no log in {directory}{hint}")

@@ -1,4 +1,4 @@
-"""Formats the log's records and their commands for ``raftkv wal dump``, as JSON or in words."""
+"""JSON and text formatting of WAL records and their commands, for ``raftkv wal dump``."""
 
 from __future__ import annotations
 
@@ -14,39 +14,46 @@ from raftkv.state_machine.commands.commands import decode, decode_batch
 MAX_SHOWN_COMMANDS = 4
 _NESTED_COMMAND_FIELDS = ("then", "otherwise", "commands")
 
-# At most this many bytes are shown of a command that can't be read.
+# The maximum number of bytes shown of an undecodable command.
 _MAX_SHOWN_BYTES = 200
 
 
-def record_to_json(line: Any) -> dict[str, Any]:
-    detail = {key: value for key, value in line.detail.items() if key != "data"}
-    place = {"file": line.file, "offset": line.offset, "size_bytes": line.size_bytes, "batch": line.batch}
-    shown = {**place, "type": line.type.name, **detail}
-    data = line.detail.get("data")
+def record_to_json(record: Any) -> dict[str, Any]:
+    """Convert a record from ``storage.inspect.dump_wal`` to a JSON object, decoding its payload."""
+    detail = {key: value for key, value in record.detail.items() if key != "data"}
+    position = {
+        "file": record.file,
+        "offset": record.offset,
+        "size_bytes": record.size_bytes,
+        "batch": record.batch,
+    }
+    document = {**position, "type": record.type.name, **detail}
+    data = record.detail.get("data")
     if isinstance(data, bytes):
-        shown["data_bytes"] = len(data)
-    if line.detail.get("kind") == "CONFIG":
-        shown["membership"] = _format_membership(data)
+        document["data_bytes"] = len(data)
+    if record.detail.get("kind") == "CONFIG":
+        document["membership"] = _format_membership(data)
     elif isinstance(data, bytes):
-        shown["from"], shown["commands"] = describe_batch(data)
-    return shown
+        document["from"], document["commands"] = describe_batch(data)
+    return document
 
 
 def format_record(detail: Mapping[str, Any]) -> str:
+    """Format a record's fields and a summary of its payload as one line of text."""
     words = [f"{key}={value}" for key, value in detail.items() if key != "data" and value is not None]
     data = detail.get("data")
     if not data:
         return " ".join(words)
     if detail.get("kind") == "CONFIG" and (membership := _format_membership(data)):
         return " ".join([*words, "; ".join(membership)])
-    sender, commands = describe_batch(data)
+    batch_id, commands = describe_batch(data)
     if commands is None:
         return " ".join([*words, f"data={len(data)}B (in a form this version can't read)"])
-    return " ".join([*words, f"from={sender}:", format_commands(commands)])
+    return " ".join([*words, f"from={batch_id}:", format_commands(commands)])
 
 
 def _format_membership(data: bytes) -> list[str] | None:
-    """Return the lines of a membership entry (docs/internals/protocol.md), or None if it can't be read."""
+    """Return the lines of a membership entry (docs/internals/protocol.md), or None if it is undecodable."""
     try:
         return encode_membership(decode_membership(data)).decode().splitlines()[1:]
     except ValueError:
@@ -54,23 +61,22 @@ def _format_membership(data: bytes) -> list[str] | None:
 
 
 def describe_batch(data: bytes) -> tuple[str | None, list[dict[str, Any]] | None]:
-    """Return a batch's id (node.incarnation.sequence) and commands, or (None, None) if it can't be read."""
+    """Return a batch's id (node.incarnation.sequence) and commands, or (None, None) if it is undecodable."""
     if not data:
         return None, []
     try:
-        logged = decode_batch(data)
+        batch = decode_batch(data)
     except ValueError:
         return None, None
-    return f"{logged.node}.{logged.incarnation}.{logged.seq}", [
-        command_to_json(each) for each in logged.commands
-    ]
+    batch_id = f"{batch.node}.{batch.incarnation}.{batch.seq}"
+    return batch_id, [command_to_json(command) for command in batch.commands]
 
 
 def command_to_json(command: memoryview) -> dict[str, Any]:
-    """Describe an encoded command as JSON (see ``Record.describe``).
+    """Convert an encoded command to a JSON object (see ``CommandStruct.describe``).
 
-    Bytes that aren't UTF-8 are in ``NAME_base64``. A command that only another version can read is
-    ``unknown``, with its first bytes in hexadecimal.
+    A bytes field that isn't valid UTF-8 is emitted as ``NAME_base64``. A command that this version can't
+    decode gets the op ``unknown``, with its first bytes in hexadecimal.
     """
     try:
         return _convert_bytes_fields(decode(command).describe())
@@ -78,23 +84,26 @@ def command_to_json(command: memoryview) -> dict[str, Any]:
         return {"op": "unknown", "command": command[:_MAX_SHOWN_BYTES].hex()}
 
 
-def _convert_bytes_fields(described: Mapping[str, Any]) -> dict[str, Any]:
-    shown: dict[str, Any] = {}
-    for name, value in described.items():
+def _convert_bytes_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Recursively replace bytes values with their JSON representation."""
+    converted: dict[str, Any] = {}
+    for name, value in fields.items():
         if isinstance(value, bytes):
-            shown |= encode_field(name, value)
+            converted |= encode_field(name, value)
         elif isinstance(value, list):
-            shown[name] = [_convert_bytes_fields(each) if isinstance(each, dict) else each for each in value]
+            converted[name] = [
+                _convert_bytes_fields(item) if isinstance(item, dict) else item for item in value
+            ]
         else:
-            shown[name] = _convert_bytes_fields(value) if isinstance(value, dict) else value
-    return shown
+            converted[name] = _convert_bytes_fields(value) if isinstance(value, dict) else value
+    return converted
 
 
 def format_commands(commands: list[dict[str, Any]]) -> str:
-    """Describe the first commands, separated by semicolons, without their values."""
-    shown = "; ".join(" ".join(_format_command_parts(command)) for command in commands[:MAX_SHOWN_COMMANDS])
-    more = len(commands) - MAX_SHOWN_COMMANDS
-    return f"{shown}; and {more} more" if more > 0 else shown
+    """Summarize up to ``MAX_SHOWN_COMMANDS`` commands, separated by semicolons, omitting their values."""
+    summary = "; ".join(" ".join(_format_command_parts(command)) for command in commands[:MAX_SHOWN_COMMANDS])
+    omitted = len(commands) - MAX_SHOWN_COMMANDS
+    return f"{summary}; and {omitted} more" if omitted > 0 else summary
 
 
 def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
@@ -103,7 +112,7 @@ def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
         yield f"unknown {command['command']}"
         return
 
-    # A command that only adds a user or an idempotency key is shown as a prefix of the command that it wraps.
+    # A wrapper that only adds a user or an idempotency key is shown as a prefix of the wrapped command.
     if "command" in command:
         wrapper = f"as {escape_bytes(str(command['user']).encode())}" if "user" in command else "once"
         yield f"{wrapper}: {format_commands([command['command']])}"
@@ -123,4 +132,5 @@ def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
         yield f"if {format_count(len(command['compares']), 'comparison')}"
     for name in _NESTED_COMMAND_FIELDS:
         if command.get(name):
-            yield f"{'' if name == 'commands' else name + ' '}[{format_commands(command[name])}]"
+            label = "" if name == "commands" else f"{name} "
+            yield f"{label}[{format_commands(command[name])}]"
