@@ -1,1 +1,1 @@
-"""``raftkv playground``: real nodes on this machine, and a web page with which to break them."""
+"""The backend of ``raftkv playground``: a real local cluster, and a web page for injecting faults."""

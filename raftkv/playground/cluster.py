@@ -1,4 +1,8 @@
-"""The playground's nodes, and what can be done to them. All their links go through relays."""
+"""Process management and fault injection for the playground's cluster.
+
+All peer traffic of the cluster passes through TCP relays (``relays.py``), so that links can be cut or
+delayed.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +30,20 @@ _POLL_INTERVAL_S = 0.05
 
 
 class PlaygroundError(Exception):
-    """An action of the playground has failed. The message is shown to the user."""
+    """A playground action failed. The message is shown to the user."""
 
 
 class NodeResponse(NamedTuple):
-    # The status is 0 if there was no response.
+    # The HTTP status, or 0 if there was no response.
     status: int
     body: Any
 
 
 class PlaygroundCluster:
-    """Runs the playground's nodes, and injects faults.
+    """A cluster of node processes, with methods to inject faults and send REST requests.
 
-    ``port`` is the client port of the first node. The nodes accept requests from ``origins``, which are the
-    origins of the playground's page.
+    ``port`` is the client port of the first node. ``origins`` are the origins of the playground page, from
+    which the nodes accept cross-origin requests.
     """
 
     def __init__(
@@ -47,29 +51,28 @@ class PlaygroundCluster:
     ) -> None:
         self.nodes: dict[str, NodeProcess] = {}
         self.load = WriteLoadGenerator(http, [])
-        # A story about clients sets this picture, which the page draws instead of the nodes (stories.js).
+        # A diagram that the page draws instead of the nodes (stories.js). Set by stories about clients.
         self.scene: dict[str, Any] | None = None
         self._directory = directory
         self._port = port
         self._origins = origins
         self._http = http
-        # This id changes with each new cluster.
+        # A random id that changes with each new cluster. Empty until the cluster has started.
         self._run_id = ""
-        # These are the nodes of a second group.
         self._second_group: list[NodeProcess] = []
         self._relays: list[TcpRelay] = []
         self._paused: set[str] = set()
 
     async def start(self, size: int, consensus: str = "raft", *options: str) -> str:
-        """Replaces all nodes by new nodes, and returns their leader. ``options`` go to ``raftkv serve``."""
+        """Replace the cluster with a new one, and return its leader. ``options`` go to ``raftkv serve``."""
         await self.stop()
         nodes = self._plan_nodes("g1", size, self._port)
         self._relays = make_relays(nodes)
         for relay in self._relays:
             await relay.open()
         self.nodes = {node.name: node for node in nodes}
-        for number, node in enumerate(nodes):
-            algorithm = ("raft", "paxos")[number % 2] if consensus == "mixed" else consensus
+        for index, node in enumerate(nodes):
+            algorithm = ("raft", "paxos")[index % 2] if consensus == "mixed" else consensus
             node.options += (f"--consensus={algorithm}", *options)
             node.start()
         self.load = WriteLoadGenerator(self._http, [node.url for node in nodes])
@@ -78,7 +81,7 @@ class PlaygroundCluster:
         return leader
 
     async def start_group(self, size: int) -> list[NodeProcess]:
-        """Starts a second cluster, which can join the first as a group."""
+        """Start a second cluster, which can join the first as a group of a sharded store."""
         self._second_group = self._plan_nodes("g2", size, self._port + len(self.nodes))
         for node in self._second_group:
             node.start()
@@ -94,7 +97,7 @@ class PlaygroundCluster:
         return nodes
 
     async def stop(self) -> None:
-        """Kills all nodes, and deletes their data."""
+        """Kill all nodes and delete their data."""
         nodes = [*self.nodes.values(), *self._second_group]
         self._run_id = ""
         self.scene = None
@@ -102,10 +105,14 @@ class PlaygroundCluster:
         await self.load.stop()
         for relay in self._relays:
             await relay.close()
-        self.nodes, self._second_group, self._relays, self._paused = {}, [], [], set()
+        self.nodes = {}
+        self._second_group = []
+        self._relays = []
+        self._paused = set()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def get_state(self) -> dict[str, Any]:
+        """Return the JSON state that the page renders. No nodes are listed until the cluster has started."""
         nodes = [
             {"name": name, "url": node.url, "killed": not node.alive, "paused": name in self._paused}
             | {fault: self._fault_marker_path(name, fault).exists() for fault in DISK_FAULTS}
@@ -140,9 +147,12 @@ class PlaygroundCluster:
         self._paused.discard(name)
 
     def set_disk_fault(self, name: str, fault: str, *, is_on: bool) -> None:
-        """Turns one of the ``DISK_FAULTS`` on or off for a node."""
+        """Turn one of the ``DISK_FAULTS`` on or off, using the marker file that the node checks."""
         marker = self._fault_marker_path(name, fault)
-        marker.touch() if is_on else marker.unlink(missing_ok=True)
+        if is_on:
+            marker.touch()
+        else:
+            marker.unlink(missing_ok=True)
 
     def _fault_marker_path(self, name: str, fault: str) -> Path:
         return self.nodes[name].data_dir.with_suffix(f".{fault}")
@@ -150,7 +160,7 @@ class PlaygroundCluster:
     def cut_links(
         self, sources: Collection[str], targets: Collection[str], *, both_ways: bool = True
     ) -> None:
-        """Cuts the links from ``sources`` to ``targets`` silently: nothing arrives, and there is no error."""
+        """Blackhole the links from ``sources`` to ``targets``: no data arrives, and no error is reported."""
         for relay in self._relays:
             source = relay.source.name
             target = relay.target.name
@@ -160,7 +170,7 @@ class PlaygroundCluster:
                 relay.block()
 
     def reconnect(self, name: str) -> None:
-        """Restores the links of a node. Data that was sent while they were cut is lost."""
+        """Restore a node's links. Data that was sent while they were cut is lost."""
         for relay in self._relays:
             if name in (relay.source.name, relay.target.name) and relay.is_blocked:
                 relay.reset(relay.source)
@@ -177,16 +187,20 @@ class PlaygroundCluster:
             for fault in DISK_FAULTS:
                 self.set_disk_fault(name, fault, is_on=False)
             self.reconnect(name)
-            self.resume(name) if node.alive else self.restart(name)
+            if node.alive:
+                self.resume(name)
+            else:
+                self.restart(name)
 
-    # -- as a client ---------------------------------------------------------------------------------------
+    # -- client requests -----------------------------------------------------------------------------------
 
     def nodes_except(self, *names: str) -> list[str]:
         return [name for name in self.nodes if name not in names]
 
     async def request(self, node: str | NodeProcess, method: str, path: str, **body: Any) -> NodeResponse:
-        """Sends a request to ``/v1/`` plus ``path`` at a node. ``body`` is aiohttp's ``data`` or ``json``."""
-        url = f"{(self.nodes[node] if isinstance(node, str) else node).url}/v1/{path}"
+        """Send a request for ``/v1/{path}`` to a node. ``body`` is aiohttp's ``data`` or ``json``."""
+        process = self.nodes[node] if isinstance(node, str) else node
+        url = f"{process.url}/v1/{path}"
         try:
             async with self._http.request(
                 method, url, headers={"Accept": "application/json"}, **body
@@ -196,34 +210,36 @@ class PlaygroundCluster:
             return NodeResponse(0, {"detail": "there was no response"})
 
     async def request_or_raise(self, node: str, method: str, path: str, **body: Any) -> Any:
-        """Sends a request that must succeed, and returns the body of its response."""
+        """Send a request and return the response body. Raise ``PlaygroundError`` if it fails."""
         status, result = await self.request(node, method, path, **body)
         if status not in (200, 201):
             raise PlaygroundError(f"{method} /v1/{path} failed on {node}: {result['detail']}")
         return result
 
     async def wait_for_leader(self, among: Sequence[str] = ()) -> str:
-        """Waits until these nodes, by default all, agree on a leader among them, and returns it."""
+        """Wait until the named nodes (default: all) agree that one of them is leader. Return its name."""
         return await self._wait_for_leader_among([self.nodes[name] for name in among or self.nodes])
 
     async def _wait_for_leader_among(self, nodes: Sequence[NodeProcess]) -> str:
-        async def agreed() -> str | None:
-            if dead := next((node for node in nodes if not node.alive), None):
-                raise PlaygroundError(f"{dead.name} isn't running. Its log ends: {dead.log_tail(1)}")
-            first, *others = {
+        async def find_agreed_leader() -> str | None:
+            if dead_node := next((node for node in nodes if not node.alive), None):
+                raise PlaygroundError(
+                    f"{dead_node.name} isn't running. Its log ends: {dead_node.log_tail(1)}"
+                )
+            leader, *other_leaders = {
                 (await self.request(node, "GET", "status")).body.get("leader") for node in nodes
             }
-            return first if not others and first in [node.name for node in nodes] else None
+            return leader if not other_leaders and leader in [node.name for node in nodes] else None
 
-        return await poll_until(agreed, "a leader")
+        return await poll_until(find_agreed_leader, "a leader")
 
 
-async def poll_until(found: Callable[[], Awaitable[T | None]], what: str) -> T:
-    """Polls ``found``, and returns its first true result. Raises ``PlaygroundError`` after a minute."""
+async def poll_until(check: Callable[[], Awaitable[T | None]], description: str) -> T:
+    """Poll ``check`` and return its first truthy result. Raise ``PlaygroundError`` after a minute."""
     try:
         async with asyncio.timeout(_WAIT_TIMEOUT_S):
-            while not (result := await found()):  # noqa: ASYNC110 - other processes
+            while not (result := await check()):  # noqa: ASYNC110 - polls other processes
                 await asyncio.sleep(_POLL_INTERVAL_S)
             return result
     except TimeoutError:
-        raise PlaygroundError(f"waited {_WAIT_TIMEOUT_S:g} s for {what}") from None
+        raise PlaygroundError(f"waited {_WAIT_TIMEOUT_S:g} s for {description}") from None

@@ -1,4 +1,4 @@
-"""Clients that write a new key each time, count the outcomes, and later check them against the store."""
+"""Background write load for the playground, and a check that no acknowledged write was lost."""
 
 from __future__ import annotations
 
@@ -17,6 +17,11 @@ _READ_TIMEOUT = aiohttp.ClientTimeout(total=3)
 
 
 class WriteLoadGenerator:
+    """A load generator that writes to the nodes round-robin, and records each write's outcome.
+
+    Every write uses a new key, so the presence of a key shows whether its write was applied.
+    """
+
     def __init__(self, http: aiohttp.ClientSession, urls: Sequence[str]) -> None:
         self.keys_by_outcome: dict[str, set[str]] = {"acknowledged": set(), "failed": set(), "unknown": set()}
         self._http = http
@@ -30,10 +35,12 @@ class WriteLoadGenerator:
         return {**counts, "is_running": self._task is not None, "check": self._last_check}
 
     def start(self) -> None:
-        self._task, self._last_check = self._task or asyncio.create_task(self._run_write_loop()), None
+        if self._task is None:
+            self._task = asyncio.create_task(self._run_write_loop())
+        self._last_check = None
 
     async def stop(self) -> None:
-        """Stops writing, and returns when each write has its outcome."""
+        """Stop writing, and wait until every in-flight write has an outcome."""
         task, self._task = self._task, None
         if task is not None:
             await task
@@ -41,19 +48,26 @@ class WriteLoadGenerator:
     async def _run_write_loop(self) -> None:
         urls = cycle(self._urls)
         async with asyncio.TaskGroup() as writes:
+            # ``stop`` ends this loop by clearing ``_task``, so in-flight writes aren't cancelled.
             while self._task is asyncio.current_task():
                 writes.create_task(self._write_key(next(urls), f"{_PREFIX}{next(self._key_numbers):07}"))
                 await asyncio.sleep(_WRITE_INTERVAL_S)
 
     async def _write_key(self, url: str, key: str) -> None:
-        # NB: this must be a POST. aiohttp would retry a PUT by itself, and only report how the retry failed.
+        # NB: this must be a POST. aiohttp would retry a PUT automatically and report only the retry's
+        # failure, hiding that the first attempt may have been applied.
         body = {"then": [{"put": {"key": key, "value": "written"}}]}
         try:
             async with self._http.post(
                 f"{url}/v1/txn?timeout=1s", json=body, timeout=_WRITE_TIMEOUT
             ) as response:
                 has_failed = (await response.json(content_type=None)).get("outcome") == "not_applied"
-                outcome = "acknowledged" if response.ok else "failed" if has_failed else "unknown"
+                if response.ok:
+                    outcome = "acknowledged"
+                elif has_failed:
+                    outcome = "failed"
+                else:
+                    outcome = "unknown"
         except aiohttp.ClientConnectorError:
             outcome = "failed"
         except (aiohttp.ClientError, TimeoutError):
@@ -61,30 +75,31 @@ class WriteLoadGenerator:
         self.keys_by_outcome[outcome].add(key)
 
     async def verify_writes(self) -> tuple[bool, str]:
-        """Checks that all acknowledged writes are stored, and no failed write is.
+        """Check that every acknowledged write is stored, and that no failed write is.
 
-        Returns whether that is so, and a text for the user.
+        Returns whether the check passed, and a message for the user.
         """
         acknowledged, failed, unknown = (keys.copy() for keys in self.keys_by_outcome.values())
-        is_good = False
-        if (found := await self._fetch_stored_keys()) is None:
+        passed = False
+        if (stored := await self._fetch_stored_keys()) is None:
             text = "The keys can't be read without a quorum. Repair the cluster, and check again."
-        elif wrong := sorted((acknowledged - found) | (failed & found)):
-            text = f"Acknowledged but missing: {len(acknowledged - found)}. "
-            text += f"Failed but stored: {len(failed & found)}. The first is {wrong[0]}."
+        elif wrong_keys := sorted((acknowledged - stored) | (failed & stored)):
+            text = f"Acknowledged but missing: {len(acknowledged - stored)}. "
+            text += f"Failed but stored: {len(failed & stored)}. The first is {wrong_keys[0]}."
         else:
-            is_good = True
+            passed = True
             text = f"None of {len(acknowledged):,} acknowledged writes is missing."
             if unknown:
-                applied = len(unknown & found)
+                applied = len(unknown & stored)
                 text += f" Of the {len(unknown)} with an unknown outcome, {applied} were applied."
-        self._last_check = {"is_good": is_good, "text": text}
-        return is_good, text
+        self._last_check = {"is_good": passed, "text": text}
+        return passed, text
 
     async def _fetch_stored_keys(self) -> set[str] | None:
+        """Return all stored keys of the load, or None if no node can serve the read."""
         # Try each node twice, because an election may take longer than one attempt.
         for url in [*self._urls] * 2:
-            found: set[str] = set()
+            keys: set[str] = set()
             query = {"prefix": _PREFIX, "keys_only": "true", "limit": "1000", "timeout": "1s"}
             with suppress(aiohttp.ClientError, TimeoutError):
                 while True:
@@ -92,8 +107,8 @@ class WriteLoadGenerator:
                         f"{url}/v1/kv", params=query, timeout=_READ_TIMEOUT, raise_for_status=True
                     ) as response:
                         page = await response.json()
-                    found.update(item["key"] for item in page["items"])
+                    keys.update(item["key"] for item in page["items"])
                     if page["cursor"] is None:
-                        return found
+                        return keys
                     query["cursor"] = page["cursor"]
         return None

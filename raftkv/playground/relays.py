@@ -1,8 +1,10 @@
-"""TCP relays between nodes, with which tests and the playground partition a cluster.
+"""TCP relays (proxies) between nodes, which tests and the playground use to partition a cluster.
 
-Every node has its own addresses for its peers, which are relays. A relay can *block*: it holds all data, like
-a network that drops packets. It can also *reset* the connections of one node and refuse new ones, while the
-other node notices nothing: the connections are half-open.
+Each node reaches each peer through a dedicated relay, which can break the link in two ways:
+
+- *block* holds back all data, which looks like a network that drops packets.
+- *reset* aborts the connections on one node's side and rejects new ones. The other node notices nothing, so
+  its connections are left half-open.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from raftkv.launcher import HOST, NodeProcess, reserve_ports
 
 
 class RelayEndpoint(Protocol):
-    """A node, or a host for nodes."""
+    """One end of a relay: a node, or a host that runs nodes."""
 
     @property
     def name(self) -> str: ...
@@ -28,10 +30,9 @@ class RelayEndpoint(Protocol):
 
 
 class TcpRelay:
-    """Forwards the connections that ``source`` opens to ``target``.
+    """A proxy for the connections that ``source`` opens to ``target``.
 
-    It listens on ``port`` after ``open``. Without that, the caller accepts the connections, and calls
-    ``forward``.
+    Either call ``open`` to listen on ``port``, or accept connections elsewhere and pass them to ``forward``.
     """
 
     def __init__(self, source: RelayEndpoint, target: RelayEndpoint, port: int = 0) -> None:
@@ -39,9 +40,9 @@ class TcpRelay:
         self.target = target
         self.port = port
         self.delay_s = 0.0
-        # This limit applies in each direction, to all connections together.
+        # The bandwidth limit per direction, shared by all connections.
         self.bytes_per_s = math.inf
-        # The link to each receiver is busy until this time.
+        # For each receiver, the monotonic time until which the link to it is busy.
         self._idle_at_s: dict[str, float] = {source.name: 0.0, target.name: 0.0}
         self._forwarding = asyncio.Event()
         self._forwarding.set()
@@ -65,11 +66,11 @@ class TcpRelay:
         return not self._forwarding.is_set()
 
     def block(self) -> None:
-        """Hold all data, in both directions."""
+        """Hold back all data in both directions until ``heal`` is called."""
         self._forwarding.clear()
 
     def reset(self, endpoint: RelayEndpoint) -> None:
-        """Reset the connections of ``endpoint``, and refuse new ones. The other end notices nothing."""
+        """Abort the connections on ``endpoint``'s side and reject new ones. The other end isn't notified."""
         self.block()
         self._is_rejecting = True
         for writer in self._writers[endpoint.name]:
@@ -90,8 +91,8 @@ class TcpRelay:
                 target_reader, writers[self.target.name] = await asyncio.open_connection(
                     HOST, self.target.peer_port
                 )
-                for name, each in writers.items():
-                    self._writers[name].add(each)
+                for name, stream in writers.items():
+                    self._writers[name].add(stream)
                 await asyncio.gather(
                     self._forward_stream(reader, writers[self.target.name], self.target),
                     self._forward_stream(target_reader, writer, self.source),
@@ -100,15 +101,15 @@ class TcpRelay:
             # The target is down, or the relay is being closed.
             pass
         finally:
-            for name, each in writers.items():
-                each.transport.abort()
-                self._writers[name].discard(each)
+            for name, stream in writers.items():
+                stream.transport.abort()
+                self._writers[name].discard(stream)
             self._tasks.discard(task)
 
     async def _forward_stream(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, receiver: RelayEndpoint
     ) -> None:
-        """Forward one direction. The end of the stream is held like data."""
+        """Forward one direction of a connection. While the relay is blocked, EOF is held back like data."""
         while True:
             data = b""
             with contextlib.suppress(ConnectionError):
@@ -125,20 +126,20 @@ class TcpRelay:
                 await writer.drain()
 
     def reserve_transfer_time_s(self, size_bytes: int, receiver: RelayEndpoint, now_s: float) -> float:
-        """How long it takes until ``receiver`` has this data and all that was sent before it."""
+        """Reserve bandwidth to ``receiver``. Return the delay until this and all earlier data has arrived."""
         start_s = max(now_s, self._idle_at_s[receiver.name])
         self._idle_at_s[receiver.name] = start_s + size_bytes / self.bytes_per_s
         return self._idle_at_s[receiver.name] - now_s
 
 
 def make_relays(nodes: Sequence[NodeProcess]) -> list[TcpRelay]:
-    """Returns a relay for each ordered pair, and sets the nodes to use them. The caller opens them."""
+    """Create an unopened relay for each ordered pair of nodes, and configure the nodes to use the relays."""
     pairs = [(source, target) for source in nodes for target in nodes if source is not target]
     ports = reserve_ports(len(pairs))
     relays = [TcpRelay(source, target, port) for (source, target), port in zip(pairs, ports, strict=True)]
     for node in nodes:
-        addresses = {relay.target.name: relay.port for relay in relays if relay.source is node}
-        # The node's own address is invalid, so that no node bypasses the relays.
-        addresses[node.name] = 1
-        node.cluster = ",".join(f"{name}={HOST}:{port}" for name, port in sorted(addresses.items()))
+        peer_ports = {relay.target.name: relay.port for relay in relays if relay.source is node}
+        # Give the node an unusable address for itself, so that no node can bypass the relays.
+        peer_ports[node.name] = 1
+        node.cluster = ",".join(f"{name}={HOST}:{port}" for name, port in sorted(peer_ports.items()))
     return relays

@@ -1,4 +1,7 @@
-"""Serves the playground's page, and carries out its commands, one at a time. It only answers its own page."""
+"""The playground's HTTP server, which serves the web page and executes its commands one at a time.
+
+Requests from other origins are rejected.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _MAX_TRACE_BYTES = 256 << 20
 
 
 class PlaygroundSettings(NamedTuple):
-    # The page is served at this port, and the nodes have the next ports.
+    # The port of the web page. The nodes use the following ports.
     port: int
     nodes: int
     consensus: str
@@ -42,7 +45,7 @@ class PlaygroundSettings(NamedTuple):
 
 @asynccontextmanager
 async def run_playground(settings: PlaygroundSettings) -> AsyncIterator[PlaygroundCluster]:
-    """Runs the nodes and serves the page within the block. Raises ``PlaygroundError`` and ``OSError``."""
+    """Run the cluster and the web server during the block. May raise ``PlaygroundError`` or ``OSError``."""
     with tempfile.TemporaryDirectory(prefix="raftkv-playground-") as directory:
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30)) as http:
             cluster = PlaygroundCluster(
@@ -64,14 +67,14 @@ class _PlaygroundServer:
         self._settings = settings
         self._cluster = cluster
         self._command_lock = asyncio.Lock()
-        # This is the current story, in the form in which the page gets it.
+        # The progress of the current guided story, as the JSON object that is sent to the page.
         self._story: dict[str, Any] | None = None
         self._steps: StorySteps | None = None
-        # Simulate these now, because later this event loop relays the nodes' heartbeats and must not block.
-        compared = [
+        # Run the simulations up front: later, the event loop relays the nodes' heartbeats and must not block.
+        comparisons = [
             play_scenario(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS
         ]
-        self._encoded_traces = encode_stories([*settings.traces, *compared])
+        self._encoded_traces = encode_stories([*settings.traces, *comparisons])
         self.application = web.Application(middlewares=[self._check_origin], client_max_size=_MAX_TRACE_BYTES)
         self.application.add_routes(
             [
@@ -86,13 +89,16 @@ class _PlaygroundServer:
 
     @web.middleware
     async def _check_origin(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Rejects requests from other sites' pages. ``api/http/origin_check.py`` explains the danger."""
-        own = f"http://{request.host}"
-        is_foreign = request.headers.get("Origin", own) != own or (
+        """Reject cross-site requests, and convert handler errors to 400 responses.
+
+        ``api/http/origin_check.py`` explains why cross-site requests are dangerous.
+        """
+        page_origin = f"http://{request.host}"
+        is_cross_site = request.headers.get("Origin", page_origin) != page_origin or (
             request.path.startswith("/playground/")
             and request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
         )
-        if is_foreign or request.url.host not in (HOST, "localhost"):
+        if is_cross_site or request.url.host not in (HOST, "localhost"):
             return web.json_response({"detail": "only the playground's own page may use it"}, status=403)
         try:
             return await handler(request)
@@ -100,17 +106,22 @@ class _PlaygroundServer:
             return web.json_response({"detail": str(error)}, status=400)
 
     async def _serve_page(self, request: web.Request) -> web.Response:
-        nodes = dashboard.extract_origins(f"http://{HOST}:{port}" for port in self._settings.node_ports)
-        headers, body = dashboard.render_page(request.path, nodes, "playground.js")
+        node_origins = dashboard.extract_origins(
+            f"http://{HOST}:{port}" for port in self._settings.node_ports
+        )
+        headers, body = dashboard.render_page(request.path, node_origins, "playground.js")
         return web.Response(headers=headers, body=body)
 
     async def _serve_file(self, request: web.Request) -> web.Response:
-        found = dashboard.get_static_file(request.match_info["file"])
-        return web.Response(status=404) if found is None else web.Response(headers=found[0], body=found[1])
+        static_file = dashboard.get_static_file(request.match_info["file"])
+        if static_file is None:
+            return web.Response(status=404)
+        headers, body = static_file
+        return web.Response(headers=headers, body=body)
 
     async def _serve_state(self, request: web.Request) -> web.Response:
         stories = [
-            {"name": name, "title": each.title, "summary": each.summary} for name, each in STORIES.items()
+            {"name": name, "title": story.title, "summary": story.summary} for name, story in STORIES.items()
         ]
         return web.json_response(
             {**self._cluster.get_state(), "at": time.monotonic(), "stories": stories, "story": self._story}
@@ -120,6 +131,7 @@ class _PlaygroundServer:
         return web.json_response(text=self._encoded_traces)
 
     async def _handle_trace_upload(self, request: web.Request) -> web.Response:
+        """Validate an uploaded trace file, and send it back re-encoded for the page."""
         try:
             stories = await asyncio.to_thread(decode_stories, await request.read())
             return web.json_response(text=await asyncio.to_thread(encode_stories, stories))
@@ -145,16 +157,19 @@ class _PlaygroundServer:
                 case "repair", _:
                     cluster.clear_faults()
                 case "load", {"is_on": is_on}:
-                    cluster.load.start() if is_on else await cluster.load.stop()
+                    if is_on:
+                        cluster.load.start()
+                    else:
+                        await cluster.load.stop()
                 case "check", _:
                     await cluster.load.verify_writes()
                 case "reset", _:
                     self._story = self._steps = None
                     await cluster.start(self._settings.nodes, self._settings.consensus)
                 case "story", {"name": str(name)} if name in STORIES:
-                    title, _, steps, tell = STORIES[name]
-                    self._story = {"name": name, "title": title, "steps": steps, "texts": []}
-                    self._steps = tell(cluster)
+                    title, _, step_count, run_story = STORIES[name]
+                    self._story = {"name": name, "title": title, "steps": step_count, "texts": []}
+                    self._steps = run_story(cluster)
                     await self._advance_story()
                 case "next", _:
                     await self._advance_story()
@@ -163,6 +178,7 @@ class _PlaygroundServer:
         return await self._serve_state(request)
 
     async def _advance_story(self) -> None:
+        """Run the next step of the current story, and record its narration or its failure."""
         if self._story is None or self._steps is None:
             return
         try:

@@ -1,8 +1,8 @@
-"""For tests of programs that use raftkv: ``simulate`` runs them with faults in virtual time, and
-``LocalCluster`` is a cluster of real processes. ``plugin`` has fixtures and options for pytest.
+"""Tools for testing programs that use raftkv.
 
-Every run of pytest loads the plugin if raftkv is installed, so the names in ``__init__.pyi`` are only
-imported when they are first used.
+``simulate`` runs a test with injected faults in virtual time, ``LocalCluster`` is a cluster of real
+processes, and ``plugin`` provides pytest fixtures and options. The names in ``__init__.pyi`` are imported
+lazily, because every pytest run loads the plugin if raftkv is installed.
 """
 
 import lazy_loader

@@ -1,4 +1,4 @@
-"""A cluster of processes on this machine, for tests."""
+"""``LocalCluster``: real node processes on this machine, for tests."""
 
 from __future__ import annotations
 
@@ -35,14 +35,13 @@ class LocalCluster:
     """
 
     def __init__(self, nodes: int = 3, *, directory: Path | None = None, options: Sequence[str] = ()) -> None:
-        """Plan a cluster, without starting it.
+        """Configure a cluster, without starting it.
 
         Args:
             nodes: The number of nodes, which are named ``n1``, ``n2`` and so on.
-            directory: The directory for their data and logs. None means a temporary one, which is deleted at
-                the end.
-            options: Further arguments of ``raftkv serve`` for every node, such as ``["--quota-bytes",
-                "1000"]``.
+            directory: The directory for data and logs. None means a temporary directory, which ``stop``
+                deletes.
+            options: Extra ``raftkv serve`` arguments for every node, such as ``["--quota-bytes", "1000"]``.
         """
         self._is_temporary = directory is None
         self.directory = Path(tempfile.mkdtemp(prefix="raftkv-")) if directory is None else directory
@@ -69,7 +68,7 @@ class LocalCluster:
         return {node.name: node for node in self.nodes}[name]
 
     def start(self) -> None:
-        """Start all nodes and wait until they are ready, as the beginning of a ``with`` block does.
+        """Start all nodes and wait until they are ready. Entering a ``with`` block calls this.
 
         Raises:
             RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
@@ -105,7 +104,7 @@ class LocalCluster:
         return Client(self.endpoints, **options)
 
     def async_client(self, **options: Any) -> AsyncClient:
-        """Create a client for asyncio with all nodes as its endpoints.
+        """Create an asyncio client with all nodes as its endpoints.
 
         Args:
             **options: Keyword arguments of ``AsyncClient``, such as ``timeout``.
@@ -143,7 +142,7 @@ class LocalCluster:
             client.delete_prefix("", all_keys=True)
 
     def logs(self) -> str:
-        """Read the ends of the nodes' logs.
+        """Read the tail of each node's log.
 
         Returns:
             The last 20 lines of each node, below its name.
@@ -154,7 +153,7 @@ class LocalCluster:
         return "\n".join(parts)
 
     def stop(self) -> None:
-        """Kill all nodes, and delete the directory if it is a temporary one. This may be repeated."""
+        """Kill all nodes, and delete the directory if it is temporary. Safe to call repeatedly."""
         self._kill_nodes()
         atexit.unregister(self._kill_nodes)
         isolation.remove_cluster(self.endpoints)
@@ -172,11 +171,11 @@ class LocalCluster:
             raise
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
 
 def is_ready(node: NodeProcess) -> bool:
-    """Whether ``node`` responds, and knows a leader that has a majority."""
+    """Return whether ``node`` responds, and knows a leader that has a quorum."""
     with Client(node.url, timeout=2.0) as client:
         return client.nodes.health(node.url, ready=True).ok

@@ -1,7 +1,8 @@
-"""Keeps the clients of a test, and those of its child processes, away from all clusters but the test's own.
+"""Test isolation: prevents clients in a test, or in its child processes, from reaching a real cluster.
 
-The environment leads new clients to the test's cluster. That isn't enough, because a client may exist
-already, or have its endpoints from the program's settings. So requests to other endpoints aren't sent.
+Environment variables point new clients at the test's cluster. That alone isn't enough, because a client may
+already exist, or may take its endpoints from the program's settings. An allowlist (``allowed_endpoints``)
+therefore blocks requests to all other endpoints.
 """
 
 from __future__ import annotations
@@ -15,46 +16,50 @@ from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.tls import CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE
 
-# These variables lead a client, a command or a new node to a real cluster, or have its credentials.
+# Variables that could point a client, a CLI command or a new node at a real cluster, or hold its credentials.
 _HIDDEN_VARIABLES = (
     *("RAFTKV_CONFIG", "RAFTKV_JOIN"),
     *(TOKEN_VARIABLE, TOKEN_FILE_VARIABLE, CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE),
 )
 
-# These are the endpoints of each ``LocalCluster`` that runs.
+# One comma-separated endpoint list per running ``LocalCluster``.
 _test_endpoints: set[str] = set()
 
 
 @contextmanager
-def isolate_clients(endpoints: str | None, inherited: Mapping[str, str]) -> Iterator[None]:
-    """Within the block, clients only reach a ``LocalCluster``, and by default that with ``endpoints``.
+def isolate_clients(endpoints: str | None, inherited_env: Mapping[str, str]) -> Iterator[None]:
+    """Restrict clients to running ``LocalCluster`` instances, with ``endpoints`` as the default.
 
-    ``inherited`` is the environment with which the tests were started. What they have set themselves stays.
+    ``inherited_env`` is the environment at the start of the test session. A variable in ``_HIDDEN_VARIABLES``
+    is unset only if it still has its inherited value, so values set by the tests are preserved.
     """
-    allowed_before = allowed_endpoints.current
+    saved_allowlist = allowed_endpoints.current
     hidden = [
-        name for name in _HIDDEN_VARIABLES if name in inherited and os.environ.get(name) == inherited[name]
+        name
+        for name in _HIDDEN_VARIABLES
+        if name in inherited_env and os.environ.get(name) == inherited_env[name]
     ]
     changed = (*hidden, ENDPOINTS_VARIABLE, allowed_endpoints.ENV_VARIABLE)
-    before = {name: os.environ.pop(name, None) for name in changed}
+    saved_env = {name: os.environ.pop(name, None) for name in changed}
     _allow_only_test_endpoints()
     if endpoints is not None:
         os.environ[ENDPOINTS_VARIABLE] = endpoints
     try:
         yield
     finally:
-        allowed_endpoints.current = allowed_before
-        for name, value in before.items():
+        allowed_endpoints.current = saved_allowlist
+        for name, value in saved_env.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+        # Clusters may have started or stopped during the block.
         _refresh_allowed_endpoints()
 
 
 @contextmanager
 def suspend_isolation() -> Iterator[None]:
-    """Within the block, clients may use any endpoint. The environment still leads to the test's cluster."""
+    """Let clients use any endpoint within the block. The test's cluster remains the default."""
     was_isolated = allowed_endpoints.current is not None
     allowed_endpoints.current = None
     os.environ.pop(allowed_endpoints.ENV_VARIABLE, None)
@@ -76,9 +81,11 @@ def remove_cluster(endpoints: str) -> None:
 
 
 def _refresh_allowed_endpoints() -> None:
+    """Update the allowlist if isolation is active."""
     if allowed_endpoints.current is not None:
         _allow_only_test_endpoints()
 
 
 def _allow_only_test_endpoints() -> None:
+    """Set the allowlist for this process and, through the environment, for its children."""
     allowed_endpoints.current = os.environ[allowed_endpoints.ENV_VARIABLE] = ",".join(_test_endpoints)

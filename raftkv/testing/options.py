@@ -1,4 +1,7 @@
-"""What pytest's command line says about simulated tests. The plugin sets it, so it must import quickly."""
+"""The pytest command-line options for simulated tests.
+
+The plugin stores them in ``current``. It imports this module on every pytest run, so imports must stay cheap.
+"""
 
 from __future__ import annotations
 
@@ -7,20 +10,20 @@ import sys
 from dataclasses import dataclass
 from typing import NamedTuple
 
-# A replay names the version of Python, because each version schedules tasks differently.
+# A replay spec includes the Python version, because each version schedules tasks differently.
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class ReplaySpec(NamedTuple):
-    """Identifies a run to repeat. As text, ``17:2,5@python3.11`` is seed 17 with only its faults 2 and 5."""
+    """A simulated run to replay. The text ``17:2,5@python3.11`` means seed 17 with only faults 2 and 5."""
 
     seed: int
-    # None means all faults.
+    # The numbers of the faults to inject, or None for all faults.
     faults: frozenset[int] | None = None
 
     @classmethod
     def parse(cls, text: str) -> ReplaySpec:
-        """Parses the text of a run. Raises ``ValueError``."""
+        """Parse a replay spec. Raise ``ValueError`` if it is malformed or from another Python version."""
         match = re.fullmatch(r"([0-9]+)(?::(none|[0-9]+(?:,[0-9]+)*))?(?:@python([0-9.]+))?", text)
         if match is None:
             raise ValueError(
@@ -32,21 +35,28 @@ class ReplaySpec(NamedTuple):
                 f"this run is from Python {python}, and may differ with {PYTHON_VERSION}. "
                 f"Use Python {python}, or leave out @python{python}"
             )
-        return cls(int(seed), frozenset(map(int, re.findall("[0-9]+", faults))) if faults else None)
+        if not faults:
+            return cls(int(seed), None)
+        # "none" contains no digits, so it yields the empty set.
+        return cls(int(seed), frozenset(map(int, re.findall("[0-9]+", faults))))
 
     def __str__(self) -> str:
-        faults = "" if self.faults is None else f":{','.join(map(str, sorted(self.faults))) or 'none'}"
+        if self.faults is None:
+            faults = ""
+        else:
+            numbers = ",".join(map(str, sorted(self.faults)))
+            faults = f":{numbers or 'none'}"
         return f"{self.seed}{faults}@python{PYTHON_VERSION}"
 
 
 @dataclass(slots=True)
 class SimulationOptions:
-    """Options of pytest's command line, which take precedence over the arguments of ``simulate``."""
+    """The ``--raftkv-*`` options of pytest, which take precedence over the arguments of ``simulate``."""
 
     seeds: int | None = None
     replay: ReplaySpec | None = None
     record: str | None = None
-    # If the running test is simulated, this is the argument with which pytest selects it.
+    # The pytest argument (``path::name``) that selects the running test. Empty unless that test is simulated.
     test: str = ""
 
 

@@ -1,7 +1,9 @@
-"""The pytest plugin: options of simulated tests, the fixtures ``raftkv_cluster``, ``raftkv_endpoints`` and
-``raftkv_client``, and the isolation of tests from real clusters.
+"""The pytest plugin of raftkv.
 
-Every run of pytest loads this module if raftkv is installed, so it must not import anything slow.
+It provides the fixtures ``raftkv_cluster``, ``raftkv_endpoints`` and ``raftkv_client``, adds options for
+simulated tests, and isolates tests from real clusters (see ``isolation.py``).
+
+Every pytest run loads this module if raftkv is installed, so slow imports are deferred.
 """
 
 from __future__ import annotations
@@ -23,12 +25,12 @@ if TYPE_CHECKING:
 _ISOLATION_MODES = ("fixtures", "session", "off")
 _NOT_ISOLATED_MARKER = "raftkv_not_isolated"
 
-# This is the environment with which pytest was started.
+# The environment with which pytest was started.
 _INHERITED_ENV = pytest.StashKey[dict[str, str]]()
-# This is the latest value of the fixture ``raftkv_cluster``, or else the cluster of an isolated session.
+# The latest value of the ``raftkv_cluster`` fixture, or else the cluster of an isolated session.
 _CLUSTER = pytest.StashKey["LocalCluster"]()
 _SESSION_CLUSTER = pytest.StashKey["LocalCluster"]()
-# This ends with the running test. It is None if that test must not be isolated.
+# An exit stack that closes when the running test ends. None if that test is exempt from isolation.
 _TEST_EXIT_STACK = pytest.StashKey[ExitStack | None]()
 
 
@@ -54,25 +56,30 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None]:
-    """Isolate a session before any conftest or other plugin imports the program."""
+    """Start session isolation before a conftest or another plugin imports the program under test."""
     _begin_session(early_config)
     yield
 
 
 def _begin_session(config: pytest.Config) -> None:
+    """Save the inherited environment, and isolate the session if configured. Later calls do nothing."""
     if _INHERITED_ENV in config.stash:
         return
     config.stash[_INHERITED_ENV] = dict(os.environ)
     if config.getini("raftkv_isolation") == "session":
-        session = ExitStack()
-        config.add_cleanup(session.close)
-        _enter_isolation(config, session)
-        config.stash[_SESSION_CLUSTER] = config.stash[_CLUSTER] = session.enter_context(_new_cluster(config))
-        _enter_isolation(config, session)
+        session_stack = ExitStack()
+        config.add_cleanup(session_stack.close)
+        # Isolate twice: first so that the nodes don't inherit a real cluster's settings, and again to make
+        # the new cluster the default for clients.
+        _enter_isolation(config, session_stack)
+        config.stash[_SESSION_CLUSTER] = config.stash[_CLUSTER] = session_stack.enter_context(
+            _new_cluster(config)
+        )
+        _enter_isolation(config, session_stack)
 
 
 def _enter_isolation(config: pytest.Config, stack: ExitStack) -> None:
-    """Isolate all clients until ``stack`` ends. New ones use the fixtures' cluster, if it exists already."""
+    """Isolate all clients until ``stack`` closes. New clients default to the fixture cluster, if any."""
     from raftkv.testing.isolation import isolate_clients  # noqa: PLC0415 - slow
 
     endpoints = getattr(config.stash.get(_CLUSTER, None), "endpoints", None)
@@ -94,52 +101,52 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", f"{_NOT_ISOLATED_MARKER}: the test's clients of raftkv may use any endpoint"
     )
 
-    # The earlier hook isn't called if a conftest loads this plugin.
+    # ``pytest_load_initial_conftests`` isn't called if this plugin is loaded by a conftest.
     _begin_session(config)
     seeds, replay, record = (config.getoption(f"--raftkv-{name}") for name in ("seeds", "replay", "record"))
     if seeds is not None and seeds < 1:
         raise pytest.UsageError(f"--raftkv-seeds must be at least 1, got {seeds}")
-    before = options.current
+    previous_options = options.current
     try:
         options.current = options.SimulationOptions(
             seeds, None if replay is None else options.ReplaySpec.parse(replay), record
         )
     except ValueError as error:
         raise pytest.UsageError(f"--raftkv-replay: {error}") from None
-    config.add_cleanup(lambda: setattr(options, "current", before))
+    config.add_cleanup(lambda: setattr(options, "current", previous_options))
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None]:
-    """Isolate a test that uses the cluster, from before its first fixture until after its last one."""
+    """Isolate a test that uses the cluster, including the setup and teardown of all its fixtures."""
     config = item.config
     isolation = config.getini("raftkv_isolation")
 
-    # The endpoints of a simulated test are simulated, too.
+    # A simulated test needs no isolation, because its endpoints are simulated too.
     is_exempt = isolation == "off" or item.get_closest_marker(_NOT_ISOLATED_MARKER) or _is_simulated(item)
-    with ExitStack() as test:
-        config.stash[_TEST_EXIT_STACK] = None if is_exempt else test
+    with ExitStack() as test_stack:
+        config.stash[_TEST_EXIT_STACK] = None if is_exempt else test_stack
         if is_exempt and isolation == "session":
             from raftkv.testing.isolation import suspend_isolation  # noqa: PLC0415 - slow
 
-            test.enter_context(suspend_isolation())
+            test_stack.enter_context(suspend_isolation())
         elif not is_exempt and "raftkv_cluster" in getattr(item, "fixturenames", ()):
-            _enter_isolation(config, test)
+            _enter_isolation(config, test_stack)
         yield
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any, None]:
-    """Lead new clients to the cluster once it exists, also if a project has its own ``raftkv_cluster``.
+    """Point new clients at the cluster once it exists, even if a project overrides ``raftkv_cluster``.
 
-    This also isolates a test that asks for a fixture only while it runs.
+    This also isolates a test that requests a fixture dynamically, with ``getfixturevalue``.
     """
     outcome = yield
     if request.fixturename in ("raftkv_cluster", "raftkv_endpoints") and outcome.excinfo is None:
         if request.fixturename == "raftkv_cluster":
             request.config.stash[_CLUSTER] = outcome.get_result()
-        if (test := request.config.stash.get(_TEST_EXIT_STACK, None)) is not None:
-            _enter_isolation(request.config, test)
+        if (test_stack := request.config.stash.get(_TEST_EXIT_STACK, None)) is not None:
+            _enter_isolation(request.config, test_stack)
 
 
 def _is_simulated(item: pytest.Item) -> bool:
@@ -147,6 +154,7 @@ def _is_simulated(item: pytest.Item) -> bool:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Record how to select a simulated test, for the replay command in its failure report."""
     options.current.test = ""
     if _is_simulated(item):
         path = os.path.relpath(item.path, item.config.invocation_params.dir)
@@ -155,7 +163,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Show the story of a failed seed, without a traceback through pytest and the simulator."""
+    """Show the report of a failed seed without the traceback through pytest and the simulator."""
     report = (yield).get_result()
     if report.failed and call.excinfo is not None and call.excinfo.typename == "SimulationFailed":
         report.longrepr = call.excinfo.getrepr(style="value", chain=False)

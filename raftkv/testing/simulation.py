@@ -1,4 +1,8 @@
-"""``simulate`` runs a test with many seeds, and explains the first that fails (docs/guide/testing.md)."""
+"""The ``@simulate`` decorator, which runs a test against a simulated cluster with many seeds.
+
+The first failing run is shrunk to the faults that it needs. Its report contains the *story* (a step-by-step
+account of the run) and instructions for replaying it. See docs/guide/testing.md.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +42,12 @@ __all__ = ["NotSimulated", "ServiceError", "Sim", "SimulationFailed", "simulate"
 AsyncTestFunction = Callable[..., Awaitable[object]]
 
 _REPORT_WIDTH = 100
-# A story with more steps than the maximum is shortened to its last steps, and those around faults.
+# A story longer than ``_MAX_STEPS`` is abridged to its last steps and the steps around each fault.
 _MAX_STEPS = 40
 _LAST_STEPS = 16
 _STEPS_BEFORE_FAULT = 4
 _STEPS_AFTER_FAULT = 8
-# A hint is shown if Python's message contains its key.
+# Hints for common mistakes, keyed by a fragment of the exception message.
 _HINTS = {
     "takes 0 positional arguments but 1": "A process gets a client: write async def worker(client).",
     "does not support the context manager": "The client is an AsyncClient: write async with.",
@@ -54,7 +58,7 @@ _HINTS = {
 
 
 class SimulationFailed(AssertionError):
-    """A simulated test has failed with one of its seeds. The message tells what happened."""
+    """A simulated test failed for one of its seeds. The message describes the run."""
 
     def __init__(self, message: str, replay: str = "") -> None:
         """Create the error.
@@ -92,12 +96,12 @@ def simulate(
     ``@simulate(seeds=500)``. See docs/guide/testing.md for examples.
 
     Args:
-        test: The test. It gets a ``Sim``, and its other parameters, such as pytest's fixtures, are passed on.
+        test: The test. It receives a ``Sim``; other arguments, such as pytest fixtures, are passed through.
         seeds: The number of runs, at least 1.
-        duration: For how long faults occur, in virtual seconds. None means 60, or twice the longest sleep of
-            a process, up to half an hour.
-        replay: The one run to play instead, as the report of a failure names it.
-        record: A directory for the trace and the history of the run that fails, or else of the last one.
+        duration: How long faults are injected, in virtual seconds. None means 60, or twice the longest sleep
+            of a process, up to half an hour.
+        replay: A single run to replay instead, copied from a failure report.
+        record: A directory for the trace and history of the failing run, or else of the last run.
 
     Returns:
         A function that raises ``SimulationFailed`` if a run fails. Without ``test``, a decorator that returns
@@ -110,34 +114,37 @@ def simulate(
     duration_ms = None if duration is None else to_seconds(duration) * 1000
     if type(seeds) is not int or seeds < 1 or duration_ms == 0:
         raise ValueError(f"seeds must be at least 1, and duration above 0, got {seeds!r} and {duration!r}")
-    chosen = None if replay is None else ReplaySpec.parse(str(replay))
+    replay_spec = None if replay is None else ReplaySpec.parse(str(replay))
 
     def decorate(function: AsyncTestFunction) -> Callable[..., None]:
-        name, others = _extract_sim_parameter(function)
+        sim_parameter, outer_signature = _extract_sim_parameter(function)
 
         @functools.wraps(function)
-        def run_seeds(*args: Any, **named: Any) -> None:
+        def run_seeds(*args: Any, **kwargs: Any) -> None:
             __tracebackhide__ = True
-            given = others.bind(*args, **named).arguments
-            wanted = options.current
-            search = _SeedRunner(lambda sim: function(**given, **{name: sim}), duration_ms)
-            title = wanted.test.rpartition("/")[2] or function.__name__
-            failed = search.run_seeds(
-                wanted.replay or chosen or wanted.seeds or seeds, wanted.record or record, title
+            arguments = outer_signature.bind(*args, **kwargs).arguments
+            cli_options = options.current
+            runner = _SeedRunner(lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms)
+            title = cli_options.test.rpartition("/")[2] or function.__name__
+            failure = runner.run_seeds(
+                cli_options.replay or replay_spec or cli_options.seeds or seeds,
+                cli_options.record or record,
+                title,
             )
-            if failed is not None:
-                raise failed
+            if failure is not None:
+                raise failure
 
-        vars(run_seeds).update(__signature__=others, is_simulated=True)
+        # Hide the ``Sim`` parameter, which pytest would otherwise treat as a fixture.
+        vars(run_seeds).update(__signature__=outer_signature, is_simulated=True)
         return run_seeds
 
     return decorate if test is None else decorate(test)
 
 
 def _extract_sim_parameter(function: AsyncTestFunction) -> tuple[str, inspect.Signature]:
-    """Returns the name of the test's parameter for the ``Sim``, and the signature without it."""
+    """Return the name of the test's ``Sim`` parameter, and the signature without that parameter."""
     parameters = dict(get_signature(function).parameters) if inspect.iscoroutinefunction(function) else {}
-    name = "sim" if "sim" in parameters else next((each for each in parameters if each != "self"), None)
+    name = "sim" if "sim" in parameters else next((param for param in parameters if param != "self"), None)
     if name is None:
         raise TypeError("@simulate needs an async function with a parameter: async def test_name(sim)")
     del parameters[name]
@@ -152,15 +159,16 @@ class _SeedRunner:
     def run_seeds(
         self, seeds: int | ReplaySpec, record: str | os.PathLike[str] | None, title: str
     ) -> SimulationFailed | None:
+        """Run a number of seeds, or one replay. Return the error to raise, or None if all runs pass."""
         __tracebackhide__ = True
         with sandbox(), observe_client_calls():
             if isinstance(seeds, ReplaySpec):
-                found = run = self._run_seed(seeds.seed, seeds.faults, show_variables=True)
+                original_run = run = self._run_seed(seeds.seed, seeds.faults, show_variables=True)
             else:
-                found = self._find_first_failure(seeds)
-                run = found if found.failure is None else self._minimize_faults(found)
-        is_repeatable = _get_failure_kind(run) == _get_failure_kind(found)
-        run = run if is_repeatable else found
+                original_run = self._find_first_failure(seeds)
+                run = original_run if original_run.failure is None else self._minimize_faults(original_run)
+        is_repeatable = _get_failure_kind(run) == _get_failure_kind(original_run)
+        run = run if is_repeatable else original_run
         if record is not None:
             _save_run(run, Path(record), title)
         if run.failure is None:
@@ -168,25 +176,26 @@ class _SeedRunner:
                 warnings.warn(warning, stacklevel=3)
             return None
         cause = run.failure.__cause__
-        # These exceptions are pytest's, and aren't failures.
+        # These are pytest's control-flow exceptions, not test failures.
         if cause is not None and type(cause).__name__ in ("Skipped", "XFailed", "Exit"):
             raise cause
-        failed = _build_failure_report(run, is_repeatable=is_repeatable)
-        failed.__cause__ = cause
-        return failed
+        error = _build_failure_report(run, is_repeatable=is_repeatable)
+        error.__cause__ = cause
+        return error
 
     def _run_seed(
         self, seed: int, faults: frozenset[int] | None = None, *, show_variables: bool = False
     ) -> ProgramRun:
-        # NB: collect before the run exists, because objects that survive aren't examined again.
+        # NB: collect before creating the run. Survivors move to an older generation, which these collections
+        # never scan.
         gc.collect(0)
         run = ProgramRun(seed, self._duration_ms, faults, shows_variables=show_variables)
         run.play(lambda: self._test(Sim(run)))
         return run
 
     def _find_first_failure(self, seeds: int) -> ProgramRun:
-        """Returns the first run that fails, or else the last run."""
-        # Each run frees the run before it, without examining older objects.
+        """Return the first failing run, or the last run if all pass."""
+        # With automatic GC off, ``_run_seed`` frees the previous run without scanning older objects.
         with gc_disabled():
             for seed in range(seeds - 1):
                 if (run := self._run_seed(seed)).failure is not None:
@@ -194,18 +203,22 @@ class _SeedRunner:
                 del run
             return self._run_seed(seeds - 1)
 
-    def _minimize_faults(self, found: ProgramRun) -> ProgramRun:
-        """Returns a run that fails in the same way, with as few faults as possible."""
+    def _minimize_faults(self, failed_run: ProgramRun) -> ProgramRun:
+        """Return a run that fails in the same way, with as few faults as possible."""
 
         def fails_with(faults: frozenset[int]) -> list[int] | None:
-            run = self._run_seed(found.seed, faults)
-            return _get_fault_numbers(run) if _get_failure_kind(run) == _get_failure_kind(found) else None
+            run = self._run_seed(failed_run.seed, faults)
+            return (
+                _get_fault_numbers(run) if _get_failure_kind(run) == _get_failure_kind(failed_run) else None
+            )
 
-        # Don't reduce a busy run, because each attempt would take long.
-        if _get_failure_kind(found) == "busy":
-            return found
+        # A "busy" run exceeded the step limit. Don't shrink it, because every attempt would be slow.
+        if _get_failure_kind(failed_run) == "busy":
+            return failed_run
         return self._run_seed(
-            found.seed, frozenset(minimize_faults(_get_fault_numbers(found), fails_with)), show_variables=True
+            failed_run.seed,
+            frozenset(minimize_faults(_get_fault_numbers(failed_run), fails_with)),
+            show_variables=True,
         )
 
 
@@ -219,16 +232,16 @@ def _get_fault_numbers(run: ProgramRun) -> list[int]:
 
 def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
     assert run.failure is not None
-    count = len(_get_fault_numbers(run))
+    fault_count = len(_get_fault_numbers(run))
     replay = ReplaySpec(run.seed, frozenset(_get_fault_numbers(run)))
-    faults = {0: "without any fault", 1: "with 1 fault"}.get(count, f"with {count} faults")
+    faults = {0: "without any fault", 1: "with 1 fault"}.get(fault_count, f"with {fault_count} faults")
     console = Console(width=_REPORT_WIDTH, color_system=None, force_jupyter=False, highlight=False)
     parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", render_story(_abridge_story(run), console)]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
         error.stack[:] = [frame for frame in error.stack if is_user_file(frame.filename)] or error.stack
         parts.append("".join(error.format()).rstrip())
-        parts += [hint for text, hint in _HINTS.items() if text in str(cause)]
+        parts += [hint for fragment, hint in _HINTS.items() if fragment in str(cause)]
     if not is_repeatable:
         parts.append(
             "The same seed didn't fail like this again, so the test depends on something outside of the "
@@ -245,22 +258,29 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
 
 
 def _abridge_story(run: ProgramRun) -> Story:
-    """Returns the story of a run. A long story keeps only its end and the steps around the faults."""
+    """Return a run's story, reduced if long to its end, early state changes and the steps around faults."""
     story = replace(run.build_story(""), failure="The test fails.")
     steps = story.steps
     if len(steps) <= _MAX_STEPS:
         return story
-    changes = [index for index, step in enumerate(steps) if step.state]
-    shown = {*range(len(steps) - _LAST_STEPS, len(steps)), *changes[:_LAST_STEPS]}
+    state_changes = [index for index, step in enumerate(steps) if step.state]
+    selected = {*range(len(steps) - _LAST_STEPS, len(steps)), *state_changes[:_LAST_STEPS]}
     for fault in run.faults.injected:
         index = sum(step.at_ms < round(fault.at_ms) for step in steps)
-        shown.update(range(max(0, index - _STEPS_BEFORE_FAULT), min(len(steps), index + _STEPS_AFTER_FAULT)))
-    story.steps, following = [], 0
-    for index in sorted(shown):
-        gap = steps[following:index]
-        omitted = f"… {len(gap)} more steps (record the run to see all)"
-        story.steps += [*([StoryStep(gap[0].at_ms, "", omitted)] if len(gap) > 2 else gap), steps[index]]
-        following = index + 1
+        selected.update(
+            range(max(0, index - _STEPS_BEFORE_FAULT), min(len(steps), index + _STEPS_AFTER_FAULT))
+        )
+    story.steps = []
+    gap_start = 0
+    for index in sorted(selected):
+        gap = steps[gap_start:index]
+        if len(gap) > 2:
+            omitted = f"… {len(gap)} more steps (record the run to see all)"
+            story.steps.append(StoryStep(gap[0].at_ms, "", omitted))
+        else:
+            story.steps += gap
+        story.steps.append(steps[index])
+        gap_start = index + 1
     return story
 
 
@@ -274,10 +294,12 @@ def _save_run(run: ProgramRun, directory: Path, title: str) -> None:
 
 
 def _collect_warnings(run: ProgramRun, seeds: int | ReplaySpec) -> list[str]:
-    """Returns the reasons why a run that has passed may prove nothing."""
-    found = [process.warning for process in run.processes.values() if process.warning]
-    if isinstance(seeds, ReplaySpec) and (
-        missed := sorted((seeds.faults or set()) - set(_get_fault_numbers(run)))
-    ):
-        found.append(f"the faults {missed} didn't strike. If the program has changed, run all seeds instead")
-    return found
+    """Return the reasons why a passing run may prove nothing."""
+    messages = [process.warning for process in run.processes.values() if process.warning]
+    if isinstance(seeds, ReplaySpec):
+        missed = sorted((seeds.faults or set()) - set(_get_fault_numbers(run)))
+        if missed:
+            messages.append(
+                f"the faults {missed} didn't strike. If the program has changed, run all seeds instead"
+            )
+    return messages

@@ -46,10 +46,10 @@ def check_state_machine(
     for number, command in enumerate(commands, start=1):
         if not isinstance(command, bytes):
             raise TypeError(f"commands must be a list of bytes, but command {number} is {command!r:.200}")
-        where = f"command {number} ({command!r:.200})"
-        nondeterministic = f"{where}: two fresh instances differ, so the state machine isn't deterministic"
-        incomplete = f"{where}: a round trip through snapshot() and restore() changes the state"
-        merged = f"{where}: restore() doesn't replace all earlier state"
+        label = f"command {number} ({command!r:.200})"
+        nondeterministic = f"{label}: two fresh instances differ, so the state machine isn't deterministic"
+        incomplete = f"{label}: a round trip through snapshot() and restore() changes the state"
+        merged = f"{label}: restore() doesn't replace all earlier state"
 
         time_ms = 1000 * number
         result = apply_custom_command(original, time_ms, command)

@@ -1,4 +1,7 @@
-"""Checks a cluster from outside, by the requests of clients and their responses. Imports no other package."""
+"""Black-box linearizability checking of a history: the recorded requests and responses of all clients.
+
+This package imports no other raftkv package.
+"""
 
 from __future__ import annotations
 
@@ -32,17 +35,21 @@ def check(
     timeout_s: float = 60.0,
     others: Collection[int] = frozenset(),
 ) -> Verdict:
-    """Run all checks. The check by revisions comes first, because it is fast, considers all keys at once, and
-    gives the best explanations. Then each key is searched. With a custom ``model``, only the search is run.
-    ``others`` are the revisions of writes that are not in the history and changed other keys.
+    """Check whether a history is linearizable.
 
-    Raises ValueError if the model doesn't know an operation.
+    The revision check runs first, because it is fast, covers all keys together and explains failures best. A
+    per-key search follows. With a custom ``model``, only the search runs. ``others`` are the revisions of
+    writes outside the history, which changed other keys.
+
+    Raises ValueError if the model doesn't support an operation.
     """
-    began = time.monotonic()
+    started_s = time.monotonic()
     if model is None:
         verdict = revisions.check(history, others)
         if not verdict:
             return verdict
-        taken = {o.revision for o in history if o.has_changed_store and o.revision is not None}
-        model = KeyValue(taken.union(others))
-    return linearizability.check(history, model, timeout_s=max(0.0, timeout_s - (time.monotonic() - began)))
+        used_revisions = {op.revision for op in history if op.has_changed_store and op.revision is not None}
+        model = KeyValue(used_revisions.union(others))
+    return linearizability.check(
+        history, model, timeout_s=max(0.0, timeout_s - (time.monotonic() - started_s))
+    )

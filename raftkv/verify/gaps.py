@@ -1,10 +1,13 @@
-"""Explains the gaps in the revisions of a recorded history by writes whose outcome is unknown.
+"""Matching of the gaps in a history's revisions to writes with an unknown outcome. Used by ``revisions``.
 
-A revision is *missing* if no answered write has it. An *unknown write* is a write of which the client didn't
-learn whether it was applied. It can have a revision only if it was called before any response with that
-revision or a later revision. So each missing revision has a *deadline* for the call, and deadlines grow with
-revisions. If a response shows a key whose ``mod_revision`` is a missing revision, a put of that key has that
-revision.
+- A *completed* operation has a response that reports its result.
+- An *unknown write* is a write whose client never learned whether it was applied.
+- A revision is *missing* if no completed write has it, so an unknown write must have produced it.
+
+A write can only have produced a revision if it was called before every response that reports this revision or
+a later one. Each missing revision therefore has a *deadline* for the call, and deadlines never decrease as
+revisions grow. If a response shows a key whose ``mod_revision`` is missing, that revision must belong to a
+put of that key: an *observed put*.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from raftkv.verify.verdict import LinearizabilityViolation
 
 @dataclass(frozen=True, slots=True)
 class ObservedPut:
-    """A put of unknown outcome whose effect the response of the operation ``source`` shows.
+    """A put with an unknown outcome, whose effect is visible in the response of the operation ``source``.
 
     The put must have been called by ``deadline_s``.
     """
@@ -34,11 +37,15 @@ class ObservedPut:
 
 @dataclass(slots=True)
 class RevisionGaps:
-    """The revisions that no answered write has.
+    """The missing revisions of a history, and the unknown writes that may have produced them.
 
-    ``puts`` maps revisions to the unknown puts that have them. ``missing`` has the other missing revisions in
-    ascending order, with their ``deadlines``. ``first_write`` and ``first_delete`` have the first call of
-    each key among the remaining unknown writes.
+    Attributes:
+        puts: The observed puts, by revision.
+        missing: All other missing revisions, in ascending order.
+        deadlines: The call deadline of each revision in ``missing``.
+        first_write: Per key, the earliest call time of an unknown write that isn't matched to an observed
+            put.
+        first_delete: Like ``first_write``, but only for deletes.
     """
 
     puts: dict[int, ObservedPut]
@@ -48,27 +55,34 @@ class RevisionGaps:
     first_delete: dict[bytes, float] = field(default_factory=dict)
 
     def may_hide_write(self, key: bytes, since: int, until: int, *, deletes: bool = False) -> bool:
-        """Whether an unknown write may have changed ``key`` at a revision in (``since``, ``until``]."""
-        first = (self.first_delete if deletes else self.first_write).get(key)
-        place = bisect_right(self.missing, until) - 1
-        if first is None or place < 0:
+        """Return whether an unknown write may have changed ``key`` at a revision in (``since``, ``until``].
+
+        With ``deletes``, only unknown deletes are considered.
+        """
+        first_call = (self.first_delete if deletes else self.first_write).get(key)
+        # Checking the last missing revision in the range is enough, because it has the latest deadline.
+        index = bisect_right(self.missing, until) - 1
+        if first_call is None or index < 0:
             return False
-        return self.missing[place] > since and first <= self.deadlines[place]
+        return self.missing[index] > since and first_call <= self.deadlines[index]
 
 
 def match_missing_revisions(
     writes: dict[int, Operation],
-    answered: list[Operation],
-    unknown: list[Operation],
-    others: Collection[int] = frozenset(),
+    completed: list[Operation],
+    unknown_writes: list[Operation],
+    external_revisions: Collection[int] = frozenset(),
 ) -> RevisionGaps:
-    """Match missing revisions with unknown writes. Raises ``LinearizabilityViolation`` if that is impossible.
-    ``others`` are revisions of writes that are not in this history.
+    """Match missing revisions to unknown writes, or raise ``LinearizabilityViolation`` if that fails.
+
+    ``writes`` holds the completed writes by revision. ``external_revisions`` belong to writes outside this
+    history.
     """
-    answered = sorted(answered, key=lambda o: o.revision or 0)
-    revisions = [o.revision or 0 for o in answered]
+    completed = sorted(completed, key=lambda op: op.revision or 0)
+    revisions = [op.revision or 0 for op in completed]
+    # ``deadlines[i]`` is the earliest response time among ``completed[i:]``.
     deadlines = [math.inf]
-    for operation in reversed(answered):
+    for operation in reversed(completed):
         deadlines.append(min(deadlines[-1], operation.end))
     deadlines.reverse()
 
@@ -76,53 +90,58 @@ def match_missing_revisions(
         return deadlines[bisect_left(revisions, revision)]
 
     gaps = RevisionGaps({})
-    for key, item, operation in _iter_observed_items(answered):
-        mod = item.mod_revision
-        if mod is None or mod in writes:
-            # The module ``revisions`` compares this item with its write, when it replays the writes.
+    for key, item, operation in _iter_observed_items(completed):
+        mod_revision = item.mod_revision
+        if mod_revision is None or mod_revision in writes:
+            # The ``revisions`` module checks this item against its write during replay.
             continue
-        if mod in others:
+        if mod_revision in external_revisions:
             raise LinearizabilityViolation(
-                f"key {key!r} has revision {mod}, which is another client's", operation
+                f"key {key!r} has revision {mod_revision}, which is another client's", operation
             )
-        if mod < 1 or mod > (operation.revision or 0):
+        if mod_revision < 1 or mod_revision > (operation.revision or 0):
             raise LinearizabilityViolation(
-                f"key {key!r} has revision {mod}, later than its response", operation
+                f"key {key!r} has revision {mod_revision}, later than its response", operation
             )
-        before = gaps.puts.get(mod)
-        if before is not None and before.key != key:
-            raise LinearizabilityViolation(f"revision {mod} changed two keys", before.source, operation)
-        shown = item if before is None else before.item.fill_missing_from(item)
-        gaps.puts[mod] = ObservedPut(key, shown, before.source if before else operation, deadline_s(mod))
-    left = _match_puts(gaps.puts, unknown)
+        previous = gaps.puts.get(mod_revision)
+        if previous is not None and previous.key != key:
+            raise LinearizabilityViolation(
+                f"revision {mod_revision} changed two keys", previous.source, operation
+            )
+        merged_item = item if previous is None else previous.item.fill_missing_from(item)
+        source = previous.source if previous else operation
+        gaps.puts[mod_revision] = ObservedPut(key, merged_item, source, deadline_s(mod_revision))
+    unmatched = _match_puts(gaps.puts, unknown_writes)
     highest = revisions[-1] if revisions else 0
-    lacking = highest - len(writes) - len(gaps.puts) - sum(1 <= revision <= highest for revision in others)
-    if lacking > len(left):
+    external_count = sum(1 for revision in external_revisions if 1 <= revision <= highest)
+    gap_count = highest - len(writes) - len(gaps.puts) - external_count
+    if gap_count > len(unmatched):
         raise LinearizabilityViolation(
-            f"there were responses with revisions up to {highest}, but {lacking} of them belong to no write"
-            + (f", and only {len(left)} writes of unknown outcome may have them" if left else ""),
-            *answered[-1:],
+            f"there were responses with revisions up to {highest}, but {gap_count} of them belong to no write"
+            + (f", and only {len(unmatched)} writes of unknown outcome may have them" if unmatched else ""),
+            *completed[-1:],
         )
-    if lacking:
-        known = {*writes, *gaps.puts, *others}
-        gaps.missing = [revision for revision in range(1, highest + 1) if revision not in known]
+    if gap_count:
+        explained = {*writes, *gaps.puts, *external_revisions}
+        gaps.missing = [revision for revision in range(1, highest + 1) if revision not in explained]
     gaps.deadlines = [deadline_s(revision) for revision in gaps.missing]
-    calls = sorted(o.call for o in left)
-    for revision, limit, call in zip(gaps.missing, gaps.deadlines, calls, strict=False):
-        if call > limit:
-            first = answered[bisect_left(revisions, revision)]
+    # Each missing revision needs its own write. Pair the earliest calls with the earliest deadlines.
+    calls = sorted(op.call for op in unmatched)
+    for revision, deadline, call in zip(gaps.missing, gaps.deadlines, calls, strict=False):
+        if call > deadline:
+            culprit = completed[bisect_left(revisions, revision)]
             reason = f"there was a response with revision {revision} before any write that may have it"
-            raise LinearizabilityViolation(reason, first)
-    for operation in sorted(left, key=lambda o: o.call):
+            raise LinearizabilityViolation(reason, culprit)
+    for operation in sorted(unmatched, key=lambda op: op.call):
         gaps.first_write.setdefault(operation.key or b"", operation.call)
         if isinstance(operation.action, Delete):
             gaps.first_delete.setdefault(operation.key or b"", operation.call)
     return gaps
 
 
-def _iter_observed_items(answered: list[Operation]) -> Iterator[tuple[bytes, Item, Operation]]:
-    """Yields all keys that exist according to a response."""
-    for operation in answered:
+def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, Item, Operation]]:
+    """Yield ``(key, item, operation)`` for every key that a response shows to exist."""
+    for operation in completed:
         match operation.result:
             case ReadResult(item) if item is not None:
                 yield operation.key or b"", item, operation
@@ -132,27 +151,30 @@ def _iter_observed_items(answered: list[Operation]) -> Iterator[tuple[bytes, Ite
                 yield from ((key, item, operation) for key, item in items)
 
 
-def _match_puts(puts: dict[int, ObservedPut], unknown: list[Operation]) -> list[Operation]:
-    """Matches each observed put with an unknown put, and returns the remaining unknown writes.
+def _match_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -> list[Operation]:
+    """Match each observed put to an unknown put, and return the unmatched unknown writes.
 
-    Each put gets the latest call that its deadline allows, so that the remaining writes can explain the most.
-    Puts whose value wasn't observed are matched last.
+    Each observed put takes the latest call that meets its deadline, because the earlier calls can explain
+    more of the other gaps. Puts whose value wasn't observed are matched last.
     """
-    pools: defaultdict[bytes, list[Operation]] = defaultdict(list)
-    for operation in sorted(unknown, key=lambda o: o.call):
+    puts_by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
+    for operation in sorted(unknown_writes, key=lambda op: op.call):
         if isinstance(operation.action, Put | Cas):
-            pools[operation.action.key].append(operation)
-    taken: set[int] = set()
-    for revision, seen in sorted(puts.items(), key=lambda pair: (pair[1].item.value is None, pair[0])):
-        pool = pools[seen.key]
-        fitting = [
-            place
-            for place, o in enumerate(pool)
-            if o.call <= seen.deadline_s and seen.item.value in (None, getattr(o.action, "value", None))
+            puts_by_key[operation.action.key].append(operation)
+    matched_ids: set[int] = set()
+    for revision, observed in sorted(puts.items(), key=lambda pair: (pair[1].item.value is None, pair[0])):
+        candidates = puts_by_key[observed.key]
+        matches = [
+            index
+            for index, op in enumerate(candidates)
+            if op.call <= observed.deadline_s
+            and observed.item.value in (None, getattr(op.action, "value", None))
         ]
-        if not fitting:
-            shown = "" if seen.item.value is None else f" with value {seen.item.value[:40]!r}"
-            reason = f"key {seen.key!r} was put at revision {revision}{shown}, but no client requested that"
-            raise LinearizabilityViolation(reason, seen.source)
-        taken.add(id(pool.pop(fitting[-1])))
-    return [o for o in unknown if id(o) not in taken]
+        if not matches:
+            detail = "" if observed.item.value is None else f" with value {observed.item.value[:40]!r}"
+            reason = (
+                f"key {observed.key!r} was put at revision {revision}{detail}, but no client requested that"
+            )
+            raise LinearizabilityViolation(reason, observed.source)
+        matched_ids.add(id(candidates.pop(matches[-1])))
+    return [op for op in unknown_writes if id(op) not in matched_ids]

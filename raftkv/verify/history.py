@@ -1,7 +1,7 @@
-"""The operations of clients and their results, which make up a history.
+"""The data model of a history: the operations that clients performed, with their times and results.
 
-Rules: times are in seconds on a clock that all clients share. An operation takes effect at a moment between
-its call and its return, both included. A field that is None was not observed and isn't checked.
+Times are in seconds, on a clock that all clients share. An operation takes effect at some instant between its
+call and its return, inclusive. A result field that is None was not observed and isn't checked.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from types import MappingProxyType
 
 
 class RecordedOutcome(StrEnum):
-    # The operation was answered: it was applied, rejected by its condition, or a read.
+    # The operation completed with a result: an applied write, a failed condition, or a read.
     OK = "ok"
-    # The operation did not happen, and never will.
+    # The operation did not take effect, and never will.
     FAIL = "fail"
-    # The operation may have happened, or may still happen.
+    # The operation may have taken effect, or may still do so.
     UNKNOWN = "unknown"
 
 
@@ -32,7 +32,7 @@ class ConditionKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A condition on the key's ``mod_revision``, which is 0 if it doesn't exist."""
+    """A condition on a key's ``mod_revision``, which is 0 if the key doesn't exist."""
 
     kind: ConditionKind
     revisions: tuple[int, ...] = ()
@@ -81,7 +81,7 @@ class Cas:
 
 @dataclass(frozen=True, slots=True)
 class List:
-    """One page: up to ``limit`` keys with ``start <= key < end`` (None: no end)."""
+    """A read of one page: up to ``limit`` keys with ``start <= key < end``. ``end=None`` is unbounded."""
 
     start: bytes = b""
     end: bytes | None = None
@@ -93,12 +93,12 @@ class List:
 Action = Put | Delete | Get | Cas | List
 
 
-# -- results; ``revision`` is that of the store when the operation took effect -------------------------------
+# -- results; ``revision`` is the store's revision when the operation took effect ----------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """An existing key. 0 < create_revision <= mod_revision; version counts its puts from 1."""
+    """An existing key's state. ``0 < create_revision <= mod_revision``; ``version`` counts puts from 1."""
 
     value: bytes | None = None
     create_revision: int | None = None
@@ -106,7 +106,7 @@ class Item:
     version: int | None = None
 
     def fill_missing_from(self, other: Item) -> Item:
-        """This item, with the fields of ``other`` that are None here."""
+        """Return a copy of this item in which the None fields are taken from ``other``."""
         pairs = ((getattr(self, name), getattr(other, name)) for name in Item.__slots__)
         return Item(*(theirs if ours is None else ours for ours, theirs in pairs))
 
@@ -167,8 +167,10 @@ RESULT_TYPES: Mapping[type[Action], tuple[type[Result], ...]] = MappingProxyType
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One request of one client. ``end`` is the time of the response, or infinity if there was none that
-    shows the outcome.
+    """One client request, with its outcome and result.
+
+    ``call`` is the time of the request. ``end`` is the time of the response, or infinity if no response
+    revealed the outcome.
 
     Raises ValueError if the fields contradict each other.
     """
@@ -219,18 +221,19 @@ History = list[Operation]
 
 
 def split_keys_at_page_end(
-    page: List, listed: ListResult, keys: Sequence[bytes]
+    page: List, result: ListResult, keys: Sequence[bytes]
 ) -> tuple[list[bytes], list[bytes]]:
-    """Returns the ``keys`` that the page covers, and the ``keys`` in its range after its last key.
+    """Split the ``keys`` within a page's range into ``(covered by the page, beyond its last key)``.
 
     ``keys`` must be in ascending order. A page that isn't full covers its whole range.
     """
     start = bisect_left(keys, page.start)
     end = len(keys) if page.end is None else max(start, bisect_left(keys, page.end))
-    if not listed.items or len(listed.items) < page.limit:
+    if not result.items or len(result.items) < page.limit:
         return list(keys[start:end]), []
-    last = listed.items[-1][0]
-    cut = min(max(start, (bisect_left if page.reverse else bisect_right)(keys, last)), end)
-    before = list(keys[start:cut])
-    after = list(keys[cut:end])
+    last_key = result.items[-1][0]
+    position = bisect_left(keys, last_key) if page.reverse else bisect_right(keys, last_key)
+    split = min(max(start, position), end)
+    before = list(keys[start:split])
+    after = list(keys[split:end])
     return (after, before) if page.reverse else (before, after)

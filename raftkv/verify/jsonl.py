@@ -1,8 +1,7 @@
-"""Reads and writes histories as JSON lines: one operation per line, in any order. docs/internals/verify.md
-has the format.
+"""The JSON Lines format of histories: one operation per line, in any order (docs/internals/verify.md).
 
-Strict: a field that is unknown, missing or of the wrong type is a ``BadHistory`` that names the line, because
-a typo must not disable a check.
+Parsing is strict, so that a typo can't silently disable a check. An unknown, missing or mistyped field raises
+``BadHistory`` with the line number.
 """
 
 from __future__ import annotations
@@ -33,41 +32,44 @@ from raftkv.verify.history import (
 
 _NUMBER = (int, float)
 _REQUIRED = object()
-_ACTIONS = {kind.__name__.lower(): kind for kind in RESULT_TYPES}
+_ACTIONS = {cls.__name__.lower(): cls for cls in RESULT_TYPES}
 _LONE_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class BadHistory(ValueError):
-    """The text is not a valid history; the message names the line (from 1)."""
+    """The text is not a valid history. The message has the 1-based line number."""
 
 
 def read_history(lines: Iterable[str]) -> History:
-    """Returns the operations of all non-empty lines. Raises ``BadHistory``."""
+    """Parse one operation from each non-empty line. Raises ``BadHistory``."""
     history = []
-    for number, line in enumerate(lines, 1):
+    for line_number, line in enumerate(lines, 1):
         if not line.strip():
             continue
         try:
             history.append(_parse_operation(_JsonFieldReader(json.loads(line), "the line")))
         except (ValueError, OverflowError, RecursionError) as error:
-            raise BadHistory(f"line {number}: {error}") from None
+            raise BadHistory(f"line {line_number}: {error}") from None
     return history
 
 
 def write_history(history: Iterable[Operation]) -> Iterator[str]:
-    """Yields one line per operation, including the newline."""
+    """Yield one line per operation, including the newline."""
     for operation in history:
         yield json.dumps(_operation_to_json(operation), ensure_ascii=False) + "\n"
 
 
 class _JsonFieldReader:
-    """Takes fields from a JSON object; ``reject_unknown_fields`` raises if any are left."""
+    """A reader that pops and type-checks the fields of a JSON object. A null field counts as absent.
 
-    def __init__(self, value: Any, what: str) -> None:
+    Call ``reject_unknown_fields`` at the end to detect fields that were never popped.
+    """
+
+    def __init__(self, value: Any, description: str) -> None:
         if not isinstance(value, dict):
-            raise ValueError(f"{what} is not a JSON object")
+            raise ValueError(f"{description} is not a JSON object")
         self._fields = dict(value)
-        self._description = what
+        self._description = description
 
     def pop(self, name: str, types: type | tuple[type, ...], default: Any = _REQUIRED) -> Any:
         value = self._fields.pop(name, None)
@@ -75,7 +77,7 @@ class _JsonFieldReader:
             if default is _REQUIRED:
                 raise ValueError(f"{self._description} has no {name!r}")
             return default
-        # NB: in Python, True is an int; it isn't accepted as a number here.
+        # ``bool`` is a subclass of ``int``, but must not be accepted as a number.
         if not isinstance(value, types) or (isinstance(value, bool) and types is not bool):
             raise ValueError(f"{name!r} can't be {json.dumps(value)[:80]}")
         # A lone surrogate is valid in JSON, but can't be printed.
@@ -84,14 +86,13 @@ class _JsonFieldReader:
         return value
 
     def pop_non_negative_int(self, name: str, default: Any = None) -> Any:
-        """Takes a non-negative integer."""
         number = self.pop(name, int, default)
         if isinstance(number, int) and number < 0:
             raise ValueError(f"{name!r} can't be {number}")
         return number
 
     def pop_bytes(self, name: str, default: Any = _REQUIRED) -> Any:
-        """Takes bytes, from the field ``name`` as text or from ``name_base64``."""
+        """Pop bytes that are stored as text in ``name``, or as base64 in ``{name}_base64``."""
         encoded = self.pop(f"{name}_base64", str, None)
         if encoded is None:
             text = self.pop(name, str, default)
@@ -106,33 +107,37 @@ class _JsonFieldReader:
 def _parse_operation(fields: _JsonFieldReader) -> Operation:
     client = fields.pop("client", str)
     call = float(fields.pop("call", _NUMBER))
-    text = fields.pop("outcome", str)
-    if text not in list(RecordedOutcome):
-        raise ValueError(f"'outcome' can't be {text!r}; it is one of {', '.join(RecordedOutcome)}")
-    outcome = RecordedOutcome(text)
+    raw_outcome = fields.pop("outcome", str)
+    if raw_outcome not in list(RecordedOutcome):
+        raise ValueError(f"'outcome' can't be {raw_outcome!r}; it is one of {', '.join(RecordedOutcome)}")
+    outcome = RecordedOutcome(raw_outcome)
     end = float(fields.pop("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf))
-    name = fields.pop("op", str)
-    if name not in _ACTIONS:
-        raise ValueError(f"'op' can't be {name!r}; it is one of {', '.join(_ACTIONS)}")
-    action = _parse_dataclass(_ACTIONS[name], fields)
-    answer = fields.pop("result", dict, None)
-    result = None if answer is None else _parse_result(_ACTIONS[name], _JsonFieldReader(answer, "the result"))
+    op_name = fields.pop("op", str)
+    if op_name not in _ACTIONS:
+        raise ValueError(f"'op' can't be {op_name!r}; it is one of {', '.join(_ACTIONS)}")
+    action = _parse_dataclass(_ACTIONS[op_name], fields)
+    raw_result = fields.pop("result", dict, None)
+    result = None
+    if raw_result is not None:
+        result = _parse_result(_ACTIONS[op_name], _JsonFieldReader(raw_result, "the result"))
     fields.reject_unknown_fields()
     return Operation(client, action, call, end, outcome, result)
 
 
-def _parse_result(action: type[Action], fields: _JsonFieldReader) -> Result:
-    refused = fields.pop("refused", bool, False)
-    result: Result = _parse_dataclass(ConditionNotMet if refused else RESULT_TYPES[action][0], fields)
+def _parse_result(action_type: type[Action], fields: _JsonFieldReader) -> Result:
+    condition_failed = fields.pop("refused", bool, False)
+    result: Result = _parse_dataclass(
+        ConditionNotMet if condition_failed else RESULT_TYPES[action_type][0], fields
+    )
     fields.reject_unknown_fields()
     if isinstance(result, DeleteResult) and result.deleted > 1:
         raise ValueError(f"'deleted' can't be {result.deleted}")
     return result
 
 
-def _parse_dataclass(kind: type, fields: _JsonFieldReader) -> Any:
-    """Read an object of a dataclass. The types of its fields determine how they are read."""
-    return kind(**{field.name: _parse_field(field, fields) for field in dataclasses.fields(kind)})
+def _parse_dataclass(cls: type, fields: _JsonFieldReader) -> Any:
+    """Build an instance of the dataclass ``cls``, parsing each field according to its annotation."""
+    return cls(**{field.name: _parse_field(field, fields) for field in dataclasses.fields(cls)})
 
 
 def _parse_field(field: dataclasses.Field[Any], fields: _JsonFieldReader) -> Any:
@@ -148,6 +153,7 @@ def _parse_field(field: dataclasses.Field[Any], fields: _JsonFieldReader) -> Any
             return _parse_condition(fields)
         case "Item":
             return _parse_dataclass(Item, fields) if fields.pop("found", bool) else None
+    # The only remaining field is ``ListResult.items``.
     entries = [_JsonFieldReader(entry, "an item") for entry in fields.pop(field.name, list)]
     items = tuple((entry.pop_bytes("key"), _parse_dataclass(Item, entry)) for entry in entries)
     for entry in entries:
@@ -184,7 +190,8 @@ def _result_to_json(result: Result) -> dict[str, Any]:
             document["refused"] = True
         case ReadResult(item):
             document["found"] = item is not None
-            document |= {} if item is None else _dataclass_to_json(item)
+            if item is not None:
+                document |= _dataclass_to_json(item)
         case ListResult(items):
             document["items"] = [_field_to_json("key", key) | _dataclass_to_json(item) for key, item in items]
     return document | {
@@ -193,13 +200,17 @@ def _result_to_json(result: Result) -> dict[str, Any]:
 
 
 def _dataclass_to_json(value: Any) -> dict[str, Any]:
-    parts: dict[str, Any] = {}
+    document: dict[str, Any] = {}
     for name in type(value).__slots__:
-        parts |= _field_to_json(name, getattr(value, name))
-    return parts
+        document |= _field_to_json(name, getattr(value, name))
+    return document
 
 
 def _field_to_json(name: str, value: Any) -> dict[str, Any]:
+    """Return the JSON fields for one dataclass field.
+
+    None and False are omitted, except for ``more=False``, which differs from "not observed".
+    """
     match value:
         case None | False if name != "more":
             return {}

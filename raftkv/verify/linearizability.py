@@ -1,23 +1,26 @@
-"""Checks whether there is an order of all operations that their times allow and that a model explains. Works
-key by key.
+"""Linearizability checker: searches for an order of operations that fits both real time and a model.
 
-This is Wing and Gong's search with Lowe's cache, as in Porcupine (checker.go). A history is linearizable if
-and only if the part of each key is (Herlihy and Wing's locality), so each is searched separately. A page
-counts as a read of each key that it covers. ``revisions`` checks that these reads are of one moment, and that
-stale reads show a past state.
+The algorithm is Wing and Gong's backtracking search with Lowe's cache, as in Porcupine (checker.go). Each key
+is searched separately, because a history is linearizable if and only if each key's subhistory is (Herlihy and
+Wing's locality). A list page counts as a read of each key that it covers. The ``revisions`` module checks
+that those reads are from a single point in time, and that stale reads show a past state.
 
-- Answered operations are in a doubly linked list, ordered by their returns. An operation can be next in the
-  order if it was called before the first remaining return. Linearizing removes it from the list; backtracking
-  puts it back.
-- Operations that change nothing are linearized as soon as they fit, without alternatives. If a model orders
-  operations by revision (the chain), so does the search.
-- Each combination of linearized operations (a bit set) and resulting state is remembered, and never tried
+A *completed* operation has a result. An *unknown write* may or may not have been applied.
+
+- Completed operations form a doubly linked list, sorted by return time. An operation can be linearized next
+  if it was called before the earliest remaining return. Linearizing unlinks it, and backtracking links it
+  again.
+- An operation that changes nothing is linearized as soon as the model accepts it, without trying
+  alternatives.
+- If the model orders operations by revision, the search follows that order, called the *chain*.
+- Each combination of linearized operations (a bit set) and resulting state is cached, and never explored
   twice.
-- A write of unknown outcome has no return. It is tried after answered operations, and never has to be
+- An unknown write has no return time. It is tried after the completed candidates, and never has to be
   linearized.
 - A register is first searched greedily, with each put directly before the reads of its value. If all values
-  differ, that finds an order without backtracking (Gibbons and Korach, "Testing shared memories", section 4).
-- Time and memory are limited; the result is UNDECIDED if a limit is reached.
+  are distinct, this finds an order without backtracking (Gibbons and Korach, "Testing shared memories",
+  section 4).
+- Time and memory are limited. The result is UNDECIDED if a limit is reached.
 """
 
 from __future__ import annotations
@@ -47,17 +50,17 @@ from raftkv.verify.models import KeyValue, Model, Register
 from raftkv.verify.verdict import LINEARIZABLE, CheckResult, Verdict
 
 MAX_CACHE_BYTES = 256 * 2**20
-# This was measured for an entry of the cache with its state, without the bit sets.
+# The measured size of a cache entry, including its state but not its bit sets.
 _ENTRY_BYTES = 400
 _STEPS_PER_LIMIT_CHECK = 1024
-# Successive searches allow this many unknown writes to be adjacent in the order. The last search is exact,
-# but legal histories rarely need it. Without the earlier searches, one wrong guess would affect all later
-# guesses.
+# Iterative deepening: how many consecutive unknown writes each successive search allows. The last search is
+# exact, but legal histories rarely need it. Without the bounded searches, one wrong guess would affect all
+# later guesses.
 _CONSECUTIVE_UNKNOWN_LIMITS = (1, 3, 1 << 30)
 
 
 class _SearchLimitReached(Exception):
-    """The time or memory limit is reached."""
+    """The search exceeded its time or memory limit."""
 
 
 def check(
@@ -67,79 +70,92 @@ def check(
     timeout_s: float = 60.0,
     cache_bytes: int = MAX_CACHE_BYTES,
 ) -> Verdict:
-    """Whether the operations of every key fit ``model`` (default: KeyValue). Stops at the first key that
-    doesn't. Raises ValueError if the model doesn't know an operation.
+    """Check each key's operations against ``model`` (default: ``KeyValue``), stopping at the first failure.
+
+    Raises ValueError if the model doesn't support an operation.
     """
     deadline_s = time.monotonic() + timeout_s
     model = model or KeyValue()
     operations = [operation for operation in history if _affects_linearizability(operation)]
-    parts = _partition_by_key(operations)
-    for key in sorted(parts, key=lambda key: len(parts[key])):
-        pairs = parts[key]
-        settled = _resolve_unknown_puts([pair[0] for pair in pairs])
-        verdict = _check_key(key, _LinearizationSearch(settled, model, deadline_s, cache_bytes))
+    pairs_by_key = _partition_by_key(operations)
+    for key in sorted(pairs_by_key, key=lambda key: len(pairs_by_key[key])):
+        pairs = pairs_by_key[key]
+        resolved = _resolve_unknown_puts([pair[0] for pair in pairs])
+        verdict = _check_key(key, _LinearizationSearch(resolved, model, deadline_s, cache_bytes))
         if not verdict:
-            whole = {part: pair[1] for part, pair in zip(settled, pairs, strict=True)}
-            culprits, order = (tuple(whole[o] for o in some) for some in (verdict.culprits, verdict.order))
+            # Report the original operations, not the per-key reads and resolved puts derived from them.
+            originals = {derived: pair[1] for derived, pair in zip(resolved, pairs, strict=True)}
+            culprits = tuple(originals[op] for op in verdict.culprits)
+            order = tuple(originals[op] for op in verdict.order)
             return replace(verdict, culprits=culprits, order=order)
     return LINEARIZABLE
 
 
 def _partition_by_key(operations: list[Operation]) -> dict[bytes, list[tuple[Operation, Operation]]]:
-    """Returns, by key, the part of each operation that concerns the key, and the operation itself."""
-    parts: defaultdict[bytes, list[tuple[Operation, Operation]]] = defaultdict(list)
+    """Group operations by key, as pairs of ``(single-key operation, original operation)``.
+
+    The two differ only for list pages, which are split into one read per key.
+    """
+    pairs_by_key: defaultdict[bytes, list[tuple[Operation, Operation]]] = defaultdict(list)
     for operation in operations:
         if operation.key is not None:
-            parts[operation.key].append((operation, operation))
-    keys = sorted(parts)
+            pairs_by_key[operation.key].append((operation, operation))
+    keys = sorted(pairs_by_key)
     for operation in operations:
-        for key, part in _expand_page_to_reads(operation, keys):
-            parts[key].append((part, operation))
-    return parts
+        for key, read in _expand_page_to_reads(operation, keys):
+            pairs_by_key[key].append((read, operation))
+    return pairs_by_key
 
 
 def _expand_page_to_reads(operation: Operation, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Operation]]:
-    """Yields a page as one read of each key that it covers, including keys that don't exist."""
+    """Yield a read for each key that a list page covers, including the ``keys`` that it shows are absent."""
     page = operation.action
-    listed = operation.result
-    if isinstance(page, List) and isinstance(listed, ListResult):
-        items = dict(listed.items)
-        for key in sorted({*items, *split_keys_at_page_end(page, listed, keys)[0]}):
-            yield key, replace(operation, action=Get(key), result=ReadResult(items.get(key), listed.revision))
+    result = operation.result
+    if isinstance(page, List) and isinstance(result, ListResult):
+        items = dict(result.items)
+        for key in sorted({*items, *split_keys_at_page_end(page, result, keys)[0]}):
+            yield key, replace(operation, action=Get(key), result=ReadResult(items.get(key), result.revision))
 
 
 def _resolve_unknown_puts(operations: list[Operation]) -> list[Operation]:
-    """Returns the operations of one key, where each unknown put returns when its value is first read.
+    """Turn each unknown put whose value was read into a completed put that returns with the first such read.
 
-    If a read shows the value of an unknown put, the put did happen. Knowing this saves the search most of its
-    guesses (etcd's robustness tests do the same). It is only safe if no other put to the key has that value,
-    and the read isn't stale.
+    All ``operations`` are on one key. A read of the value proves that the put was applied, which saves the
+    search most of its guesses (etcd's robustness tests do the same). This is only sound if no other put to
+    the key has that value, and the read isn't stale.
     """
-    writers = Counter(
+    write_counts = Counter(
         value
-        for o in operations
-        if o.outcome is not RecordedOutcome.FAIL and (value := getattr(o.action, "value", None)) is not None
+        for op in operations
+        if op.outcome is not RecordedOutcome.FAIL and (value := getattr(op.action, "value", None)) is not None
     )
-    seen: dict[bytes, tuple[float, Item]] = {}
-    for o in operations:
-        if isinstance(o.action, Get) and not o.is_stale_read and isinstance(o.result, ReadResult):
-            item = o.result.item
-            if item is not None and item.value is not None and writers[item.value] == 1:
-                seen[item.value] = min(seen.get(item.value, (o.end, item)), (o.end, item), key=lambda s: s[0])
-    settled = []
-    for o in operations:
-        if o.outcome is RecordedOutcome.UNKNOWN and isinstance(o.action, Put) and o.action.value in seen:
-            end, item = seen[o.action.value]
-            # If the value was read before the put was called, the search will report that.
-            if end >= o.call:
+    # For each value with a single writer, the return time and the item of its earliest read.
+    first_reads: dict[bytes, tuple[float, Item]] = {}
+    for op in operations:
+        if isinstance(op.action, Get) and not op.is_stale_read and isinstance(op.result, ReadResult):
+            item = op.result.item
+            if item is not None and item.value is not None and write_counts[item.value] == 1:
+                earliest = first_reads.get(item.value)
+                if earliest is None or op.end < earliest[0]:
+                    first_reads[item.value] = (op.end, item)
+    resolved = []
+    for op in operations:
+        if (
+            op.outcome is RecordedOutcome.UNKNOWN
+            and isinstance(op.action, Put)
+            and op.action.value in first_reads
+        ):
+            end, item = first_reads[op.action.value]
+            # A value that was read before its put was called is a violation, which the search reports.
+            if end >= op.call:
                 result = WriteResult(item.mod_revision, item.version)
-                o = replace(o, outcome=RecordedOutcome.OK, end=end, result=result)  # noqa: PLW2901
-        settled.append(o)
-    return settled
+                op = replace(op, outcome=RecordedOutcome.OK, end=end, result=result)  # noqa: PLW2901
+        resolved.append(op)
+    return resolved
 
 
 def _affects_linearizability(operation: Operation) -> bool:
-    """Whether the operation matters: failures had no effect, and reads without a response show nothing."""
+    """Return False for failed operations, stale reads and unanswered reads, which constrain no order."""
     if operation.outcome is RecordedOutcome.OK:
         return not operation.is_stale_read
     return operation.outcome is RecordedOutcome.UNKNOWN and not operation.is_read_only
@@ -148,233 +164,257 @@ def _affects_linearizability(operation: Operation) -> bool:
 def _check_key(key: bytes, search: _LinearizationSearch) -> Verdict:
     try:
         bounds = _CONSECUTIVE_UNKNOWN_LIMITS if search.unknown else (0,)
-        fits = search.run_greedily() or any(search.run(bound) for bound in bounds)
+        is_linearizable = search.run_greedily() or any(search.run(bound) for bound in bounds)
     except _SearchLimitReached as error:
         return Verdict(CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck, search.longest_order)
-    if fits:
+    if is_linearizable:
         return LINEARIZABLE
     reason = f"key {key!r}: no order of its operations explains all results"
     return Verdict(CheckResult.NOT_LINEARIZABLE, reason, search.stuck, search.longest_order)
 
 
-# ``_LinearizedSet`` describes the linearized operations. ``first`` is the first remaining operation, and all before it
-# are linearized. So the bits of ``window`` begin there, and there are only as many as operations are
-# concurrent. ``lost`` has the unknown writes as bits. ``chained`` is the number of operations from the chain
-# of revisions.
-_LinearizedSet = tuple[int, int, int, int]  # (first, window, lost, chained)
+# A compact representation of the set of linearized operations:
+#
+# - ``first``: the index of the first remaining completed operation. All earlier ones are linearized.
+# - ``window``: a bit set of the linearized completed operations, with bit 0 for ``first``. It only needs as
+#   many bits as there are concurrent operations.
+# - ``unknown_bits``: a bit set of the linearized unknown writes.
+# - ``chain_position``: the number of linearized operations from the revision chain.
+_LinearizedSet = tuple[int, int, int, int]  # (first, window, unknown_bits, chain_position)
 _NOTHING_LINEARIZED: _LinearizedSet = (0, 0, 0, 0)
-# A frame of the search's stack has the linearized operation, then the state, the ``_LinearizedSet`` and the number of
-# adjacent unknown writes before it, and the alternatives that are left.
+# A frame of the search stack: the index of a linearized operation, followed by the values to restore when
+# backtracking (model state, linearized set, number of consecutive unknown writes, untried candidates).
 _Frame = tuple[int, Hashable, _LinearizedSet, int, Iterator[tuple[int, Hashable]]]
 
 
 class _LinearizationSearch:
-    """Searches for a linearization of the operations on one key.
+    """The backtracking search for a linearization of the operations on one key.
 
-    Candidates are numbered: first the answered operations by their ends, then the unknown writes. ``longest_order``
-    is the longest order found, and ``stuck`` has the operations that didn't fit next.
+    Operations are identified by index: first the completed operations (``known``) in order of return, then
+    the unknown writes (``unknown``) in order of call. After a failure, ``longest_order`` is the longest valid
+    order that was found, and ``stuck`` holds the operations that couldn't extend it.
     """
 
     def __init__(
         self, operations: list[Operation], model: Model, deadline_s: float, cache_bytes: int
     ) -> None:
         self.known = sorted(
-            (o for o in operations if o.outcome is RecordedOutcome.OK), key=lambda o: (o.end, o.call)
+            (op for op in operations if op.outcome is RecordedOutcome.OK), key=lambda op: (op.end, op.call)
         )
         self.unknown = sorted(
-            (o for o in operations if o.outcome is not RecordedOutcome.OK), key=lambda o: o.call
+            (op for op in operations if op.outcome is not RecordedOutcome.OK), key=lambda op: op.call
         )
         self.longest_order: tuple[Operation, ...] = ()
         self.stuck: tuple[Operation, ...] = ()
         self._model = model
         self._deadline_s = deadline_s
         self._max_cached = max(1, cache_bytes // (_ENTRY_BYTES + len(self.unknown) // 8))
-        # ``_earliest_call[i]`` is the earliest call among ``known[i:]``. If that call is too late, a walk
-        # through the list can stop at i.
-        calls = accumulate((o.call for o in reversed(self.known)), min)
+        # ``_earliest_call[i]`` is the earliest call time in ``known[i:]``. A scan of the list can stop at
+        # ``i`` if even that call is too late.
+        calls = accumulate((op.call for op in reversed(self.known)), min)
         self._earliest_call = [*calls][::-1]
-        # The chain has the answered operations with revisions, ordered by revision.
+        # The chain: completed operations sorted by revision, with each write before the reads of its
+        # revision.
         chain = sorted(
-            (o.revision, not o.has_changed_store, o.call, place)
-            for place, o in enumerate(self.known)
-            if model.by_revision and o.revision is not None
+            (op.revision, not op.has_changed_store, op.call, index)
+            for index, op in enumerate(self.known)
+            if model.by_revision and op.revision is not None
         )
-        self._chain = [self.known[place] for *_, place in chain]
+        self._chain = [self.known[index] for *_, index in chain]
+        # Each completed operation's position in the chain, or None if it isn't in the chain.
         self._rank: list[int | None] = [None] * len(self.known)
-        for rank, (*_, place) in enumerate(chain):
-            self._rank[place] = rank
+        for rank, (*_, index) in enumerate(chain):
+            self._rank[index] = rank
         self._previous_equal = self._previous_equal_writes()
-        # The linked list stores the neighbours of each place. The place after the last is its head and end.
+        # The circular linked list of remaining completed operations. Index ``len(known)`` is its sentinel.
         self._next: list[int] = []
         self._previous: list[int] = []
 
     def _previous_equal_writes(self) -> list[int]:
-        """Returns, for each unknown write, the bit of the previous write with the same effect, or 0.
+        """Return, for each unknown write, the bit mask of the previous equivalent write, or 0 if none.
 
-        A write that may happen now may also happen later, so it is enough to try the first of equal writes.
-        Values that were never read count as equal.
+        An unknown write that can take effect now can also take effect later, so the search only needs to try
+        the earliest unused one of several equivalent writes. Values that were never observed count as equal.
         """
-        items = [o.result.item for o in self.known if isinstance(o.result, ReadResult)]
-        seen = {item.value for item in items if item is not None}
-        seen |= {o.action.expected for o in (*self.known, *self.unknown) if isinstance(o.action, Cas)}
-        last: dict[tuple[Action, bool], int] = {}
-        before = []
-        for place, operation in enumerate(self.unknown):
+        items = [op.result.item for op in self.known if isinstance(op.result, ReadResult)]
+        observed_values = {item.value for item in items if item is not None}
+        observed_values |= {
+            op.action.expected for op in (*self.known, *self.unknown) if isinstance(op.action, Cas)
+        }
+        last_mask_by_effect: dict[tuple[Action, bool], int] = {}
+        previous_masks = []
+        for index, operation in enumerate(self.unknown):
             action = operation.action
-            equal: tuple[Action, bool] = (action, False)
-            if isinstance(action, Put | Cas) and action.value not in seen:
-                equal = (replace(action, value=b""), True)
-            before.append(last.get(equal, 0))
-            last[equal] = 1 << place
-        return before
+            # The flag distinguishes "any unobserved value" from a real empty value.
+            effect: tuple[Action, bool] = (action, False)
+            if isinstance(action, Put | Cas) and action.value not in observed_values:
+                effect = (replace(action, value=b""), True)
+            previous_masks.append(last_mask_by_effect.get(effect, 0))
+            last_mask_by_effect[effect] = 1 << index
+        return previous_masks
 
     def _reset_linked_list(self) -> None:
-        end = len(self.known)
-        self._next = [*range(1, end + 1), 0]
-        self._previous = [end, *range(end)]
+        sentinel = len(self.known)
+        self._next = [*range(1, sentinel + 1), 0]
+        self._previous = [sentinel, *range(sentinel)]
 
-    def _unlink(self, place: int) -> None:
-        self._next[self._previous[place]] = self._next[place]
-        self._previous[self._next[place]] = self._previous[place]
+    def _unlink(self, index: int) -> None:
+        self._next[self._previous[index]] = self._next[index]
+        self._previous[self._next[index]] = self._previous[index]
 
     def run_greedily(self) -> bool:
-        """Whether a register's order is found without backtracking. False doesn't prove that there is none.
+        """Try to linearize a register without backtracking. False doesn't prove that no order exists.
 
-        Of the puts that may be next, it takes one whose reads can all follow at once.
+        Among the puts that can come next, choose one whose reads can all follow it immediately.
         """
         if not isinstance(self._model, Register):
             return False
-        reads = defaultdict[Hashable, list[int]](list)
-        for place, operation in enumerate(self.known):
+        reads_by_state = defaultdict[Hashable, list[int]](list)
+        for index, operation in enumerate(self.known):
             if isinstance(operation.result, ReadResult) and operation.result.item is not None:
-                seen = (operation.result.item.value,)
-                reads[seen].append(place)
+                observed_state = (operation.result.item.value,)
+                reads_by_state[observed_state].append(index)
         self._reset_linked_list()
         state: Hashable = self._model.initial
         for _ in self.known:
-            options = self._iter_candidates(state, _NOTHING_LINEARIZED, try_unknown=False)
-            option = next((each for each in options if self._can_reads_follow(each[0], reads[each[1]])), None)
-            if option is None:
+            for index, next_state in self._iter_candidates(state, _NOTHING_LINEARIZED, try_unknown=False):
+                if self._can_reads_follow(index, reads_by_state[next_state]):
+                    break
+            else:
                 return False
-            place, state = option
-            self._unlink(place)
+            state = next_state
+            self._unlink(index)
         return True
 
-    def _can_reads_follow(self, place: int, reads: list[int]) -> bool:
-        """Whether no other operation has to come between the one at ``place`` and the ``reads``."""
-        if not self.known[place].has_changed_store:
+    def _can_reads_follow(self, index: int, reads: list[int]) -> bool:
+        """Return whether no other operation must come between the one at ``index`` and its ``reads``."""
+        if not self.known[index].has_changed_store:
             return True
         other = self._next[len(self.known)]
-        while other == place or other in reads:
+        while other == index or other in reads:
             other = self._next[other]
-        return other == len(self.known) or all(self.known[o].call <= self.known[other].end for o in reads)
+        return other == len(self.known) or all(
+            self.known[read].call <= self.known[other].end for read in reads
+        )
 
-    def run(self, in_a_row: int) -> bool:
-        """Whether there is an order with at most ``in_a_row`` adjacent unknown writes."""
-        end = left = len(self.known)
+    def run(self, max_unknown_streak: int) -> bool:
+        """Return whether an order exists with at most ``max_unknown_streak`` consecutive unknown writes."""
+        completed_count = remaining = len(self.known)
         self._reset_linked_list()
         state: Hashable = self._model.initial
         cache: set[tuple[_LinearizedSet, Hashable]] = set()
         stack: list[_Frame] = []
-        done = _NOTHING_LINEARIZED
-        row = 0
+        linearized = _NOTHING_LINEARIZED
+        unknown_streak = 0
         steps = 0
-        options = self._iter_candidates(state, done, row < in_a_row)
-        while left:
+        candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
+        while remaining:
             steps += 1
             if steps % _STEPS_PER_LIMIT_CHECK == 0:
                 self._check_limits(len(cache))
-            option = next(options, None)
-            if option is None:
-                self._record_longest_order(stack, done)
+            candidate = next(candidates, None)
+            if candidate is None:
+                # Dead end: undo the last choice.
+                self._record_longest_order(stack, linearized)
                 if not stack:
                     return False
-                place, state, done, row, options = stack.pop()
-                if place < end:
-                    self._next[self._previous[place]] = self._previous[self._next[place]] = place
-                    left += 1
+                index, state, linearized, unknown_streak, candidates = stack.pop()
+                if index < completed_count:
+                    self._next[self._previous[index]] = self._previous[self._next[index]] = index
+                    remaining += 1
                 continue
-            place, after = option
-            now_done = self._mark_linearized(done, place)
-            if (now_done, after) in cache:
+            index, next_state = candidate
+            next_linearized = self._mark_linearized(linearized, index)
+            if (next_linearized, next_state) in cache:
                 continue
-            cache.add((now_done, after))
-            stack.append((place, state, done, row, options))
-            if place < end:
-                self._unlink(place)
-                left -= 1
-            state = after
-            done = now_done
-            row = 0 if place < end else row + 1
-            options = self._iter_candidates(state, done, row < in_a_row)
+            cache.add((next_linearized, next_state))
+            stack.append((index, state, linearized, unknown_streak, candidates))
+            if index < completed_count:
+                self._unlink(index)
+                remaining -= 1
+            state = next_state
+            linearized = next_linearized
+            unknown_streak = 0 if index < completed_count else unknown_streak + 1
+            candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
         return True
 
-    def _mark_linearized(self, done: _LinearizedSet, place: int) -> _LinearizedSet:
-        """Returns ``done`` with ``place`` added. ``place`` must still be in the linked list."""
-        first, window, lost, chained = done
-        if place >= len(self.known):
-            return first, window, lost | 1 << (place - len(self.known)), chained
-        left = self._next[place] if place == first else first
-        chained += self._rank[place] is not None
-        return left, (window | 1 << (place - first)) >> (left - first), lost, chained
+    def _mark_linearized(self, linearized: _LinearizedSet, index: int) -> _LinearizedSet:
+        """Return ``linearized`` with ``index`` added. Call this before unlinking ``index``."""
+        first, window, unknown_bits, chain_position = linearized
+        if index >= len(self.known):
+            unknown_bits |= 1 << (index - len(self.known))
+            return first, window, unknown_bits, chain_position
+        new_first = self._next[index] if index == first else first
+        if self._rank[index] is not None:
+            chain_position += 1
+        window |= 1 << (index - first)
+        return new_first, window >> (new_first - first), unknown_bits, chain_position
 
     def _iter_candidates(
-        self, state: Hashable, done: _LinearizedSet, try_unknown: bool
+        self, state: Hashable, linearized: _LinearizedSet, try_unknown: bool
     ) -> Iterator[tuple[int, Hashable]]:
-        """Yields the candidates for the next place and the state after each, ordered by their returns."""
+        """Yield ``(index, resulting state)`` for each operation to try next.
+
+        Completed operations come first, in order of return, followed by unknown writes if ``try_unknown`` is
+        set.
+        """
         step = self._model.step
-        end = len(self.known)
-        _, _, lost, chained = done
-        changing = []
-        for place in self._iter_eligible_operations():
-            if self._rank[place] in (None, chained):
-                after = step(state, self.known[place])
-                # An operation that writes nothing may as well be here as later. That isn't so for a put
-                # of the current value, which would change something after a deletion.
-                if after == state and not self.known[place].has_changed_store:
-                    yield place, after
+        completed_count = len(self.known)
+        _, _, unknown_bits, chain_position = linearized
+        state_changes = []
+        for index in self._iter_eligible_operations():
+            if self._rank[index] in (None, chain_position):
+                next_state = step(state, self.known[index])
+                # An operation that writes nothing gains nothing from being postponed, so it is the only
+                # candidate. That doesn't apply to a put of the current value, which would change the state if
+                # it came after a delete.
+                if next_state == state and not self.known[index].has_changed_store:
+                    yield index, next_state
                     return
-                if after is not None:
-                    changing.append((place, after))
-        yield from changing
+                if next_state is not None:
+                    state_changes.append((index, next_state))
+        yield from state_changes
         if not try_unknown:
             return
-        following = self._chain[chained] if chained < len(self._chain) else None
-        first = self._next[end]
-        bound = self.known[first].end if first < end else math.inf
-        for place, operation in enumerate(self.unknown):
-            if operation.call > bound:
+        next_in_chain = self._chain[chain_position] if chain_position < len(self._chain) else None
+        first = self._next[completed_count]
+        earliest_return = self.known[first].end if first < completed_count else math.inf
+        for index, operation in enumerate(self.unknown):
+            if operation.call > earliest_return:
                 return
-            equal = self._previous_equal[place]
-            if lost >> place & 1 or lost & equal != equal:
+            previous_mask = self._previous_equal[index]
+            # Skip a write that is already linearized, or whose earlier equivalent is still unused.
+            if (unknown_bits >> index) & 1 or (unknown_bits & previous_mask) != previous_mask:
                 continue
-            after = step(state, operation)
-            if after is not None and (following is None or self._model.leaves_room(after, following)):
-                yield end + place, after
+            next_state = step(state, operation)
+            if next_state is not None and (
+                next_in_chain is None or self._model.leaves_room(next_state, next_in_chain)
+            ):
+                yield completed_count + index, next_state
 
     def _iter_eligible_operations(self) -> Iterator[int]:
-        """Yields the answered operations that were called before the first remaining return."""
-        end = len(self.known)
-        place = self._next[end]
-        bound = self.known[place].end if place < end else math.inf
-        while place < end and self._earliest_call[place] <= bound:
-            if self.known[place].call <= bound:
-                yield place
-            place = self._next[place]
+        """Yield the index of each linked operation that was called by the earliest remaining return."""
+        sentinel = len(self.known)
+        index = self._next[sentinel]
+        earliest_return = self.known[index].end if index < sentinel else math.inf
+        while index < sentinel and self._earliest_call[index] <= earliest_return:
+            if self.known[index].call <= earliest_return:
+                yield index
+            index = self._next[index]
 
-    def _record_longest_order(self, stack: list[_Frame], done: _LinearizedSet) -> None:
-        """Remember the longest order for the report."""
+    def _record_longest_order(self, stack: list[_Frame], linearized: _LinearizedSet) -> None:
+        """If the current order is the longest yet, save it and the stuck operations for the report."""
         if self.stuck and len(stack) <= len(self.longest_order):
             return
-        every = [*self.known, *self.unknown]
-        self.longest_order = tuple(every[frame[0]] for frame in stack)
-        stuck = [self.known[place] for place in self._iter_eligible_operations()]
-        # The next operation by revision may have been called later.
-        chained = done[3]
-        self.stuck = tuple(dict.fromkeys([*stuck, *self._chain[chained : chained + 1]]))
+        operations = [*self.known, *self.unknown]
+        self.longest_order = tuple(operations[frame[0]] for frame in stack)
+        stuck = [self.known[index] for index in self._iter_eligible_operations()]
+        # Include the next operation of the chain, which may have been called too late to be eligible.
+        chain_position = linearized[3]
+        self.stuck = tuple(dict.fromkeys([*stuck, *self._chain[chain_position : chain_position + 1]]))
 
-    def _check_limits(self, cached: int) -> None:
+    def _check_limits(self, cache_size: int) -> None:
         if time.monotonic() >= self._deadline_s:
             raise _SearchLimitReached("the time limit was reached before the search ended")
-        if cached > self._max_cached:
-            raise _SearchLimitReached(f"the memory limit was reached at {cached:,} states")
+        if cache_size > self._max_cached:
+            raise _SearchLimitReached(f"the memory limit was reached at {cache_size:,} states")

@@ -1,9 +1,10 @@
-"""Models: the sequential specification of one key, which the search compares with possible orders.
+"""Models for the linearizability search: sequential specifications of a single key.
 
-A model's ``step`` returns the state after an operation, or None if the state can't lead to its result. An
-operation of unknown outcome has no result. If it wouldn't change the state, ``step`` returns None, too,
-because it is covered by not happening at all. States are hashable and never None. Models don't know times or
-orders.
+A model's ``step`` returns the state after an operation, or None if the operation's result is impossible in
+the given state. An operation with an unknown outcome has no result. If such an operation would have no
+effect, ``step`` also returns None, because the search already covers the case that it never happened.
+
+States are hashable and never None. Models know nothing about times or the order of operations.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from raftkv.verify.history import (
 class Model(Protocol):
     """A sequential specification of one key.
 
-    With ``by_revision``, answered operations must be ordered by their revisions, and a change comes before
-    reads of the same revision.
+    If ``by_revision`` is true, completed operations must be linearized in revision order, with a write before
+    the reads of the same revision.
     """
 
     by_revision: bool
@@ -42,15 +43,15 @@ class Model(Protocol):
     def step(self, state: Any, operation: Operation) -> Hashable | None: ...
 
     def leaves_room(self, state: Any, following: Operation) -> bool:
-        """Whether ``following``, the next operation by revision, can still come after ``state``."""
+        """Return whether ``following``, the next operation by revision, can still come after ``state``."""
         ...
 
 
 class Register:
-    """A value that is put, read, deleted, or compared and set. Its state is ``(value,)``, or ``()`` if it
-    doesn't exist.
+    """A model of a single value with put, get, delete and compare-and-set.
 
-    Ignores revisions. Raises ValueError for conditions, which need them.
+    The state is ``(value,)``, or ``()`` if the key is absent. Revisions are ignored, so conditions on them
+    raise ValueError.
     """
 
     by_revision = False
@@ -81,9 +82,9 @@ class Register:
 class KeyState(NamedTuple):
     """The state of a key in a store with revisions.
 
-    If the key doesn't exist, ``version``, ``create`` and ``mod`` are 0. If a write of unknown outcome set
-    ``create`` or ``mod``, they are negative: -n means "n or later", until a response shows the value.
-    ``floor`` is a lower bound for the store's revision.
+    ``create`` and ``mod`` are the key's create and mod revisions. They and ``version`` are 0 if the key
+    doesn't exist. A revision that was set by a write with an unknown outcome is stored as -n, meaning "n or
+    later", until a response reveals its exact value. ``floor`` is a lower bound for the store's revision.
     """
 
     value: bytes
@@ -101,12 +102,11 @@ _INITIAL_STATE = KeyState(b"", 0, 0, 0, 0)
 
 
 class KeyValue:
-    """A key of raftkv: puts and deletes with conditions, and reads with all revisions. Raises ValueError for
-    Cas.
+    """A model of a raftkv key: conditional puts and deletes, and reads with revisions.
 
-    All keys share the store's revision. So here it only has to grow with each change; ``revisions`` checks
-    that it grows by 1. ``taken`` are the revisions of answered writes to any key, which no other write can
-    have.
+    All keys share the store's revision, so this model only requires it to grow with each change;
+    ``revisions`` checks that it grows by 1. ``taken`` are the revisions of completed writes to any key, which
+    no other write can have. ``Cas`` raises ValueError.
     """
 
     by_revision = True
@@ -120,13 +120,11 @@ class KeyValue:
         ]
 
     def _next_free_revision(self, floor: int) -> int:
-        """The first revision above ``floor`` that isn't taken."""
-        place = bisect_right(self._free_revisions, floor)
-        return (
-            self._free_revisions[place]
-            if place < len(self._free_revisions)
-            else max(floor, self._last_revision) + 1
-        )
+        """Return the lowest revision above ``floor`` that an unknown write could have."""
+        index = bisect_right(self._free_revisions, floor)
+        if index < len(self._free_revisions):
+            return self._free_revisions[index]
+        return max(floor, self._last_revision) + 1
 
     def step(self, state: KeyState, operation: Operation) -> KeyState | None:
         action = operation.action
@@ -140,44 +138,48 @@ class KeyValue:
             case (Put() | Delete()) as write, ConditionNotMet():
                 return _apply_failed_condition(state, write.condition, result)
             case Put(), (WriteResult() | None) as written:
-                given = _assume_condition(state, action.condition)
-                return (
-                    None
-                    if given is None
-                    else _apply_put(given, action.value, written, self._next_free_revision)
-                )
+                refined = _assume_condition(state, action.condition)
+                if refined is None:
+                    return None
+                return _apply_put(refined, action.value, written, self._next_free_revision)
             case Delete(), (DeleteResult() | None) as deleted:
-                given = _assume_condition(state, action.condition)
-                return None if given is None else _apply_delete(given, deleted, self._next_free_revision)
+                refined = _assume_condition(state, action.condition)
+                if refined is None:
+                    return None
+                return _apply_delete(refined, deleted, self._next_free_revision)
         raise ValueError(f"not an operation of a key-value store: {action}")
 
     def leaves_room(self, state: KeyState, following: Operation) -> bool:
-        return following.revision is None or state.floor + following.has_changed_store <= following.revision
+        if following.revision is None:
+            return True
+        if following.has_changed_store:
+            return state.floor < following.revision
+        return state.floor <= following.revision
 
 
 def _apply_put(
-    state: KeyState, value: bytes, written: WriteResult | None, first_free: Callable[[int], int]
+    state: KeyState, value: bytes, result: WriteResult | None, next_free_revision: Callable[[int], int]
 ) -> KeyState | None:
-    revision = written.revision if written else None
+    revision = result.revision if result else None
     version = state.version + 1
-    if written and written.version not in (None, version):
+    if result and result.version not in (None, version):
         return None
     if revision is not None and revision <= state.floor:
         return None
-    floor = first_free(state.floor) if revision is None else revision
+    floor = next_free_revision(state.floor) if revision is None else revision
     mod = -floor if revision is None else revision
     return KeyState(value, mod if state.is_absent else state.create, mod, version, floor)
 
 
 def _apply_delete(
-    state: KeyState, deleted: DeleteResult | None, first_free: Callable[[int], int]
+    state: KeyState, result: DeleteResult | None, next_free_revision: Callable[[int], int]
 ) -> KeyState | None:
-    revision = deleted.revision if deleted else None
-    if deleted and deleted.deleted == 0:
+    revision = result.revision if result else None
+    if result and result.deleted == 0:
         return _raise_revision_floor(state, revision) if state.is_absent else None
     if state.is_absent or (revision is not None and revision <= state.floor):
         return None
-    return _INITIAL_STATE._replace(floor=first_free(state.floor) if revision is None else revision)
+    return _INITIAL_STATE._replace(floor=next_free_revision(state.floor) if revision is None else revision)
 
 
 def _apply_read(state: KeyState, read: ReadResult) -> KeyState | None:
@@ -186,13 +188,13 @@ def _apply_read(state: KeyState, read: ReadResult) -> KeyState | None:
         return _raise_revision_floor(state, read.revision) if item is None and state.is_absent else None
     if item.value not in (None, state.value) or item.version not in (None, state.version):
         return None
-    seen = _observe_mod_revision(state, item.mod_revision, read.revision)
-    if seen is None or item.create_revision is None:
-        return seen
+    refined = _observe_mod_revision(state, item.mod_revision, read.revision)
+    if refined is None or item.create_revision is None:
+        return refined
     create = item.create_revision
-    if not _is_revision_compatible(seen.create, create) or (seen.mod >= 0 and create > seen.mod):
+    if not _is_revision_compatible(refined.create, create) or (refined.mod >= 0 and create > refined.mod):
         return None
-    return seen._replace(create=create)
+    return refined._replace(create=create)
 
 
 def _apply_failed_condition(
@@ -200,23 +202,23 @@ def _apply_failed_condition(
 ) -> KeyState | None:
     if condition is None:
         return None
-    seen = _observe_mod_revision(state, result.mod_revision, result.revision)
-    if seen is None:
+    refined = _observe_mod_revision(state, result.mod_revision, result.revision)
+    if refined is None:
         return None
-    if seen.mod < 0 and condition.kind not in (ConditionKind.EXISTS, ConditionKind.ABSENT):
-        # The key's revision isn't known, so the condition may not have held.
-        return seen
-    return None if condition.holds(seen.mod) else seen
+    if refined.mod < 0 and condition.kind not in (ConditionKind.EXISTS, ConditionKind.ABSENT):
+        # The key's exact revision is unknown, so the condition may indeed have failed.
+        return refined
+    return None if condition.holds(refined.mod) else refined
 
 
 def _assume_condition(state: KeyState, condition: Condition | None) -> KeyState | None:
-    """Returns the state with what follows from ``condition`` having held, or None if it can't have."""
+    """Refine ``state`` with the knowledge that ``condition`` held. Return None if that is impossible."""
     if condition is None:
         return state
     if state.mod >= 0 or condition.kind in (ConditionKind.EXISTS, ConditionKind.ABSENT):
         return state if condition.holds(state.mod) else None
     if condition.kind is ConditionKind.REVISION_NOT_IN:
-        # The state is kept as it is, which is lenient: a state can't remember which revisions are excluded.
+        # Be lenient and leave the state unchanged, because it can't represent excluded revisions.
         return state
     possible = [revision for revision in condition.revisions if _is_revision_compatible(state.mod, revision)]
     if len(possible) == 1:
@@ -225,7 +227,10 @@ def _assume_condition(state: KeyState, condition: Condition | None) -> KeyState 
 
 
 def _observe_mod_revision(state: KeyState, mod: int | None, revision: int | None) -> KeyState | None:
-    """The state after its mod_revision was observed to be ``mod`` in a store at ``revision``."""
+    """Refine ``state`` with a response that showed the mod revision ``mod`` at store revision ``revision``.
+
+    Returns None if the response contradicts the state.
+    """
     if mod is None:
         return _raise_revision_floor(state, revision)
     if not _is_revision_compatible(state.mod, mod) or (revision is not None and mod > revision):
@@ -236,8 +241,9 @@ def _observe_mod_revision(state: KeyState, mod: int | None, revision: int | None
     )
 
 
-def _is_revision_compatible(held: int, seen: int) -> bool:
-    return seen == held if held >= 0 else seen >= -held
+def _is_revision_compatible(expected: int, observed: int) -> bool:
+    """Return whether ``observed`` matches ``expected``, where -n means "n or later"."""
+    return observed == expected if expected >= 0 else observed >= -expected
 
 
 def _raise_revision_floor(state: KeyState, revision: int | None) -> KeyState:

@@ -1,6 +1,7 @@
-"""Shows where a history fails: the operations that don't fit, and nearby operations with the same keys.
+"""Reports of a failed linearizability check, as text or as a self-contained HTML page.
 
-The report is text, or a self-contained HTML page. This module doesn't know how the verdict was found.
+A report shows a timeline of the *culprits* (the operations that can't be explained) and of nearby operations
+on the same keys. It doesn't depend on which check produced the verdict.
 """
 
 from __future__ import annotations
@@ -36,22 +37,22 @@ _REASON_COLUMNS = 110
 
 
 def render_text(history: Iterable[Operation], verdict: Verdict) -> str:
-    """Returns the report as text, which ends with a newline.
+    """Return the report as newline-terminated text.
 
-    It has the reason, one line per operation with its interval as a bar, and the end of the longest order
-    that fits. ``!`` marks operations that don't fit, and ``~`` a missing response.
+    It contains the reason, one line per operation with a bar for its time interval, and the end of the
+    longest valid order. ``!`` marks a culprit, and ``~`` a missing response.
     """
-    shown = select_relevant_operations(history, verdict)
-    place = _TimelineLayout(shown)
+    operations = select_relevant_operations(history, verdict)
+    layout = _TimelineLayout(operations)
     rows = [
-        ((o.client, format_operation(o), format_result(o)), place.render_bar(o), o in verdict.culprits)
-        for o in shown
+        ((op.client, format_operation(op), format_result(op)), layout.render_bar(op), op in verdict.culprits)
+        for op in operations
     ]
-    widths = [max(map(len, column)) for column in zip(*(words for words, *_ in rows), strict=True)]
+    widths = [max(map(len, column)) for column in zip(*(labels for labels, *_ in rows), strict=True)]
     lines = [*textwrap.wrap(verdict.reason, _REASON_COLUMNS), ""]
-    for words, bar, culprit in rows:
-        cells = (f"{word:<{width}}" for word, width in zip(words, widths, strict=True))
-        lines.append(f"{'!' if culprit else ' '} {'  '.join(cells)}  {bar}".rstrip())
+    for labels, bar, is_culprit in rows:
+        cells = (f"{label:<{width}}" for label, width in zip(labels, widths, strict=True))
+        lines.append(f"{'!' if is_culprit else ' '} {'  '.join(cells)}  {bar}".rstrip())
     if verdict.order:
         lines += ["", "the longest order that fits:"]
         if len(verdict.order) > MAX_ORDER_OPERATIONS:
@@ -62,68 +63,74 @@ def render_text(history: Iterable[Operation], verdict: Verdict) -> str:
 
 
 def render_html(history: Iterable[Operation], verdict: Verdict) -> str:
-    """Returns the report as one HTML page."""
-    shown = select_relevant_operations(history, verdict)
-    place = _TimelineLayout(shown)
+    """Return the report as a self-contained HTML page."""
+    operations = select_relevant_operations(history, verdict)
+    layout = _TimelineLayout(operations)
     rows = []
-    for operation in shown:
-        left, right = place.column_range(operation)
-        kind = "culprit" if operation in verdict.culprits else operation.outcome.value
+    for operation in operations:
+        left, right = layout.column_range(operation)
+        css_class = "culprit" if operation in verdict.culprits else operation.outcome.value
         style = f"margin-left:{left / _BAR_COLUMNS:.1%};width:{(right - left + 1) / _BAR_COLUMNS:.1%}"
         cells = (
             html.escape(cell)
             for cell in (operation.client, format_operation(operation), format_result(operation))
         )
         times = f"{operation.call:.6f} to {operation.end:.6f} s"
-        bar = f'<td class="t"><div class="{kind}" title="{times}" style="{style}"></div></td>'
+        bar = f'<td class="t"><div class="{css_class}" title="{times}" style="{style}"></div></td>'
         rows.append("<tr>" + "".join(f"<td>{cell}</td>" for cell in cells) + bar + "</tr>")
-    last = [
-        f"{o.client}: {format_operation(o)} {format_result(o)}" for o in verdict.order[-MAX_ORDER_OPERATIONS:]
+    order_lines = [
+        f"{op.client}: {format_operation(op)} {format_result(op)}"
+        for op in verdict.order[-MAX_ORDER_OPERATIONS:]
     ]
-    order = "".join(f"<li>{html.escape(line)}</li>" for line in last)
-    after = f"<p>The longest order that fits (its end):</p><ol>{order}</ol>" if order else ""
+    order_items = "".join(f"<li>{html.escape(line)}</li>" for line in order_lines)
+    order_section = (
+        f"<p>The longest order that fits (its end):</p><ol>{order_items}</ol>" if order_items else ""
+    )
     return (
         '<!doctype html><meta charset="utf-8"><title>history</title><style>'
         "body{font:14px monospace;margin:2em}td{padding:2px 8px;white-space:nowrap}.t{width:60%}"
         "div{height:1em;background:#9bc}div.unknown{background:#ddd}div.culprit{background:#d55}</style>"
         f"<h1>{verdict.result.value}</h1><p>{html.escape(verdict.reason)}</p>"
-        f"<table style='width:100%'>{''.join(rows)}</table>{after}\n"
+        f"<table style='width:100%'>{''.join(rows)}</table>{order_section}\n"
     )
 
 
 def select_relevant_operations(history: Iterable[Operation], verdict: Verdict) -> list[Operation]:
-    """Returns the operations to show, ordered by their calls.
+    """Return the operations to show, sorted by call time.
 
-    These are the operations that don't fit, and the closest overlapping or earlier operations on their keys.
+    These are the culprits, and the closest overlapping or earlier operations on the same keys.
     """
     culprits = list(dict.fromkeys(verdict.culprits))[:MAX_SHOWN_OPERATIONS]
     if not culprits:
         return []
-    keys = {o.key for o in culprits}
-    first = min(o.call for o in culprits)
-    last = max(o.call if math.isinf(o.end) else o.end for o in culprits)
-    near = [
-        o
-        for o in history
-        if o.call <= last and o.outcome is not RecordedOutcome.FAIL and o not in culprits
-        and (o.key in keys or None in keys or o.key is None)
+    keys = {op.key for op in culprits}
+    window_start = min(op.call for op in culprits)
+    window_end = max(op.call if math.isinf(op.end) else op.end for op in culprits)
+    # A key of None stands for a list operation, which may involve any key.
+    nearby = [
+        op
+        for op in history
+        if op.call <= window_end and op.outcome is not RecordedOutcome.FAIL and op not in culprits
+        and (op.key in keys or None in keys or op.key is None)
     ]  # fmt: skip
     # Prefer overlapping operations, and then the latest of the earlier operations.
-    near.sort(key=lambda o: (o.end < first, -o.call))
-    return sorted([*culprits, *near[: MAX_SHOWN_OPERATIONS - len(culprits)]], key=lambda o: (o.call, o.end))
+    nearby.sort(key=lambda op: (op.end < window_start, -op.call))
+    return sorted(
+        [*culprits, *nearby[: MAX_SHOWN_OPERATIONS - len(culprits)]], key=lambda op: (op.call, op.end)
+    )
 
 
 class _TimelineLayout:
-    """Converts times to columns. Only the order of events matters, so the distances are not to scale."""
+    """A mapping from times to columns. Events are spaced evenly, because only their order matters."""
 
     def __init__(self, operations: list[Operation]) -> None:
-        ends = {o.end for o in operations if math.isfinite(o.end) and o.outcome is RecordedOutcome.OK}
-        times = sorted({o.call for o in operations} | ends)
+        ends = {op.end for op in operations if math.isfinite(op.end) and op.outcome is RecordedOutcome.OK}
+        times = sorted({op.call for op in operations} | ends)
         step = (_BAR_COLUMNS - 1) / max(1, len(times) - 1)
-        self._column = {moment: round(place * step) for place, moment in enumerate(times)}
+        self._column = {time_s: round(index * step) for index, time_s in enumerate(times)}
 
     def column_range(self, operation: Operation) -> tuple[int, int]:
-        """The first and last column, both included."""
+        """Return the first and last column of the operation's bar, inclusive."""
         left = self._column[operation.call]
         if operation.outcome is not RecordedOutcome.OK:
             return left, _BAR_COLUMNS - 1
@@ -144,14 +151,17 @@ def format_operation(operation: Operation) -> str:
         case Delete(key, condition):
             return f"delete {_format_bytes(key)}{_format_condition(condition)}"
         case Get(key, stale):
-            return f"get {_format_bytes(key)}" + " (stale)" * stale
+            return f"get {_format_bytes(key)}" + (" (stale)" if stale else "")
         case Cas(key, expected, value):
             return f"cas {_format_bytes(key)}: {_format_bytes(expected)} to {_format_bytes(value)}"
         case List(start, end, limit, reverse, stale):
-            to = "" if end is None else _format_bytes(end)
-            return (
-                f"list {_format_bytes(start)}..{to} limit {limit}" + " reverse" * reverse + " (stale)" * stale
-            )
+            end_text = "" if end is None else _format_bytes(end)
+            text = f"list {_format_bytes(start)}..{end_text} limit {limit}"
+            if reverse:
+                text += " reverse"
+            if stale:
+                text += " (stale)"
+            return text
 
 
 def format_result(operation: Operation) -> str:
@@ -167,27 +177,24 @@ def format_result(operation: Operation) -> str:
         case ReadResult(item, revision):
             words = ["none"] if item is None else [_format_item(item)]
         case ListResult(items, more, revision):
-            shown = " ".join(_format_bytes(key) for key, _ in items[:4])
-            words = [f"{len(items)} keys: {shown}", "..." * (len(items) > 4), "more" * bool(more)]
+            first_keys = " ".join(_format_bytes(key) for key, _ in items[:4])
+            words = [f"{len(items)} keys: {first_keys}"]
+            if len(items) > 4:
+                words.append("...")
+            if more:
+                words.append("more")
     return " ".join(filter(None, [*words, _format_labeled_number("@", revision)]))
 
 
 def _format_item(item: Item) -> str:
     value = "there" if item.value is None else _format_bytes(item.value)
-    return " ".join(
-        filter(
-            None,
-            [
-                value,
-                _format_labeled_number("mod", item.mod_revision),
-                _format_labeled_number("v", item.version),
-            ],
-        )
-    )
+    mod_revision = _format_labeled_number("mod", item.mod_revision)
+    version = _format_labeled_number("v", item.version)
+    return " ".join(filter(None, [value, mod_revision, version]))
 
 
-def _format_labeled_number(name: str, number: int | None) -> str:
-    return "" if number is None else f"{name}{number}"
+def _format_labeled_number(label: str, number: int | None) -> str:
+    return "" if number is None else f"{label}{number}"
 
 
 def _format_condition(condition: Condition | None) -> str:
@@ -197,6 +204,6 @@ def _format_condition(condition: Condition | None) -> str:
 
 
 def _format_bytes(raw: bytes) -> str:
-    """Returns bytes as shortened ASCII on one line."""
-    shown = ascii(raw.decode("utf-8", "surrogateescape"))[1:-1]
-    return shown if len(shown) <= _MAX_VALUE_CHARS else shown[: _MAX_VALUE_CHARS - 3] + "..."
+    """Format bytes as one line of escaped ASCII, truncated to ``_MAX_VALUE_CHARS``."""
+    text = ascii(raw.decode("utf-8", "surrogateescape"))[1:-1]
+    return text if len(text) <= _MAX_VALUE_CHARS else text[: _MAX_VALUE_CHARS - 3] + "..."

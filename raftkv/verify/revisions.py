@@ -1,17 +1,22 @@
-"""Checks a whole history by its revisions, in O(n log n). Every response has the revision at which the
-operation took effect, so the order is known, and only has to be checked.
+"""A fast, O(n log n) consistency check of a whole history, based on revisions.
 
-1. No two writes have the same revision. Revisions begin at 1, and only those of unknown writes can be
-   missing.
-2. Real time: an operation's revision is at least the highest that was returned before its call; a write's is
-   above it.
-3. Every response (reads, pages, failed conditions, conditions that held, versions) matches the store with all
-   writes up to its revision. This includes stale reads, which show a past state.
+Every response carries the revision at which its operation took effect, so the order of operations is already
+known and only needs to be validated:
 
-The store must be empty at the beginning, and the history must include all writes. Operations without a
-revision are ignored. A legal history is never refused. NB: between two responses about a key, there may be
-writes of unknown outcome (if a revision is missing there, and such a write was requested). Anything that they
-may explain is accepted; the search in ``linearizability`` is exact there.
+1. No two writes have the same revision. Revisions start at 1, and a gap must belong to an *unknown write* (a
+   write with an unknown outcome; see ``gaps``).
+2. Real-time order: an operation's revision is at least the highest revision returned before its call. A
+   write's revision is strictly higher.
+3. Every response (reads, pages, failed and successful conditions, versions) matches the store after replaying
+   all writes up to its revision. This includes stale reads, which show a past state.
+
+The store must start empty, and the history must include all writes. Operations without a revision aren't
+checked.
+
+A legal history is never rejected, but an illegal one may pass. If a revision is missing between two responses
+about a key, and an unknown write to that key was requested, there may be a *hidden write* between them. This
+check accepts anything that a hidden write could explain; the search in ``linearizability`` is exact in that
+case.
 """
 
 from __future__ import annotations
@@ -41,39 +46,43 @@ from raftkv.verify.verdict import LINEARIZABLE, LinearizabilityViolation, Verdic
 
 
 def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -> Verdict:
-    """Checks what revisions can show. ``others`` are revisions of writes that aren't in the history."""
+    """Check a history by its revisions. ``others`` are the revisions of writes outside the history."""
     operations = list(history)
-    answered = [o for o in operations if o.outcome is RecordedOutcome.OK and o.revision is not None]
-    unknown = [o for o in operations if o.outcome is RecordedOutcome.UNKNOWN and not o.is_read_only]
-    # An answered write whose revision wasn't observed is treated as an unknown write.
-    unknown += [
-        o
-        for o in operations
-        if o.outcome is RecordedOutcome.OK and o.revision is None and o.has_changed_store
+    completed = [op for op in operations if op.outcome is RecordedOutcome.OK and op.revision is not None]
+    unknown_writes = [
+        op for op in operations if op.outcome is RecordedOutcome.UNKNOWN and not op.is_read_only
+    ]
+    # A completed write whose revision wasn't observed is treated as an unknown write.
+    unknown_writes += [
+        op
+        for op in operations
+        if op.outcome is RecordedOutcome.OK and op.revision is None and op.has_changed_store
     ]
     try:
-        writes = _index_writes_by_revision(answered)
-        _check_real_time_order(answered)
+        writes = _index_writes_by_revision(completed)
+        _check_real_time_order(completed)
         for revision in writes.keys() & set(others):
             reason = f"a write has revision {revision}, which is another client's"
             raise LinearizabilityViolation(reason, writes[revision])
-        gaps = match_missing_revisions(writes, answered, unknown, others)
-        replay = _HistoryReplayer(gaps)
-        reads = deque(sorted((o for o in answered if not o.has_changed_store), key=lambda o: o.revision or 0))
+        gaps = match_missing_revisions(writes, completed, unknown_writes, others)
+        replayer = _HistoryReplayer(gaps)
+        reads = deque(
+            sorted((op for op in completed if not op.has_changed_store), key=lambda op: op.revision or 0)
+        )
         for revision in sorted({*writes, *gaps.puts}):
             while reads and (reads[0].revision or 0) < revision:
-                replay.check_read(reads.popleft())
-            replay.apply_write(revision, writes.get(revision))
+                replayer.check_read(reads.popleft())
+            replayer.apply_write(revision, writes.get(revision))
         for operation in reads:
-            replay.check_read(operation)
-    except LinearizabilityViolation as found:
-        return found.verdict
+            replayer.check_read(operation)
+    except LinearizabilityViolation as violation:
+        return violation.verdict
     return LINEARIZABLE
 
 
-def _index_writes_by_revision(answered: list[Operation]) -> dict[int, Operation]:
+def _index_writes_by_revision(completed: list[Operation]) -> dict[int, Operation]:
     writes: dict[int, Operation] = {}
-    for operation in answered:
+    for operation in completed:
         if operation.has_changed_store:
             revision = operation.revision or 0
             if revision < 1:
@@ -86,11 +95,13 @@ def _index_writes_by_revision(answered: list[Operation]) -> dict[int, Operation]
     return writes
 
 
-def _check_real_time_order(answered: list[Operation]) -> None:
-    by_end = sorted(answered, key=lambda o: o.end)
+def _check_real_time_order(completed: list[Operation]) -> None:
+    """Check rule 2 of the module docstring. Stale reads are exempt."""
+    by_end = sorted(completed, key=lambda op: op.end)
+    # The operation with the highest revision among those that returned before the current call.
     highest: Operation | None = None
     position = 0
-    for operation in sorted(answered, key=lambda o: o.call):
+    for operation in sorted(completed, key=lambda op: op.call):
         while by_end[position].end < operation.call:
             if highest is None or (by_end[position].revision or 0) > (highest.revision or 0):
                 highest = by_end[position]
@@ -98,18 +109,18 @@ def _check_real_time_order(answered: list[Operation]) -> None:
         if highest is None or operation.is_stale_read:
             continue
         revision = operation.revision or 0
-        before = highest.revision or 0
-        if operation.has_changed_store and revision <= before:
-            reason = f"a write has revision {revision}, but {before} was returned before it was called"
+        floor = highest.revision or 0
+        if operation.has_changed_store and revision <= floor:
+            reason = f"a write has revision {revision}, but {floor} was returned before it was called"
             raise LinearizabilityViolation(reason, highest, operation)
-        if revision < before:
-            reason = f"a response has revision {revision}, but {before} was returned before its call"
+        if revision < floor:
+            reason = f"a response has revision {revision}, but {floor} was returned before its call"
             raise LinearizabilityViolation(reason, highest, operation)
 
 
 @dataclass(slots=True)
 class _KnownKeyState:
-    """What is known of a key: its ``item`` since revision ``since``, and the last response that showed it."""
+    """A key's last known ``item`` (None if absent), as shown by ``source`` at revision ``since``."""
 
     item: Item | None
     since: int
@@ -117,32 +128,32 @@ class _KnownKeyState:
 
 
 class _HistoryReplayer:
-    """The store according to the writes, revision by revision."""
+    """A model of the store that replays writes in revision order, and checks responses against its state."""
 
     def __init__(self, gaps: RevisionGaps) -> None:
         self._gaps = gaps
         self._keys: dict[bytes, _KnownKeyState] = {}
-        # These keys exist, in ascending order.
+        # Sorted in ascending order.
         self._existing_keys: list[bytes] = []
 
     def apply_write(self, revision: int, operation: Operation | None) -> None:
-        """Apply the write of this revision; None means an observed put of unknown outcome."""
+        """Apply the write at ``revision``. ``operation`` is None for an ``ObservedPut``."""
         if operation is None:
-            seen = self._gaps.puts[revision]
-            item = self._infer_new_version(seen.key, seen.item, revision, seen.source)
-            self._set_key_state(seen.key, item, revision, seen.source)
+            put = self._gaps.puts[revision]
+            item = self._infer_new_version(put.key, put.item, revision, put.source)
+            self._set_key_state(put.key, item, revision, put.source)
             return
         action = operation.action
         result = operation.result
         if not isinstance(action, Put | Delete):
             raise ValueError(f"not an operation of a key-value store: {action}")
-        known = self._get_key_state(action.key)
-        hidden = self._gaps.may_hide_write(action.key, known.since, revision - 1)
-        if not hidden and not _condition_holds(action.condition, known.item):
-            raise self._make_violation(operation, known, "a write was applied, but its condition didn't hold")
+        state = self._get_key_state(action.key)
+        may_have_changed = self._gaps.may_hide_write(action.key, state.since, revision - 1)
+        if not may_have_changed and not _condition_holds(action.condition, state.item):
+            raise self._make_violation(operation, state, "a write was applied, but its condition didn't hold")
         if isinstance(action, Delete):
-            if known.item is None and not hidden:
-                raise self._make_violation(operation, known, "a delete removed a key that didn't exist")
+            if state.item is None and not may_have_changed:
+                raise self._make_violation(operation, state, "a delete removed a key that didn't exist")
             self._set_key_state(action.key, None, revision, operation)
         elif isinstance(result, WriteResult):
             item = Item(action.value, None, revision, result.version)
@@ -150,24 +161,30 @@ class _HistoryReplayer:
             self._set_key_state(action.key, item, revision, operation)
 
     def _infer_new_version(self, key: bytes, item: Item, revision: int, operation: Operation) -> Item:
-        """Returns ``item``, put at ``revision``, completed with what follows from the previous state."""
-        known = self._get_key_state(key)
-        old = known.item
+        """Check the version of a newly put ``item``, and infer its missing fields from the prior state."""
+        state = self._get_key_state(key)
+        previous = state.item
         version = item.version
-        create = item.create_revision
-        if not self._gaps.may_hide_write(key, known.since, revision - 1):
-            expected = 1 if old is None else None if old.version is None else old.version + 1
+        create_revision = item.create_revision
+        if not self._gaps.may_hide_write(key, state.since, revision - 1):
+            expected: int | None = None
+            if previous is None:
+                expected = 1
+            elif previous.version is not None:
+                expected = previous.version + 1
             if None not in (version, expected) and version != expected:
                 reason = f"a put made version {version} of a key whose next version was {expected}"
-                raise self._make_violation(operation, known, reason)
-            version = expected if version is None else version
-            create = old.create_revision if old is not None and create is None else create
+                raise self._make_violation(operation, state, reason)
+            if version is None:
+                version = expected
+            if previous is not None and create_revision is None:
+                create_revision = previous.create_revision
         if version == 1:
-            create = revision
-        return Item(item.value, create, revision, version)
+            create_revision = revision
+        return Item(item.value, create_revision, revision, version)
 
     def check_read(self, operation: Operation) -> None:
-        """Check a response that changed nothing, at its revision."""
+        """Check an operation that changed nothing: a read, a failed condition or a no-op delete."""
         action = operation.action
         result = operation.result
         revision = operation.revision or 0
@@ -180,83 +197,90 @@ class _HistoryReplayer:
                 key = operation.key or b""
                 if mod is not None:
                     self._observe_key(key, Item(mod_revision=mod) if mod else None, revision, operation)
-                known = self._get_key_state(key)
+                state = self._get_key_state(key)
                 condition = getattr(action, "condition", None)
-                hidden = self._gaps.may_hide_write(key, known.since, revision)
-                if not hidden and (
-                    condition is None or _condition_holds(condition, known.item, unknown=False)
+                may_have_changed = self._gaps.may_hide_write(key, state.since, revision)
+                if not may_have_changed and (
+                    condition is None or _condition_holds(condition, state.item, unknown=False)
                 ):
-                    raise self._make_violation(operation, known, "rejected, although its condition held")
+                    raise self._make_violation(operation, state, "rejected, although its condition held")
             case ListResult():
                 assert isinstance(action, List)
                 self._observe_page(action, result, revision, operation)
 
     def _observe_key(self, key: bytes, item: Item | None, revision: int, operation: Operation) -> None:
-        known = self._get_key_state(key)
-        # Only these responses can reveal a hidden write: a put whose revision was observed isn't hidden.
+        """Check that ``key`` can be ``item`` (None: absent) at ``revision``, and record the observation."""
+        state = self._get_key_state(key)
+        # Only a response without a mod revision can reveal a hidden write, because a put whose revision was
+        # observed has already been replayed.
         may_reveal = item is None or item.mod_revision is None
-        if may_reveal and self._gaps.may_hide_write(key, known.since, revision, deletes=item is None):
+        if may_reveal and self._gaps.may_hide_write(key, state.since, revision, deletes=item is None):
             self._set_key_state(key, item, revision, operation)
             return
-        merged = _merge_items(known.item, item)
-        if merged is None and not known.item is item is None:
-            reason = f"a response at revision {revision} shows {_describe_item(item)} for the key {_format_bytes(key)}, "
+        merged = _merge_items(state.item, item)
+        both_absent = state.item is None and item is None
+        if merged is None and not both_absent:
+            reason = (
+                f"a response at revision {revision} shows {_describe_item(item)} "
+                f"for the key {_format_bytes(key)}, "
+            )
             raise self._make_violation(
-                operation, known, f"{reason}but others imply {_describe_item(known.item)}"
+                operation, state, f"{reason}but others imply {_describe_item(state.item)}"
             )
         self._set_key_state(key, merged, revision, operation)
 
-    def _observe_page(self, page: List, listed: ListResult, revision: int, operation: Operation) -> None:
-        keys = [key for key, _ in listed.items]
+    def _observe_page(self, page: List, result: ListResult, revision: int, operation: Operation) -> None:
+        """Check a list page: its order and range, the keys that it includes and omits, and ``more``."""
+        keys = [key for key, _ in result.items]
         if keys != sorted(set(keys), reverse=page.reverse):
             raise LinearizabilityViolation("a page's keys are out of order or repeated", operation)
         if len(keys) > page.limit or any(not _is_in_page_range(page, key) for key in keys):
             raise LinearizabilityViolation("a page has keys outside its range, or too many", operation)
-        for key, item in listed.items:
+        for key, item in result.items:
             self._observe_key(key, item, revision, operation)
-        keys_listed = set(keys)
-        covered, beyond = split_keys_at_page_end(page, listed, self._existing_keys)
+        listed_keys = set(keys)
+        covered, beyond = split_keys_at_page_end(page, result, self._existing_keys)
         for key in covered:
-            if key not in keys_listed:
+            if key not in listed_keys:
                 self._observe_key(key, None, revision, operation)
-        if listed.more and not beyond and not self._gaps.missing:
+        if result.more and not beyond and not self._gaps.missing:
             raise LinearizabilityViolation(
                 "a page says that there are more keys, but there are none", operation
             )
-        if listed.more is False and beyond:
-            known = self._get_key_state(beyond[0])
-            if not self._gaps.may_hide_write(beyond[0], known.since, revision, deletes=True):
+        if result.more is False and beyond:
+            state = self._get_key_state(beyond[0])
+            if not self._gaps.may_hide_write(beyond[0], state.since, revision, deletes=True):
                 reason = f"a page says that there are no more keys, but {beyond[0]!r} follows"
-                raise self._make_violation(operation, known, reason)
+                raise self._make_violation(operation, state, reason)
 
     def _get_key_state(self, key: bytes) -> _KnownKeyState:
         return self._keys.get(key) or _KnownKeyState(None, 0, None)
 
     def _set_key_state(self, key: bytes, item: Item | None, revision: int, source: Operation | None) -> None:
-        was = self._get_key_state(key).item is not None
+        existed = self._get_key_state(key).item is not None
         self._keys[key] = _KnownKeyState(item, revision, source)
-        if item is not None and not was:
+        if item is not None and not existed:
             insort(self._existing_keys, key)
-        elif item is None and was:
+        elif item is None and existed:
             del self._existing_keys[bisect_left(self._existing_keys, key)]
 
     def _make_violation(
-        self, operation: Operation, known: _KnownKeyState, reason: str
+        self, operation: Operation, state: _KnownKeyState, reason: str
     ) -> LinearizabilityViolation:
-        sources = [] if known.source is None or known.source is operation else [known.source]
+        sources = [] if state.source is None or state.source is operation else [state.source]
         return LinearizabilityViolation(reason, *sources, operation)
 
 
-def _merge_items(known: Item | None, seen: Item | None) -> Item | None:
-    """Combines both items. Returns None if they contradict each other, or the key doesn't exist."""
-    if known is None or seen is None:
+def _merge_items(expected: Item | None, observed: Item | None) -> Item | None:
+    """Merge two partial views of an item. Return None if they conflict, or if either is None."""
+    if expected is None or observed is None:
         return None
-    merged = known.fill_missing_from(seen)
-    return merged if merged == seen.fill_missing_from(known) else None
+    merged = expected.fill_missing_from(observed)
+    return merged if merged == observed.fill_missing_from(expected) else None
 
 
 def _condition_holds(condition: Condition | None, item: Item | None, *, unknown: bool = True) -> bool:
-    """Whether ``condition`` holds for ``item``. Returns ``unknown`` if its revision isn't known."""
+    """Return whether ``condition`` holds for ``item``, or ``unknown`` if its mod revision wasn't observed."""
     if condition is None:
         return True
     mod = 0 if item is None else item.mod_revision
@@ -270,10 +294,10 @@ def _is_in_page_range(page: List, key: bytes) -> bool:
 def _describe_item(item: Item | None) -> str:
     if item is None:
         return "no value"
-    known = [] if item.value is None else [f"value {_format_bytes(item.value)}"]
-    revisions = ((name, getattr(item, name)) for name in ("create_revision", "mod_revision", "version"))
-    known += (f"{name} {number}" for name, number in revisions if number is not None)
-    return ", ".join(known) or "a value"
+    parts = [] if item.value is None else [f"value {_format_bytes(item.value)}"]
+    fields = ((name, getattr(item, name)) for name in ("create_revision", "mod_revision", "version"))
+    parts += (f"{name} {number}" for name, number in fields if number is not None)
+    return ", ".join(parts) or "a value"
 
 
 def _format_bytes(raw: bytes) -> str:

@@ -1,4 +1,4 @@
-"""The result of a check."""
+"""The result types of the linearizability checks."""
 
 from __future__ import annotations
 
