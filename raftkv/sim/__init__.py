@@ -1,8 +1,8 @@
-"""Simulates whole clusters in one thread: real nodes with a virtual clock, network and disks.
+"""Deterministic, single-threaded cluster simulation: real nodes with a virtual clock, network and disks.
 
-The same seed and commit always give the same run, byte for byte: all random numbers come from
-``random.Random(seed)``, all time from ``SimWorld``, and no iteration order depends on the process. ``play`` runs
-one seed, and ``raftkv simulate`` many.
+The same seed and commit always produce the same run, byte for byte: all randomness comes from
+``random.Random(seed)``, all time comes from ``SimWorld``, and no iteration order varies between processes.
+``play`` runs one seed, and ``raftkv simulate`` runs many.
 """
 
 import raftkv.server  # noqa: F401 - imported first, because its error says how to install missing packages

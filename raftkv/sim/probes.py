@@ -1,7 +1,7 @@
-"""Names of rare events that must occur in a long run. ``find_missed_probes`` lists those that didn't: what they stand for
-was not tested.
+"""Coverage probes: the names of rare events that a long simulation must reach.
 
-Nodes also log some of them. ``record_logs`` adds their log messages to the trace.
+A probe that is never hit means that its scenario went untested; ``find_missed_probes`` lists such probes.
+Some probes are log messages of the nodes, which ``record_logs`` counts and adds to the trace.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
 from raftkv.sim.world.world import SimWorld
 
+# Log messages that count as probes. Each must match the logged text exactly.
 LOGGED_PROBES = frozenset(
     (
         "Cluster created",
@@ -52,7 +53,7 @@ LOGGED_PROBES = frozenset(
 
 HISTORY_PROBES = (
     *(f"fault {kind}" for kind in (*HISTORY_FAULTS, *TRANSIENT_FAULTS)),
-    *(f"versions {how}" for how in ("whole", "cut off", "thinned", "purged")),
+    *(f"versions {state}" for state in ("whole", "cut off", "thinned", "purged")),
     *(f"rollback skipped a key: {reason}" for reason in ("changed", "gone")),
     *(f"data {fault} on a socket" for fault in ("lost", "late", "delayed")),
     "archive asked by a peer",
@@ -180,14 +181,14 @@ PROBES = (
 
 
 def find_missed_probes(probes: Mapping[str, int]) -> list[str]:
-    """Returns the names of the probes that never occurred."""
+    """Return the probes that were never hit, given the hit count of each probe."""
     return [name for name in PROBES if not probes.get(name)]
 
 
 def record_logs(world: SimWorld) -> AbstractContextManager[None]:
-    """Returns a context manager in which log messages become lines of the trace, and go nowhere else."""
+    """Return a context manager that redirects log messages to the trace, and counts the logged probes."""
 
-    def note(_logger: Any, method: str, values: EventDict) -> NoReturn:
+    def record_event(_logger: Any, method: str, values: EventDict) -> NoReturn:
         if method != "debug":
             event = values.pop("event")
             values.pop("exc_info", None)
@@ -204,4 +205,4 @@ def record_logs(world: SimWorld) -> AbstractContextManager[None]:
                 world.fail(error)
         raise DropEvent
 
-    return redirect_logs(note)
+    return redirect_logs(record_event)

@@ -1,4 +1,4 @@
-"""Plays simulations, in several processes if wanted, and reports how they went."""
+"""Entry points that run simulator seeds, optionally in parallel processes, and report their results."""
 
 from __future__ import annotations
 
@@ -19,10 +19,11 @@ from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 
-# By default, one in this many seeds with a single group is a run that checks the history.
+# By default, one in this many single-group seeds runs a ``HistorySimulation``.
 HISTORY_EVERY = 8
 
-# One in this many seeds with two groups lists keys at lagging nodes during the first sharding.
+# One in this many two-group seeds runs an ``InitialShardingSimulation``, which lists keys on lagging nodes
+# while the store is first sharded.
 FIRST_SHARDING_EVERY = 4
 
 AnySimulation = Simulation | ShardedSimulation | HistorySimulation
@@ -30,23 +31,24 @@ AnySimulation = Simulation | ShardedSimulation | HistorySimulation
 
 @dataclass(frozen=True, slots=True)
 class SimulationReport:
-    """The result of one seed. ``failure`` is one line, or None."""
+    """The result of one seed. ``failure`` is a one-line error description, or None if the run passed."""
 
     seed: int
     failure: str | None
 
-    # This is the hash of the whole trace.
+    # Hash of the whole trace.
     digest: str
     events: int
     virtual_ms: float
+    # The number of client requests, by outcome.
     outcomes: Mapping[str, int]
-    size: int  # nodes
+    size: int  # number of nodes
 
-    # These faults were injected, in this order.
+    # The injected faults, in order of injection.
     faults: tuple[ScheduledFault, ...] = ()
     probes: Counter[str] = field(default_factory=Counter)
 
-    # This is the end of the trace, and the traceback of a failure.
+    # The last lines of the trace, followed by the traceback if the run failed.
     trace: str = ""
 
 
@@ -68,11 +70,15 @@ def play(
     groups: int = 1,
     history: bool | None = False,
 ) -> SimulationReport:
-    """Runs one seed with all its faults, or only with those whose numbers are in ``only``.
+    """Run the simulation for one seed, and return its report.
 
-    ``consensus`` is raft, paxos or mixed. With several ``groups``, the store is sharded. With ``history``, it
-    is a run with archives, which draws its own groups. If ``history`` is None, every eighth seed is such a
-    run, unless there are several ``groups``.
+    Args:
+        seed: Determines everything that happens in the run.
+        only: The numbers of the scheduled faults to inject, or None for all of them.
+        consensus: "raft", "paxos" or "mixed".
+        groups: The number of groups. With more than one, the store is sharded.
+        history: Whether to run a ``HistorySimulation``, which has archives and chooses its own number of
+            groups. None selects it for every eighth seed, provided that ``groups`` is 1.
     """
     return play_and_report(_create_simulation(seed, only, consensus, groups, history))
 
@@ -84,17 +90,18 @@ def _create_simulation(
         return HistorySimulation(seed, only, consensus)
     if groups == 2 and seed % FIRST_SHARDING_EVERY == FIRST_SHARDING_EVERY - 1:
         return InitialShardingSimulation(seed, groups, only, consensus)
-    return (
-        Simulation(seed, only, consensus) if groups == 1 else ShardedSimulation(seed, groups, only, consensus)
-    )
+    if groups == 1:
+        return Simulation(seed, only, consensus)
+    return ShardedSimulation(seed, groups, only, consensus)
 
 
 def play_and_report(sim: AnySimulation) -> SimulationReport:
-    """Plays ``sim``, and returns its report. Errors aren't raised but reported, as ``SimulationReport.failure``."""
+    """Run ``sim`` and return its report. An exception is caught and reported in the ``failure`` field."""
     failure = None
     details = ""
     try:
-        # A run is short, and looking for reference cycles would take a tenth of its time.
+        # Runs are short enough to do without the cyclic garbage collector, which would take a tenth of their
+        # time.
         with gc_disabled(), record_logs(sim.world):
             try:
                 sim.play()
@@ -102,7 +109,8 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
                 for cluster in sim.groups:
                     cluster.close()
     except Exception as error:
-        failure, details = f"{type(error).__name__}: {error}", "\n\n" + traceback.format_exc().rstrip()
+        failure = f"{type(error).__name__}: {error}"
+        details = "\n\n" + traceback.format_exc().rstrip()
     return SimulationReport(
         seed=sim.seed,
         failure=failure,
@@ -120,7 +128,7 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
 def record_story(
     seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None = False
 ) -> Story:
-    """Runs a seed as ``play`` does, and returns its story, with all messages between nodes but heartbeats."""
+    """Run a seed like ``play``, and return its story, including all peer messages except heartbeats."""
     sim = _create_simulation(seed, only, consensus, groups, history)
     world = sim.world
     world.has_details = True
@@ -132,11 +140,11 @@ def record_story(
 def play_seeds(
     seeds: Sequence[int], play_one: Callable[[int], SimulationReport], jobs: int | None = None
 ) -> Iterator[SimulationReport]:
-    """Yields the reports of ``seeds`` in order, using ``jobs`` processes (default: one per core)."""
+    """Run ``seeds`` in ``jobs`` processes (default: one per CPU), and yield their reports in order."""
     jobs = min(jobs or os.cpu_count() or 1, len(seeds))
     if jobs <= 1:
         yield from map(play_one, seeds)
         return
-    # The pool starts new interpreters, because forking a process with threads can cause a deadlock.
+    # Spawn new interpreters, because forking a multithreaded process can deadlock.
     with get_context("spawn").Pool(jobs) as pool:
         yield from pool.imap(play_one, seeds, chunksize=max(1, min(16, len(seeds) // (8 * jobs))))

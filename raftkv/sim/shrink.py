@@ -1,4 +1,4 @@
-"""Reduces a failing run to the faults that are needed for the same failure, so that its trace is readable."""
+"""Test case shrinking: reduces a failing run to the faults that cause the failure, for a readable trace."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def shrink(
     max_runs: int = MAX_RUNS,
     play_only: Callable[[int, frozenset[int]], SimulationReport] = play,
 ) -> SimulationReport:
-    """Returns the run with the fewest faults found that fails with the same type of exception.
+    """Search for a run with fewer faults that fails with the same exception type, and return the smallest.
 
     ``play_only`` runs a seed with only the given faults.
     """
@@ -22,11 +22,13 @@ def shrink(
 
     def fails_with(faults: frozenset[int]) -> list[int] | None:
         nonlocal best
-        tried = play_only(report.seed, faults)
-        if _get_failure_type(tried) != _get_failure_type(report) or len(tried.faults) >= len(best.faults):
+        candidate = play_only(report.seed, faults)
+        if _get_failure_type(candidate) != _get_failure_type(report) or len(candidate.faults) >= len(
+            best.faults
+        ):
             return None
-        best = tried
-        return [fault.number for fault in tried.faults]
+        best = candidate
+        return [fault.number for fault in candidate.faults]
 
     minimize_faults([fault.number for fault in report.faults], fails_with, max_runs)
     return best
@@ -35,30 +37,34 @@ def shrink(
 def minimize_faults(
     faults: list[int], fails_with: Callable[[frozenset[int]], list[int] | None], max_runs: int = MAX_RUNS
 ) -> list[int]:
-    """Returns the faults that remain after leaving out ever smaller groups while the run still fails.
+    """Remove ever smaller chunks of ``faults`` while the run still fails, and return the remaining faults.
 
-    This is Zeller and Hildebrandt's ddmin (2002), without its subsets. ``fails_with`` returns those of the
-    given faults that were injected, or None if the run doesn't fail.
+    This is Zeller and Hildebrandt's ddmin (2002), testing only the complements and not the subsets.
+    ``fails_with`` runs with the given fault numbers. It returns the numbers of the faults that were actually
+    injected, or None if the run doesn't fail.
     """
-    size = max(1, len(faults) // 2)
-    while faults and size:
-        for chosen in _build_complements(faults, size)[:max_runs]:
+    chunk_size = max(1, len(faults) // 2)
+    while faults and chunk_size:
+        for complement in _build_complements(faults, chunk_size)[:max_runs]:
             max_runs -= 1
-            if (fewer := fails_with(frozenset(chosen))) is not None:
-                faults = fewer
-                size = min(size, max(1, len(fewer) // 2))
+            if (injected := fails_with(frozenset(complement))) is not None:
+                faults = injected
+                chunk_size = min(chunk_size, max(1, len(injected) // 2))
                 break
         else:
-            size //= 2
+            chunk_size //= 2
     return faults
 
 
-def _build_complements(faults: Sequence[int], size: int) -> list[list[int]]:
-    """Returns ``faults`` without each group of ``size``. Late faults go first, as they matter least."""
-    starts = range(0, len(faults), size)
-    return [[*faults[:start], *faults[start + size :]] for start in reversed(starts)]
+def _build_complements(faults: Sequence[int], chunk_size: int) -> list[list[int]]:
+    """Return one copy of ``faults`` per chunk, with that chunk removed.
+
+    The last chunk is removed first, because late faults are the least likely to matter.
+    """
+    starts = range(0, len(faults), chunk_size)
+    return [[*faults[:start], *faults[start + chunk_size :]] for start in reversed(starts)]
 
 
 def _get_failure_type(report: SimulationReport) -> str | None:
-    """Returns the type of the run's exception. Its text would vary, as it has indexes and names."""
+    """Return the name of the run's exception type, without the message, whose indexes and names vary."""
     return None if report.failure is None else report.failure.partition(":")[0]

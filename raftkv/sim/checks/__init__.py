@@ -1,1 +1,1 @@
-"""The invariants of a simulation, and the independent model that predicts every result."""
+"""The simulator's invariant checkers, and the independent reference model that predicts every result."""

@@ -1,4 +1,4 @@
-"""Random commands of simulated clients: transactions, batches, leases, counters and retries."""
+"""Random command generation for simulated clients: transactions, batches, leases, counters and retries."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ from raftkv.state_machine.commands.operations import (
 )
 from raftkv.state_machine.idempotency.numbered_keys import make_idempotent
 
-# Clients choose this lease id repeatedly.
+# A fixed lease id that clients request again and again.
 REUSED_LEASE = 77
 
-# At most this many retries wait to be sent.
+# Maximum length of the retry queue.
 _MAX_RETRIES = 8
 _COMMAND_WEIGHTS = {
     "txn": 6,
@@ -67,20 +67,20 @@ class GeneratedCommand:
 
     data: UserCommand | Once | OnceForClient
 
-    # This was the highest acknowledged revision when the command was first sent.
+    # The highest acknowledged revision when the command was first sent.
     min_revision: int
 
-    # The command was first sent at this time.
+    # When the command was first sent.
     started_ms: float
 
-    # This unique value is written if and only if the command is applied.
+    # A unique value that is written if and only if the command is applied.
     value: bytes | None = None
     idempotency_key: str | None = None
 
-    # For an automatic idempotency key, this declares that the client won't retry the command.
+    # Releases a numbered idempotency key, which declares that the client won't retry the command.
     release_key: Callable[[], object] | None = None
 
-    # A late command is a copy that arrives after its idempotency key was released.
+    # Whether this is a delayed duplicate that arrives after its idempotency key was released.
     is_late: bool = False
     attempts: int = 0
 
@@ -90,33 +90,36 @@ class GeneratedCommand:
 
 
 class CommandGenerator:
+    """A source of random write commands, including retries and delayed duplicates of earlier commands."""
+
     def __init__(self, world: SimWorld, plan: SimulationPlan) -> None:
         self._world = world
         self._random = world.random
         self._plan = plan
 
-        # These leases were granted most recently.
+        # The ids of the most recently granted or renewed leases.
         self.recent_leases = deque([REUSED_LEASE], maxlen=8)
 
-        # This is the first result for each idempotency key.
+        # The first result received for each idempotency key.
         self.first_results: dict[str, Any] = {}
         self._retries: deque[GeneratedCommand] = deque()
         self._released: deque[GeneratedCommand] = deque(maxlen=20)
-        # There are two client programs, each with several writes at a time.
+        # Simulate two client programs, each with several concurrent writes.
         self._key_generators = [self._new_key_generator() for _ in range(2)]
 
-        # This counter makes values and keys unique.
+        # A counter that makes values, idempotency keys and lease ids unique.
         self._count = 0
 
     def _new_key_generator(self) -> IdempotencyKeyGenerator:
-        """Returns the keys of a program that keeps its id, and skips no numbers."""
-        client = self._world.random.randbytes(16).hex()
-        return IdempotencyKeyGenerator(lambda: client, draw_gap=lambda: 0, now_s=lambda: 0.0)
+        """Create the key generator of a client that never changes its id or skips sequence numbers."""
+        client_id = self._world.random.randbytes(16).hex()
+        return IdempotencyKeyGenerator(lambda: client_id, draw_gap=lambda: 0, now_s=lambda: 0.0)
 
-    def draw_command(self, floor: int, known: dict[bytes, int]) -> GeneratedCommand:
-        """Returns a new command, a retry or a late copy.
+    def draw_command(self, min_revision: int, mod_revisions: dict[bytes, int]) -> GeneratedCommand:
+        """Return a new command, a retry or a delayed duplicate.
 
-        ``floor`` is the highest acknowledged revision. ``known`` has the latest mod_revision of each key.
+        ``min_revision`` is the highest acknowledged revision. ``mod_revisions`` maps each key to its latest
+        known ``mod_revision``.
         """
         random = self._random
         if self._retries and random.random() < 0.3:
@@ -126,20 +129,23 @@ class CommandGenerator:
             command = replace(random.choice(self._released), release_key=None, is_late=True)
         else:
             kind = random.choices(list(_COMMAND_WEIGHTS), list(_COMMAND_WEIGHTS.values()))[0]
-            command = GeneratedCommand(Tick(), floor, self._world.now_ms)
+            command = GeneratedCommand(Tick(), min_revision, self._world.now_ms)
             if kind == "once":
-                self._draw_idempotent_command(command, known)
+                self._draw_idempotent_command(command, mod_revisions)
             else:
-                command.data = self._draw_single_or_batch(kind, known, command)
+                command.data = self._draw_single_or_batch(kind, mod_revisions, command)
         command.attempts += 1
         return command
 
     def on_attempt_finished(self, command: GeneratedCommand, outcome: str) -> None:
-        """Sometimes queues a retry of a command with an idempotency key, whatever its outcome."""
+        """Randomly queue a retry of a command with an idempotency key, even if the attempt succeeded.
+
+        A numbered key is released once its command isn't retried, or is evicted from the full retry queue.
+        """
         if command.idempotency_key is None or command.is_late:
             return
-        chance = 0.9 if outcome != "ok" else 0.4
-        if command.attempts < 4 and self._random.random() < chance:
+        retry_probability = 0.9 if outcome != "ok" else 0.4
+        if command.attempts < 4 and self._random.random() < retry_probability:
             self._retries.append(command)
             if len(self._retries) <= _MAX_RETRIES:
                 return
@@ -148,45 +154,48 @@ class CommandGenerator:
             command.release_key()
             self._released.append(command)
 
-    def _draw_idempotent_command(self, command: GeneratedCommand, known: dict[bytes, int]) -> None:
+    def _draw_idempotent_command(self, command: GeneratedCommand, mod_revisions: dict[bytes, int]) -> None:
+        """Fill in ``command`` with a random write under a numbered, user-chosen or reused idempotency key."""
         random = self._random
         kind = random.choice(("txn", "batch", "put", "increment", "increment", "costly"))
-        inner = self._draw_single_or_batch(kind, known, command)
+        inner = self._draw_single_or_batch(kind, mod_revisions, command)
 
-        # Even if this attempt fails, a retry may write the value.
+        # Don't track the value: even if this attempt fails, a retry may write it.
         command.value = None
-        users = [key for key in self.first_results if not key.startswith("client:")]
+        user_chosen_keys = [key for key in self.first_results if not key.startswith("client:")]
         if random.random() < 0.6:
-            at = random.randrange(len(self._key_generators))
+            client_index = random.randrange(len(self._key_generators))
             if random.random() < 0.05:
-                # The program acts as if it had ended, and another program had begun.
-                self._key_generators[at] = self._new_key_generator()
-            write = self._key_generators[at].allocate_key()
-            key = command.idempotency_key = write.__enter__()
-            command.release_key = partial(write.__exit__, None, None, None)
-        elif users and random.random() < 0.2:
-            # This key belongs to another request, so the command must be rejected.
-            key = random.choice(users)
+                # Simulate that the client program exits and a new one starts.
+                self._key_generators[client_index] = self._new_key_generator()
+            key_context = self._key_generators[client_index].allocate_key()
+            key = command.idempotency_key = key_context.__enter__()
+            command.release_key = partial(key_context.__exit__, None, None, None)
+        elif user_chosen_keys and random.random() < 0.2:
+            # Reuse the key of a different request, which the store must reject.
+            key = random.choice(user_chosen_keys)
         else:
             key = command.idempotency_key = f"t{self._count}"
         self._count += 1
         command.data = make_idempotent(key, b"%d" % self._count, inner)
 
     def _draw_single_or_batch(
-        self, kind: str, known: dict[bytes, int], command: GeneratedCommand
+        self, kind: str, mod_revisions: dict[bytes, int], command: GeneratedCommand
     ) -> BatchableCommand | Batch:
         if kind != "batch":
-            return self._draw_single(kind, known, command)
+            return self._draw_single(kind, mod_revisions, command)
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "costly"), k=2)
-        parts = [self._draw_single(each, known, command) for each in kinds]
+        parts = [self._draw_single(part_kind, mod_revisions, command) for part_kind in kinds]
         command.value = None
         return Batch([*parts, Delete(self.draw_key())])
 
-    def _draw_single(self, kind: str, known: dict[bytes, int], command: GeneratedCommand) -> BatchableCommand:
+    def _draw_single(
+        self, kind: str, mod_revisions: dict[bytes, int], command: GeneratedCommand
+    ) -> BatchableCommand:
         random = self._random
         match kind:
             case "txn":
-                compares = [self._draw_compare(known) for _ in range(random.choice((0, 1, 1, 2)))]
+                compares = [self._draw_compare(mod_revisions) for _ in range(random.choice((0, 1, 1, 2)))]
                 then = [self._draw_operation(depth=1) for _ in range(random.randint(1, 4))]
                 otherwise = [self._draw_operation(depth=1) for _ in range(random.randint(0, 4))]
                 return Txn(compares, then, otherwise)
@@ -211,7 +220,7 @@ class CommandGenerator:
                 return Revoke(random.choice(self.recent_leases))
 
     def _draw_operation(self, depth: int) -> Operation:
-        """Returns a random operation for a transaction."""
+        """Return a random operation for a transaction at nesting level ``depth``."""
         random = self._random
         match random.randrange(10):
             case 0 | 1 | 2:
@@ -247,7 +256,7 @@ class CommandGenerator:
                 return Put(key, value)
 
     def _draw_increment(self) -> Operation:
-        """Returns an increment, in most cases of a key that only ever holds numbers."""
+        """Return an increment, usually of a key that only ever holds numbers."""
         is_number = self._random.random() < 0.85
         return Increment(b"n%d" % self._random.randrange(2) if is_number else self.draw_key(), 3)
 
@@ -255,12 +264,12 @@ class CommandGenerator:
         start = self.draw_key()
         return DeleteRange(start, self._random.choice((start + b"\xff", b"k3", b"l", None)))
 
-    def _draw_compare(self, known: dict[bytes, int]) -> Compare:
+    def _draw_compare(self, mod_revisions: dict[bytes, int]) -> Compare:
         random = self._random
         key = self.draw_key()
         target = random.choice(list(CompareTarget))
         relation = random.choice((CompareOperator.EQUAL, *CompareOperator))
-        operand: int | bytes = known.get(key, 0) if random.random() < 0.7 else random.randrange(4)
+        operand: int | bytes = mod_revisions.get(key, 0) if random.random() < 0.7 else random.randrange(4)
         if target is CompareTarget.VALUE:
             key = b"n%d" % random.randrange(2)
             operand = b"%d" % (3 * random.randrange(9))
@@ -276,7 +285,7 @@ class CommandGenerator:
         return b"v%d:" % self._count + bytes(self._random.randint(0, min(20, self._plan.value_bytes)))
 
     def _draw_expensive_operation(self) -> Operation:
-        """Returns an operation that costs about as much as the work limit allows."""
+        """Return an operation whose cost is close to the work limit."""
         random = self._random
         lease = self._random.choice(self.recent_leases)
         match random.randrange(5):
@@ -290,22 +299,24 @@ class CommandGenerator:
                 compares = [self._draw_expensive_compare() for _ in range(random.randint(1, 4))]
                 put = Put(_EXPENSIVE_KEYS[0], self._draw_unique_value())
                 return Txn(compares, [put], [Get(_EXPENSIVE_KEYS[1])])
-            # The puts must be undone if the other operations cost too much.
+            # The puts must be rolled back if the later operations exceed the work budget.
             case _:
-                rest: list[Operation] = [
+                later_operations: list[Operation] = [
                     DeleteRange(random.choice(_EXPENSIVE_KEYS), _EXPENSIVE_RANGE_END),
                     GetRange(_EXPENSIVE_KEYS[0], _EXPENSIVE_RANGE_END, random.choice((5, 100))),
                     Increment(b"n0", 3),
                 ]
-                return Txn([], [*self._draw_expensive_puts(lease)[:3], *random.sample(rest, 2)], [])
+                return Txn(
+                    [], [*self._draw_expensive_puts(lease)[:3], *random.sample(later_operations, 2)], []
+                )
 
     def _draw_expensive_puts(self, lease: int) -> list[Operation]:
-        chosen = self._random.sample(_EXPENSIVE_KEYS, self._random.randint(1, 12))
-        shared = self._random.choice((0, lease))
-        return [Put(key, self._draw_unique_value(), lease=shared) for key in chosen]
+        keys = self._random.sample(_EXPENSIVE_KEYS, self._random.randint(1, 12))
+        shared_lease = self._random.choice((0, lease))
+        return [Put(key, self._draw_unique_value(), lease=shared_lease) for key in keys]
 
     def _draw_expensive_compare(self) -> Compare:
-        """Returns a comparison of a range that holds for all keys in the range."""
+        """Return a range comparison that is true for every key, so that the whole range is scanned."""
         random = self._random
         targets = (CompareTarget.VERSION, 0), (CompareTarget.CREATE_REVISION, 0), (CompareTarget.VALUE, b"")
         target, operand = random.choice(targets)

@@ -1,6 +1,8 @@
-"""A second, simple implementation of the state machine: dicts, full copies, no encodings. It is independent
-of ``raftkv.state_machine``: it follows the rules in ``state_machine/commands``, and only shares the fields of commands and
-results, none of their methods.
+"""The reference model: a second, simple implementation of the state machine that predicts every result.
+
+The model uses plain dicts and full copies, and no encodings. It follows the rules documented in
+``state_machine/commands``, but is independent of the real implementation: it uses only the fields of the
+command and result classes, and none of their methods.
 """
 
 from __future__ import annotations
@@ -102,7 +104,7 @@ class ModelLease(NamedTuple):
     ttl_ms: int
     expires_ms: int
 
-    # ``own`` is true for a lease that a put with a TTL has created. Such a lease ends with its key.
+    # Whether a put with a TTL created the lease. An implicit lease is removed together with its key.
     is_implicit: bool
     user: str
 
@@ -118,13 +120,13 @@ class ModelSummary(NamedTuple):
     next_lease: int = 1
     leases: Mapping[int, ModelLease] = {}
 
-    # ``idempotency_keys`` counts the stored idempotency keys.
+    # The number of stored idempotency keys.
     idempotency_keys: int = 0
     clients: Mapping[str, ClientResults] = {}
 
 
 class _CommandAborted(Exception):
-    """Aborts a command, so that none of its changes take effect."""
+    """Raised to abort a command and roll back its changes. ``result`` is the command's result."""
 
     def __init__(self, result: Result) -> None:
         super().__init__()
@@ -132,13 +134,13 @@ class _CommandAborted(Exception):
 
 
 class StoreModel:
-    """Executes commands, to predict their results and the state of the store."""
+    """A model of the store that executes commands to predict their results and the resulting state."""
 
     def __init__(self) -> None:
         self.keys = KeyHistory()
         self.idempotency = IdempotencyModel()
 
-        # ``on_lease_expired`` is called with the id of each lease that has expired.
+        # Called with the id of each lease that expires.
         self.on_lease_expired: Callable[[int], None] = lambda lease: None
         self._level = 1
         self._time_ms = 0
@@ -146,10 +148,10 @@ class StoreModel:
         self._compacted = 0
         self._next_lease = 1
 
-        # NB: Summaries share this dict, so it is copied before each change.
+        # Copy-on-write, because ``ModelSummary`` objects share this dict.
         self._leases: dict[int, ModelLease] = {}
 
-        # ``_written_values`` has all values that were ever put, to detect a put that is applied twice.
+        # Every value that was ever put, to detect a put that is applied twice.
         self._written_values: set[bytes] = set()
         # The remaining fields describe the current entry and command.
         self._work_limit = 0  # steps per command
@@ -173,22 +175,24 @@ class StoreModel:
         )
 
     def has_written(self, value: bytes) -> bool:
-        """Whether ``value`` was ever put. Simulated clients never put the same value twice.
+        """Return whether ``value`` was ever put. Simulated clients never put the same value twice.
 
-        The numbers that increments write can repeat, and aren't recorded.
+        Values written by increments aren't recorded, because they can repeat.
         """
         return value in self._written_values
 
     def begin_entry(self, time_ms: int, work_limit: int) -> None:
-        """Begins an entry that was created at ``time_ms``, and ends expired leases."""
+        """Start a log entry with the cluster time ``time_ms``, and revoke expired leases."""
         if time_ms < self._log_ms:
             raise InvariantViolation(f"cluster time goes back from {self._log_ms} to {time_ms}")
         self._log_ms = time_ms
         self._work_limit = work_limit
         self._work_used = 0
         self._time_ms = time_ms
-        due = [(each.expires_ms, lease) for lease, each in self._leases.items() if each.expires_ms <= time_ms]
-        for _, lease in sorted(due):
+        expired = [
+            (row.expires_ms, lease) for lease, row in self._leases.items() if row.expires_ms <= time_ms
+        ]
+        for _, lease in sorted(expired):
             if self._work_used >= min(work_limit, SHORT_WORK) // 8:
                 break
             self._work_used += OPERATION_COST
@@ -196,7 +200,8 @@ class StoreModel:
             self.on_lease_expired(lease)
 
     def _revoke_lease(self, lease: int) -> int:
-        self._leases = {each: row for each, row in self._leases.items() if each != lease}
+        """Remove a lease and its keys, and return the number of deleted keys."""
+        self._leases = {lease_id: row for lease_id, row in self._leases.items() if lease_id != lease}
         keys = sorted(key for key, version in self.keys.current.items() if version.lease == lease)
         self._pending = dict.fromkeys(keys, ABSENT)
         self._commit()
@@ -204,7 +209,7 @@ class StoreModel:
         return len(keys)
 
     def execute(self, command: Command) -> Result:
-        """Executes the next command of the entry."""
+        """Execute the next command of the current entry. ``ModelWorkBudget`` describes the cost rules."""
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED)
         if self._work_used > min(self._work_limit, SHORT_WORK) // 4 and not isinstance(command, KeepAlive):
@@ -226,7 +231,7 @@ class StoreModel:
                 if budget.remaining < PLAIN_COST * len(commands):
                     return self._make_rejection(RejectionCode.TOO_COSTLY)
                 budget.spend(PLAIN_COST * len(commands))
-                results = tuple([self._execute_in_batch(each, budget) for each in commands])
+                results = tuple([self._execute_in_batch(subcommand, budget) for subcommand in commands])
                 return BatchResult(results, self.keys.revision)
             case Once() | OnceForClient():
                 return self._execute_idempotent(command)
@@ -239,10 +244,10 @@ class StoreModel:
                 self._compacted = self.keys.revision
                 self.keys.apply_changes({})
                 return EmptyResult(self.keys.revision)
-            case Compact(upto) | Trim(upto):
-                if upto > revision:
+            case Compact(target_revision) | Trim(target_revision):
+                if target_revision > revision:
                     return self._make_rejection(RejectionCode.FUTURE_REVISION)
-                self._compacted = max(self._compacted, upto)
+                self._compacted = max(self._compacted, target_revision)
                 return CompactResult(self._compacted, revision)
             case KeepAlive(lease) | Revoke(lease) if lease not in self._leases:
                 return self._make_rejection(RejectionCode.NO_SUCH_LEASE)
@@ -266,39 +271,39 @@ class StoreModel:
         return self._execute(command, budget)
 
     def _execute_idempotent(self, command: Once | OnceForClient) -> Result:
-        name = self.idempotency.resolve_scoped_key(command, self._user)
-        known = self.idempotency.lookup_result(name, command, self._time_ms)
-        if known is RELEASED:
+        scoped_key = self.idempotency.resolve_scoped_key(command, self._user)
+        stored = self.idempotency.lookup_result(scoped_key, command, self._time_ms)
+        if stored is RELEASED:
             return self._make_rejection(RejectionCode.KEY_RELEASED)
-        if known is not None:
-            known_fingerprint, result = known
-            if known_fingerprint != command.fingerprint:
+        if stored is not None:
+            stored_fingerprint, result = stored
+            if stored_fingerprint != command.fingerprint:
                 return self._make_rejection(RejectionCode.KEY_REUSED)
             return cast(Result, result)
         result = self.execute(command.command)
-        self.idempotency.store_result(name, command, self._time_ms, result)
+        self.idempotency.store_result(scoped_key, command, self._time_ms, result)
         return result
 
     def _execute_atomically(self, command: Operation | Grant, budget: ModelWorkBudget) -> Result:
-        leases = self._leases
-        next_lease = self._next_lease
+        """Execute and commit ``command``, or roll it back if it aborts or exceeds ``budget``."""
+        saved_leases = self._leases
+        saved_next_lease = self._next_lease
         self._budget = budget
         try:
             result: Result = self._execute_operation(command)
-        except (_CommandAborted, ModelBudgetExceeded) as undone:
-            self._leases = leases
-            self._next_lease = next_lease
+        except (_CommandAborted, ModelBudgetExceeded) as error:
+            self._leases = saved_leases
+            self._next_lease = saved_next_lease
             self._pending = {}
             self._pending_values = []
-            return (
-                undone.result
-                if isinstance(undone, _CommandAborted)
-                else self._make_rejection(RejectionCode.TOO_COSTLY)
-            )
+            if isinstance(error, _CommandAborted):
+                return error.result
+            return self._make_rejection(RejectionCode.TOO_COSTLY)
         self._commit()
         return result
 
     def _commit(self) -> None:
+        """Apply the pending changes, if any, as one revision, and check that no value is put twice."""
         pending, self._pending = self._pending, {}
         written, self._pending_values = self._pending_values, []
         for value in written:
@@ -307,14 +312,16 @@ class StoreModel:
             self._written_values.add(value)
         if pending:
             self.keys.apply_changes(pending)
-        # A lease that a put with a TTL has created ends as soon as no key uses it.
+        # An implicit lease is removed as soon as no key is attached to it.
         if any(row.is_implicit for row in self._leases.values()):
-            used = {each.lease for each in self.keys.current.values()}
+            leases_in_use = {version.lease for version in self.keys.current.values()}
             self._leases = {
-                lease: row for lease, row in self._leases.items() if lease in used or not row.is_implicit
+                lease: row
+                for lease, row in self._leases.items()
+                if lease in leases_in_use or not row.is_implicit
             }
 
-    # -- operations, which take one revision together ------------------------------------------------------
+    # -- operations (all changes of one command share a revision) ------------------------------------------
 
     def _execute_operation(self, command: Operation | Grant) -> Any:
         match command:
@@ -323,7 +330,7 @@ class StoreModel:
                     OPERATION_COST
                     + CHANGE_COST
                     + WRITE_KIB_COST * compute_write_cost(value)
-                    + GRANT_COST * bool(ttl_ms)
+                    + (GRANT_COST if ttl_ms else 0)
                 )
                 return self._put(key, value, condition, lease, ttl_ms)
             case Delete(key, condition):
@@ -335,9 +342,9 @@ class StoreModel:
                 return DeleteResult(int(existed), self._current_revision)
             case Get(key):
                 self._budget.spend(OPERATION_COST)
-                found = self._get_current_version(key)
-                self._budget.spend(compute_read_cost([found]))
-                return GetResult(None if found.value is None else _to_item(found), self._current_revision)
+                current = self._get_current_version(key)
+                self._budget.spend(compute_read_cost([current]))
+                return GetResult(None if current.value is None else _to_item(current), self._current_revision)
             case GetRange(start, end, limit, reverse, keys_only):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
                 rows = [(key, _to_item(version)) for key, version in self._read_range(start, end)]
@@ -361,11 +368,9 @@ class StoreModel:
             case Claim(start, end, lease, waiter):
                 self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
                 self._budget.spend(RANGE_COST + CHANGE_COST if waiter or not lease else 0)
-                return (
-                    self._claim_job(start, end, lease, waiter)
-                    if lease
-                    else self._assign_job_to_waiter(start, end)
-                )
+                if lease:
+                    return self._claim_job(start, end, lease, waiter)
+                return self._assign_job_to_waiter(start, end)
             case Grant(lease, ttl_ms):
                 self._budget.spend(GRANT_COST)
                 if lease in self._leases:
@@ -374,10 +379,9 @@ class StoreModel:
                 return LeaseResult(granted, ttl_ms, self._time_ms + ttl_ms)
             case Txn(compares, then, otherwise):
                 self._budget.spend(OPERATION_COST + OPERATION_COST * len(compares))
-                succeeded = all(self._evaluate_compare(each) for each in compares)
-                results = tuple(
-                    [self._execute_operation(each) for each in (then if succeeded else otherwise)]
-                )
+                succeeded = all(self._evaluate_compare(compare) for compare in compares)
+                branch = then if succeeded else otherwise
+                results = tuple([self._execute_operation(operation) for operation in branch])
                 return TxnResult(succeeded, results, self._current_revision)
             case _:
                 assert_never(command)
@@ -407,6 +411,7 @@ class StoreModel:
         )
 
     def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
+        """Claim the first unclaimed job for ``lease``. If there is none, register ``waiter``, if given."""
         if lease not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
         if (key := self._find_unclaimed_job(start, end)) is None:
@@ -418,12 +423,18 @@ class StoreModel:
         return ClaimResult((key, self._set_claim(key, lease)), self._current_revision)
 
     def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
+        """Assign the first unclaimed job to the first waiter, unless the job has been claimed before.
+
+        See ``Claim`` for the key layout and the receipt format.
+        """
         waiters = self._read_range(start + b"waiting/", start + b"waiting0")
         key = self._find_unclaimed_job(start, end) if waiters and waiters[0][1].lease else None
         if key is None or self._get_current_version(key).version > 1:
             return ClaimResult(None, self._current_revision)
-        self._remove_key(waiters[0][0])
-        item = self._set_claim(key, lease := waiters[0][1].lease)
+        waiter_key, waiter = waiters[0]
+        self._remove_key(waiter_key)
+        lease = waiter.lease
+        item = self._set_claim(key, lease)
         receipt = b"%d:" % len(key) + key + item.value if len(key + item.value) <= 2048 else b""
         self._set_key(start + b"handed/%d" % lease, receipt, lease)
         return ClaimResult((key, item._replace(value=b"")), self._current_revision)
@@ -432,30 +443,31 @@ class StoreModel:
         rows = dict(self._read_range(start, end))
         for key in rows:
             self._budget.spend(ROW_COST)
-            claim = key + b"/claim"
+            claim_key = key + b"/claim"
             is_job = not (
                 key.endswith(b"/claim") or key.startswith((start + b"waiting/", start + b"handed/"))
             )
-            if is_job and claim not in rows and not (end and claim >= end):
+            if is_job and claim_key not in rows and not (end and claim_key >= end):
                 return key
         return None
 
     def _set_claim(self, key: bytes, lease: int) -> Item:
-        found = self._get_current_version(key)
-        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * compute_write_cost(found.value or b""))
+        """Create the claim key for a job, and rewrite the job so that its version counts the claim."""
+        job = self._get_current_version(key)
+        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * compute_write_cost(job.value or b""))
         self._set_key(key + b"/claim", b"", lease)
-        version = self._set_key(key, found.value or b"", found.lease)
+        version = self._set_key(key, job.value or b"", job.lease)
         self._pending[key] = self._pending[key]._replace(version=max(2, version))
         return _to_item(self._pending[key])
 
     def _set_key(self, key: bytes, value: bytes, lease: int) -> int:
-        """Sets a key, and returns its new version.
+        """Set a key, and return its new version.
 
-        Versions count revisions, so they rise once per command.
+        The version increases once per revision, even if a command sets the key several times.
         """
         current = self._get_current_version(key)
         revision = self.keys.revision + 1
-        version = current.version + (current.modified != revision)
+        version = current.version if current.modified == revision else current.version + 1
         self._pending[key] = KeyVersion(revision, value, current.created or revision, version, lease)
         return version
 
@@ -463,7 +475,7 @@ class StoreModel:
         if key in self.keys.current:
             self._pending[key] = ABSENT
         else:
-            # This command created the key, so there is no change.
+            # The current command created the key, so the two changes cancel out.
             del self._pending[key]
 
     def _grant_lease(self, lease: int, ttl_ms: int, *, own: bool) -> int:
@@ -472,11 +484,11 @@ class StoreModel:
         self._leases = {**self._leases, lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, own, self._user)}
         return lease
 
-    # -- the state that the current command sees -----------------------------------------------------------
+    # -- the state visible to the current command, including its pending changes ---------------------------
 
     @property
     def _current_revision(self) -> int:
-        return self.keys.revision + bool(self._pending)
+        return self.keys.revision + 1 if self._pending else self.keys.revision
 
     def _get_current_version(self, key: bytes) -> KeyVersion:
         return self._pending.get(key) or self.keys.current.get(key, ABSENT)
@@ -494,8 +506,8 @@ class StoreModel:
         return _CommandAborted(self._make_rejection(reason))
 
     def _check_condition(self, key: bytes, condition: Condition | None) -> None:
-        modified = self._get_current_version(key).modified
-        if condition is not None and not _is_condition_met(condition.kind, condition.revisions, modified):
+        mod_revision = self._get_current_version(key).modified
+        if condition is not None and not _is_condition_met(condition.kind, condition.revisions, mod_revision):
             raise _CommandAborted(
                 ConditionNotMet(self.keys.current.get(key, ABSENT).modified, self.keys.revision)
             )
@@ -514,6 +526,7 @@ class StoreModel:
         self._budget.spend(RANGE_COST)
         rows = self._read_range(key, end or None)
         visited = []
+        # An empty range is compared like a single absent key.
         holds = bool(rows) or _version_matches(ABSENT, target, relation, operand)
         for _, version in rows:
             visited.append(version)
@@ -522,13 +535,13 @@ class StoreModel:
             # For EXISTS, the first row decides, because all other rows exist, too.
             if not holds or target == CompareTarget.EXISTS:
                 break
-        read = compute_read_cost(visited) if target == CompareTarget.VALUE else 0
-        self._budget.spend_on_rows(ROW_VISIT_COST * len(visited) + read)
+        read_cost = compute_read_cost(visited) if target == CompareTarget.VALUE else 0
+        self._budget.spend_on_rows(ROW_VISIT_COST * len(visited) + read_cost)
         return holds
 
 
 def _version_matches(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
-    found: Any = {
+    actual: Any = {
         CompareTarget.VALUE: version.value,
         CompareTarget.VERSION: version.version,
         CompareTarget.CREATE_REVISION: version.created,
@@ -536,15 +549,15 @@ def _version_matches(version: KeyVersion, target: int, relation: int, operand: b
         CompareTarget.LEASE: version.lease,
         CompareTarget.EXISTS: int(version.value is not None),
     }[CompareTarget(target)]
-    return found is not None and bool(_RELATIONS[relation](found, operand))
+    return actual is not None and bool(_RELATIONS[relation](actual, operand))
 
 
-def _is_condition_met(kind: int, revisions: Sequence[int], modified: int) -> bool:
+def _is_condition_met(kind: int, revisions: Sequence[int], mod_revision: int) -> bool:
     return {
-        ConditionKind.EXISTS: modified != 0,
-        ConditionKind.ABSENT: modified == 0,
-        ConditionKind.REVISION_IN: modified in revisions,
-        ConditionKind.REVISION_NOT_IN: modified not in revisions,
+        ConditionKind.EXISTS: mod_revision != 0,
+        ConditionKind.ABSENT: mod_revision == 0,
+        ConditionKind.REVISION_IN: mod_revision in revisions,
+        ConditionKind.REVISION_NOT_IN: mod_revision not in revisions,
     }[ConditionKind(kind)]
 
 

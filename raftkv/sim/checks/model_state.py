@@ -1,5 +1,6 @@
-"""The parts of the simulator's model (``model.py``): the keys at each revision, the results of commands with
-idempotency keys, and work budgets. Nothing is ever deleted, so any earlier state can be compared.
+"""Data structures of the reference model (``model.py``): key history, idempotency results and work budgets.
+
+Old state is never discarded, so a node can be compared with the model at any earlier point.
 """
 
 from __future__ import annotations
@@ -14,21 +15,24 @@ from raftkv.state_machine.commands.commands import Command, Once, OnceForClient
 from raftkv.state_machine.commands.cost import GRANT_COST, ROW_DELETE_COST, ROW_FETCH_COST, ROW_VISIT_COST
 from raftkv.state_machine.commands.operations import Delete, Put
 
-# This is the cost of a row that is returned or removed.
+# The cost of returning or removing a row.
 ROW_COST = ROW_VISIT_COST + ROW_FETCH_COST
 _HEADER_BYTES = 28
 _LEASE_BYTES = 8
 _STEP_BYTES = 1024
 
-# This bit is set in an encoded row that has a lease.
+# Set in an encoded row that has a lease.
 LEASED_FLAG = 1 << 31
 
-# This stands for the result of a command that the client has announced not to repeat.
+# Sentinel for the result of a command whose client has released the idempotency key, and so won't retry.
 RELEASED: Final = object()
 
 
 class KeyVersion(NamedTuple):
-    """The state of a key since a revision. If the key doesn't exist, ``value`` is None and the rest is 0."""
+    """One version of a key. ``modified`` and ``created`` are revisions.
+
+    If the key doesn't exist, ``value`` is None and all other fields are 0.
+    """
 
     modified: int
     value: bytes | None
@@ -47,7 +51,7 @@ class KeyHistory:
     """The versions of all keys at every revision."""
 
     def __init__(self) -> None:
-        # Item r - 1 has the keys that revision r changed, with their versions before and after.
+        # ``changes[r - 1]`` maps each key that revision r changed to its versions (before, after).
         self.changes: list[dict[bytes, tuple[KeyVersion, KeyVersion]]] = []
         self.checksum = 0
         self.current: dict[bytes, KeyVersion] = {}
@@ -60,76 +64,82 @@ class KeyHistory:
     def version_at(self, key: bytes, revision: int) -> KeyVersion:
         history = self._history.get(key, [])
         position = bisect_right(history, revision, key=lambda version: version.modified)
-        found = history[position - 1] if position else ABSENT
-        return ABSENT if found.value is None else found
+        latest = history[position - 1] if position else ABSENT
+        return ABSENT if latest.value is None else latest
 
     def versions_at(self, revision: int) -> dict[bytes, KeyVersion]:
-        """Returns all keys that existed at ``revision``, in order."""
-        found = ((key, self.version_at(key, revision)) for key in sorted(self._history))
-        return {key: version for key, version in found if version.value is not None}
+        """Return the versions of all keys that existed at ``revision``, sorted by key."""
+        versions = ((key, self.version_at(key, revision)) for key in sorted(self._history))
+        return {key: version for key, version in versions if version.value is not None}
 
     def changes_between(self, after: int, upto: int) -> Iterator[KeyChange]:
+        """Yield the changes of the revisions from ``after`` (exclusive) to ``upto`` (inclusive)."""
         for revision in range(after + 1, upto + 1):
-            for key, (before, then) in self.changes[revision - 1].items():
-                yield revision, key, before, then
+            for key, (old, new) in self.changes[revision - 1].items():
+                yield revision, key, old, new
 
     def apply_changes(self, pending: Mapping[bytes, KeyVersion]) -> None:
-        """Applies the ``pending`` changes as the next revision."""
+        """Apply the ``pending`` changes as the next revision."""
         change: dict[bytes, tuple[KeyVersion, KeyVersion]] = {}
         self.changes.append(change)
-        for key, then in pending.items():
+        for key, after in pending.items():
             before = self.current.pop(key, ABSENT)
-            if then.value is not None:
-                self.current[key] = then
-            if then != before:
-                change[key] = before, then
-                self._history.setdefault(key, []).append(then._replace(modified=self.revision))
-                self.checksum = self._add_to_checksum(self.checksum, key, then)
+            if after.value is not None:
+                self.current[key] = after
+            if after != before:
+                change[key] = before, after
+                self._history.setdefault(key, []).append(after._replace(modified=self.revision))
+                self.checksum = self._add_to_checksum(self.checksum, key, after)
 
-    def _add_to_checksum(self, checksum: int, key: bytes, then: KeyVersion) -> int:
-        if then.value is None:
+    def _add_to_checksum(self, checksum: int, key: bytes, new: KeyVersion) -> int:
+        if new.value is None:
             return crc32(key, checksum ^ self.revision)
-        lease = pack("<Q", then.lease) if then.lease else b""
-        row = pack("<QQQI", then.created, then.modified, then.version, LEASED_FLAG if lease else 0) + lease
-        return crc32(row + then.value, crc32(key, checksum))
+        lease = pack("<Q", new.lease) if new.lease else b""
+        row = pack("<QQQI", new.created, new.modified, new.version, LEASED_FLAG if lease else 0) + lease
+        return crc32(row + new.value, crc32(key, checksum))
 
 
 class ClientResults(NamedTuple):
-    """The results for a client that numbers its writes."""
+    """The stored results of a client that uses numbered idempotency keys."""
 
     used_ms: int
+    # The client has released all sequence numbers below this one.
     low: int
-    results: Mapping[int, tuple[int, bytes, Any]]  # number -> (time, fingerprint, result)
+    results: Mapping[int, tuple[int, bytes, Any]]  # sequence number -> (time, fingerprint, result)
 
 
 class IdempotencyModel:
-    """Results by idempotency key. None expire, as no simulation lasts an hour of cluster time."""
+    """Stored results by idempotency key. Expiry isn't modeled, as no run lasts an hour of cluster time."""
 
     def __init__(self) -> None:
         self.idempotency_keys: list[tuple[str, int, bytes, Any]] = []  # (name, time, fingerprint, result)
 
-        # NB: Summaries share this dict, so it is copied before each change.
+        # Copy-on-write, because ``ModelSummary`` objects share this dict.
         self.clients: dict[str, ClientResults] = {}
 
     def resolve_scoped_key(self, command: Once | OnceForClient, user: str) -> str:
-        """Returns the name under which the result for the command's idempotency key or client is stored.
+        """Return the user-scoped name under which the command's idempotency key or client id is stored.
 
-        Users don't share names with each other, but a name without a user matches that of any user.
+        Each user has a separate namespace, but a name without a user matches the same name of any user.
         """
         if isinstance(command, Once):
-            names = [each[0] for each in self.idempotency_keys]
+            names = [record[0] for record in self.idempotency_keys]
             key = command.idempotency_key
         else:
             names = list(self.clients)
             key = command.client
-        own = f"{user}\n{key}" if user else key
-        same = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
-        return same[0] if same and own not in names else own
+        exact_name = f"{user}\n{key}" if user else key
+        matches = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
+        return matches[0] if matches and exact_name not in names else exact_name
 
     def lookup_result(self, name: str, command: Once | OnceForClient, time_ms: int) -> Any:
-        """Returns (fingerprint, result) of the earlier command with the same key, None, or ``RELEASED``."""
+        """Return the (fingerprint, result) stored for the command's idempotency key, or None if it is new.
+
+        For a numbered key, first discard the results that the client has released, and return ``RELEASED`` if
+        the command's own key was released.
+        """
         if isinstance(command, Once):
-            return next((known[2:] for known in self.idempotency_keys if known[0] == name), None)
+            return next((record[2:] for record in self.idempotency_keys if record[0] == name), None)
         seq = command.seq
         low = command.low
         if name not in self.clients:
@@ -137,7 +147,9 @@ class IdempotencyModel:
         low = max(low, self.clients[name].low)
         results = {number: result for number, result in self.clients[name].results.items() if number >= low}
         self.clients = {**self.clients, name: ClientResults(time_ms, low, results)}
-        return RELEASED if seq < low else results[seq][1:] if seq in results else None
+        if seq < low:
+            return RELEASED
+        return results[seq][1:] if seq in results else None
 
     def store_result(self, name: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
         if isinstance(command, Once):
@@ -156,17 +168,22 @@ class ModelBudgetExceeded(Exception):
 
 
 class ModelWorkBudget:
-    """The work budget of a command. It shares the prices with ``state_machine/commands/cost.py``, but not the code:
+    """The work budget of one command, measured in steps.
 
-    - Each operation, comparison and lease grant has a price. A range has a fixed price, plus one for every 8
-      keys that its transaction has changed, plus one for each row that it visits or returns. Reading or
-      writing a full KiB costs a step.
-      An operation pays all that doesn't depend on the store before it begins.
-    - Single puts and deletes are free, and so is a read of less than a KiB in a batch. A batch also costs the
-      price of a plain put for each of its commands.
-    - A command that exceeds the limit of its entry changes nothing. A range that exceeds it uses up the rest.
-    - An entry ends leases until an eighth of the limit is used. Once it has cost more than a quarter, further
-      commands that aren't free are postponed, except renewals. For this, the limit is ``SHORT_WORK`` at most.
+    The model shares the cost constants of ``state_machine/commands/cost.py``, but implements the rules
+    independently:
+
+    - Each operation, comparison and lease grant has a fixed cost. A range has a fixed cost, plus one step per
+      8 keys that its transaction has changed, plus a cost per row that it visits or returns. Reading and
+      writing are charged per full KiB. Costs that don't depend on the store's contents are charged before the
+      operation starts.
+    - Single puts and deletes are free, and so is a read of less than a KiB in a batch. A batch is also
+      charged the cost of a plain put for each of its commands.
+    - A command that exceeds its entry's work limit changes nothing. A range that exceeds the limit consumes
+      the remaining budget.
+    - An entry revokes expired leases until it has used an eighth of the limit. Once it has used more than a
+      quarter, further commands are postponed, except for free commands and lease renewals. For these two
+      thresholds, the limit is capped at ``SHORT_WORK``.
     """
 
     def __init__(self, steps: float) -> None:
@@ -178,33 +195,37 @@ class ModelWorkBudget:
         self.remaining -= steps
 
     def spend_on_rows(self, steps: int) -> None:
+        """Charge ``steps`` like ``spend``, but consume the remaining budget if it is insufficient."""
         if steps > self.remaining:
             self.remaining = 0
         self.spend(steps)
 
     def spend_on_deletion(self, leases: Sequence[int], *, is_page: bool) -> int:
-        """Pays for deleting the rows of a range, given their leases, and returns how many are deleted.
+        """Charge for deleting the rows of a range, and return the number of rows to delete.
 
-        A page is halved until the budget is enough for its leases.
+        ``leases`` holds each row's lease id, or 0. A paginated delete (``is_page``) is halved until the
+        budget also covers the extra cost of its leased rows.
         """
-        prices = [ROW_COST + ROW_DELETE_COST + GRANT_COST * bool(lease) for lease in leases]
-        if (ROW_COST + ROW_DELETE_COST) * len(prices) > self.remaining:
+        costs = [ROW_COST + ROW_DELETE_COST + (GRANT_COST if lease else 0) for lease in leases]
+        if (ROW_COST + ROW_DELETE_COST) * len(costs) > self.remaining:
             self.remaining = 0
-        while is_page and len(prices) > 1 and sum(prices) > self.remaining:
-            prices = prices[: len(prices) // 2]
-        self.spend_on_rows(sum(prices))
-        return len(prices)
+        while is_page and len(costs) > 1 and sum(costs) > self.remaining:
+            costs = costs[: len(costs) // 2]
+        self.spend_on_rows(sum(costs))
+        return len(costs)
 
 
 def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
-    values = [(row.value, _LEASE_BYTES * bool(row.lease)) for row in rows if row.value is not None]
+    """Return the total encoded size of ``rows`` in full KiB, each of which costs one step."""
+    values = [(row.value, _LEASE_BYTES if row.lease else 0) for row in rows if row.value is not None]
     return sum(_HEADER_BYTES + lease_bytes + len(value) for value, lease_bytes in values) // _STEP_BYTES
 
 
 def compute_write_cost(value: bytes) -> int:
+    """Return the size of ``value`` in full KiB, each of which costs ``WRITE_KIB_COST`` steps."""
     return len(value) // _STEP_BYTES
 
 
 def is_budget_exempt(command: Command) -> TypeGuard[Put | Delete]:
-    """Whether ``command`` is a put without a lease, or a delete."""
+    """Return whether ``command`` is free: a delete, or a put without a lease or TTL."""
     return isinstance(command, Delete) or (isinstance(command, Put) and command.lease == command.ttl_ms == 0)

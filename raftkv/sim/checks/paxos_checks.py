@@ -1,11 +1,11 @@
-"""Checks that only chosen entries are committed: each slot of the log is an instance of single-decree Paxos.
+"""A check that every committed entry was *chosen* in the sense of Paxos.
 
-A term is a ballot, a vote is a promise for all slots, and a follower that acknowledges an entry *of its
-leader's term* accepts all slots up to there in that ballot. One that acknowledges an older entry has only
-copied it: that is why a leader may not commit entries of older terms by counting copies (section 5.4.2 of the
-paper).
+Each log slot is treated as an instance of single-decree Paxos. A term is a ballot, and a vote is a promise
+for all slots. A follower that acknowledges an entry *of its leader's term* accepts all slots up to that entry
+in that ballot. Acknowledging an entry of an older term only means that the follower has a copy, which is why
+a leader must not commit such entries by counting replicas (section 5.4.2 of the Raft paper).
 
-The value of a slot is identified by its entry's term, because an index and a term identify one entry (log
+A slot's value is represented by its entry's term, because an index and a term identify a unique entry (log
 matching).
 """
 
@@ -19,18 +19,22 @@ from raftkv.sim.world.world import SimWorld
 
 
 class PaxosChecker:
+    """A checker that replays votes and acknowledgements on Paxos acceptors and learners, slot by slot."""
+
     def __init__(self, world: SimWorld, entries: Mapping[tuple[int, int], tuple[Entry, int]]) -> None:
-        """``entries`` maps (index, term) to the entry and the previous entry's term. It is shared, and has
-        all entries that any log ever had, except those with which the cluster was created.
+        """Create a checker that reads ``entries``, which the caller keeps up to date.
+
+        ``entries`` maps (index, term) to the entry and the previous entry's term. It contains every entry
+        that was ever in any log, except those written at bootstrap.
         """
         self._world = world
         self._entries = entries
         self._promised: dict[NodeId, Term] = {}
 
-        # This is the last accepted index, by acceptor and ballot.
+        # The last accepted index, by (acceptor, ballot).
         self._last_accepted: dict[tuple[NodeId, Term], int] = {}
 
-        # Acceptors are kept for the slots that aren't chosen yet.
+        # Acceptor state by (index, node), for the slots that aren't chosen yet.
         self._acceptors: dict[tuple[int, NodeId], Acceptor[int]] = {}
         self._learners: dict[int, PaxosLearner[int]] = {}
         self._last_chosen = 0
@@ -39,16 +43,15 @@ class PaxosChecker:
         self._promised[acceptor] = max(ballot, self._promised.get(acceptor, ballot))
 
     def record_ack(self, acceptor: NodeId, ballot: Term, match_index: int) -> None:
-        """Records that the acceptor's durable log matches that of the leader of ``ballot``.
-
-        The logs match up to ``match_index``.
-        """
+        """Record that the acceptor has persisted the log of ``ballot``'s leader up to ``match_index``."""
+        # Only an entry of the leader's own term counts as accepted.
         if (match_index, ballot) not in self._entries:
             return
-        done = max(self._last_accepted.get((acceptor, ballot), 0), self._last_chosen)
-        self._last_accepted[acceptor, ballot] = max(match_index, done)
+        last_processed = max(self._last_accepted.get((acceptor, ballot), 0), self._last_chosen)
+        self._last_accepted[acceptor, ballot] = max(match_index, last_processed)
+        # Walk the log backwards, following each entry's link to the previous entry's term.
         value: int = ballot
-        for index in range(match_index, done, -1):
+        for index in range(match_index, last_processed, -1):
             self._accept_slot(acceptor, ballot, index, value)
             _, value = self._entries.get((index, value), (None, value))
 
@@ -64,18 +67,21 @@ class PaxosChecker:
         self,
         leader: NodeId,
         ballot: Term,
-        upto: int,
-        disk: Sequence[Entry],
-        groups: Collection[Collection[NodeId]],
+        commit_index: int,
+        leader_entries: Sequence[Entry],
+        voter_sets: Collection[Collection[NodeId]],
     ) -> None:
-        """Checks that all entries up to ``upto`` were chosen. The leader's own ``disk`` counts, too."""
-        if disk and disk[-1].term == ballot:
-            self.record_ack(leader, ballot, len(disk))
-        for index in range(self._last_chosen + 1, upto + 1):
+        """Check that all entries up to ``commit_index`` were chosen.
+
+        ``leader_entries`` is the leader's durable log, which counts as the leader's own acknowledgement.
+        """
+        if leader_entries and leader_entries[-1].term == ballot:
+            self.record_ack(leader, ballot, len(leader_entries))
+        for index in range(self._last_chosen + 1, commit_index + 1):
             learner = self._learners.pop(index, None)
-            if learner is None or learner.chosen_value(groups) is None:
+            if learner is None or learner.chosen_value(voter_sets) is None:
                 raise InvariantViolation(f"paxos: {leader} commits {index} in {ballot}, but it wasn't chosen")
-            for group in groups:
-                for name in group:
+            for voters in voter_sets:
+                for name in voters:
                     self._acceptors.pop((index, name), None)
-        self._last_chosen = max(upto, self._last_chosen)
+        self._last_chosen = max(commit_index, self._last_chosen)

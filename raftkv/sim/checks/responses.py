@@ -1,5 +1,8 @@
-"""Checks that a response belongs to its command, and what only clients can see: leases that expire too early,
-and an idempotency key with two different results. ``reference.py`` checks that results follow from the log.
+"""Client-side checks of responses.
+
+A response must match the command that was sent. This module also detects violations that only clients can
+observe: a lease that expires too early, and an idempotency key with two different results. ``reference.py``
+checks that the results follow from the log.
 """
 
 from __future__ import annotations
@@ -30,12 +33,14 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.range_reader import RangeReader
 
-# A lease may seem to end this much too early, because cluster time is in whole milliseconds, and a response
-# may be sent one turn of the node's loop late.
+# Tolerance for a lease that appears to expire early. Cluster time is rounded to whole milliseconds, and a
+# response may be sent one iteration of the node's loop late.
 LEASE_SLACK_MS = 3.0
 
 
 class ResponseChecker:
+    """A checker for the responses to ``CommandGenerator``'s commands, and for reads of old revisions."""
+
     def __init__(
         self, world: SimWorld, plan: SimulationPlan, reference: ReferenceChecker, commands: CommandGenerator
     ) -> None:
@@ -44,24 +49,25 @@ class ResponseChecker:
         self._reference = reference
         self._commands = commands
 
-        # ``_lease_until_ms`` has the earliest time at which each lease may end.
+        # The earliest time at which each lease may expire.
         self._lease_until_ms: dict[int, float] = {}
         self._lease_expired_ms: dict[int, float] = {}
         reference.model.on_lease_expired = self._on_lease_expired
 
     def check(self, command: GeneratedCommand, result: Any) -> int:
-        """Checks a response, and returns its revision, or 0. Raises ``InvariantViolation``."""
+        """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``."""
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
             if not command.is_late:
                 raise InvariantViolation("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
             return result.revision
         if command.idempotency_key is not None:
-            known = self._commands.first_results.setdefault(command.idempotency_key, result)
-            if not _are_results_equivalent(known, result):
-                raise InvariantViolation(f"the first result for the same idempotency key was {known}")
+            first_result = self._commands.first_results.setdefault(command.idempotency_key, result)
+            if not _are_results_equivalent(first_result, result):
+                raise InvariantViolation(f"the first result for the same idempotency key was {first_result}")
         sent = command.data
         if isinstance(sent, Once | OnceForClient):
+            # The generator leaves this field unset when it deliberately reuses another request's key.
             if command.idempotency_key is None:
                 if not isinstance(result, RejectedResult) or result.reason is not RejectionCode.KEY_REUSED:
                     raise InvariantViolation("an idempotency key was accepted for another request")
@@ -79,7 +85,7 @@ class ResponseChecker:
         return int(revision)
 
     def _check_changes(self, command: GeneratedCommand, part: UserCommand, result: Any) -> None:
-        """Checks that the revision in ``result`` has all changes of ``part``.
+        """Check that the revision in ``result`` contains all changes made by ``part``.
 
         ``part`` is the command itself, or one command of its batch. It creates at most one revision.
         """
@@ -88,17 +94,18 @@ class ResponseChecker:
         if isinstance(result, RejectedResult):
             self._world.probes[f"rejected: {result.reason}"] += 1
             return
-        changed: dict[bytes, bytes | None] = {}
-        _collect_expected_changes(changed, part, result)
-        if not changed:
+        expected: dict[bytes, bytes | None] = {}
+        _collect_expected_changes(expected, part, result)
+        if not expected:
             return
         if result.revision <= command.min_revision:
             raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
-        found = self._reference.changes_at(result.revision)
-        if any(found.get(key) != value for key, value in changed.items()):
-            raise InvariantViolation(f"revision {result.revision} is {found!r}, not {changed!r}")
+        actual = self._reference.changes_at(result.revision)
+        if any(actual.get(key) != value for key, value in expected.items()):
+            raise InvariantViolation(f"revision {result.revision} is {actual!r}, not {expected!r}")
 
     def _record_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
+        """Record the earliest permitted expiry of the lease that ``result`` grants or renews, if any."""
         match sent, result:
             case _, LeaseResult(lease=lease, ttl_ms=ttl_ms):
                 pass
@@ -108,31 +115,31 @@ class ResponseChecker:
                 return
         self._commands.recent_leases.append(lease)
         if lease != REUSED_LEASE:
-            # A lease lasts at least for its TTL from the request on, by any clock.
+            # A lease must last for its TTL from the time of the request, as measured by the fastest clock.
             until_ms = command.started_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
             self._lease_until_ms[lease] = max(self._lease_until_ms.get(lease, until_ms), until_ms)
             self._check_lease(lease)
 
     def _on_lease_expired(self, lease: int) -> None:
-        """Called when the first node applies the end of a lease."""
+        """Record and check a lease's expiry time when the first node applies the expiry."""
         self._world.probes["lease ended"] += 1
         self._lease_expired_ms[lease] = self._world.now_ms
         self._check_lease(lease)
 
     def _check_lease(self, lease: int) -> None:
-        ended_ms = self._lease_expired_ms.get(lease)
+        expired_ms = self._lease_expired_ms.get(lease)
         until_ms = self._lease_until_ms.get(lease)
-        if ended_ms is not None and until_ms is not None and ended_ms < until_ms:
-            raise InvariantViolation(f"lease {lease} ended at {ended_ms:.0f} ms, before {until_ms:.0f} ms")
+        if expired_ms is not None and until_ms is not None and expired_ms < until_ms:
+            raise InvariantViolation(f"lease {lease} ended at {expired_ms:.0f} ms, before {until_ms:.0f} ms")
 
     def check_historical_read(self, machine: KvMachine) -> None:
-        """Reads at a random recent revision, and compares the result with the reference."""
-        now = machine.store.revision
-        if not now:
+        """Read a key and a range at a random recent revision, and compare the results with the model."""
+        current_revision = machine.store.revision
+        if not current_revision:
             return
         random = self._world.random
         keys = self._reference.keys
-        revision = random.randint(max(0, now - 30), now)
+        revision = random.randint(max(0, current_revision - 30), current_revision)
         key = self._commands.draw_key()
         try:
             item = machine.store.get_at(key, revision)
@@ -147,37 +154,51 @@ class ResponseChecker:
             return
         self._world.probes["history read"] += 1
         expected = keys.version_at(key, revision)
-        if (item.mod_revision, item.value) != expected[:2] if item else expected.value is not None:
+        if item:
+            is_correct = (item.mod_revision, item.value) == (expected.modified, expected.value)
+        else:
+            is_correct = expected.value is None
+        if not is_correct:
             raise InvariantViolation(f"at revision {revision}, {key!r} is {item}, expected {expected}")
-        then = {each: row[:2] for each, row in keys.versions_at(revision).items() if each.startswith(b"k")}
-        if {each: (row.mod_revision, row.value) for each, row in page.items if each < b"l"} != then:
-            raise InvariantViolation(f"at revision {revision}, the keys are {page.items}, expected {then}")
+        expected_rows = {
+            row_key: (row.modified, row.value)
+            for row_key, row in keys.versions_at(revision).items()
+            if row_key.startswith(b"k")
+        }
+        actual_rows = {
+            row_key: (row.mod_revision, row.value) for row_key, row in page.items if row_key < b"l"
+        }
+        if actual_rows != expected_rows:
+            raise InvariantViolation(
+                f"at revision {revision}, the keys are {page.items}, expected {expected_rows}"
+            )
 
 
-def _collect_expected_changes(changed: dict[bytes, bytes | None], command: UserCommand, result: Any) -> None:
-    """Adds the changes that the revision of ``result`` must contain, as far as the response tells."""
+def _collect_expected_changes(expected: dict[bytes, bytes | None], command: UserCommand, result: Any) -> None:
+    """Add to ``expected`` the changes that can be inferred from ``command`` and its ``result``."""
     match command, result:
         case Put(key, value), PutResult():
-            changed[key] = value
+            expected[key] = value
         case Increment(key), IncrementResult(value=value):
-            changed[key] = b"%d" % value
+            expected[key] = b"%d" % value
         case Txn(_, then, otherwise), TxnResult(succeeded=succeeded, results=results):
-            for each, its in zip(then if succeeded else otherwise, results or (), strict=results is not None):
-                _collect_expected_changes(changed, each, its)
-        # What other operations have written depends on the previous state, so their keys aren't checked.
+            branch = then if succeeded else otherwise
+            for operation, operation_result in zip(branch, results or (), strict=results is not None):
+                _collect_expected_changes(expected, operation, operation_result)
+        # The effect of any other operation depends on the previous state, so skip the keys it may write.
         case _ if isinstance(command, Operation):
             for start, end, *_ in (span for span in command.spans() if span.writes):
-                for key in [key for key in changed if start <= key and (end is None or key < end)]:
-                    del changed[key]
+                for key in [key for key in expected if start <= key and (end is None or key < end)]:
+                    del expected[key]
 
 
-def _are_results_equivalent(one: Any, other: Any) -> bool:
-    """Whether two results may belong to the same command.
+def _are_results_equivalent(first: Any, second: Any) -> bool:
+    """Return whether two results can belong to the same command.
 
-    A retry may lack the results of the single operations, because the store doesn't keep large results.
+    The response to a retry may lack the per-operation results, because large results aren't stored.
     """
-    are_sequences = all(isinstance(each, TxnResult | BatchResult) for each in (one, other))
-    if are_sequences and None in (one.results, other.results):
-        one = replace(one, results=None)
-        other = replace(other, results=None)
-    return bool(one == other)
+    are_compound = all(isinstance(result, TxnResult | BatchResult) for result in (first, second))
+    if are_compound and None in (first.results, second.results):
+        first = replace(first, results=None)
+        second = replace(second, results=None)
+    return bool(first == second)

@@ -1,9 +1,11 @@
-"""Invariants that are checked after every step, with a view of the whole cluster: the safety properties of
-the Raft paper (figure 3), durability, and valid membership changes.
+"""Cluster-wide safety invariants, checked after every simulation step.
 
-The cost of a check depends on what has changed, not on the size of the logs. Log matching is proven by
-induction: an (index, term) always identifies one entry and one predecessor. All checks raise
-``InvariantViolation``.
+They cover the safety properties of the Raft paper (figure 3), durability, and the validity of membership
+changes. A failed check raises ``InvariantViolation``.
+
+The checks are incremental: their cost depends on what has changed, not on the size of the logs. For example,
+log matching follows by induction from the check that an (index, term) pair always identifies the same entry
+and the same predecessor.
 """
 
 from __future__ import annotations
@@ -40,11 +42,12 @@ from raftkv.sim.world.durable import DurableState, get_log_end
 from raftkv.sim.world.world import SimWorld
 from raftkv.storage.identity import NodeIdentity
 
+# Votes and acknowledgements, which a node may send only after persisting the state that they promise.
 PROMISE_MESSAGES = messages.AppendEntriesReply | messages.RequestVote | messages.RequestVoteReply
 
 
 class SafetyChecker:
-    """Checks the safety of one cluster. Its nodes and disks report each step to these methods."""
+    """The safety checker of one cluster. Simulated nodes and disks call its methods at every step."""
 
     def __init__(
         self,
@@ -53,16 +56,16 @@ class SafetyChecker:
         committed: list[Entry],
         initial: Membership,
     ) -> None:
-        """``committed`` is extended by each entry that any node commits, from index 1."""
+        """Create a checker that appends each newly committed entry, from index 1, to ``committed``."""
         self._world = world
         self._disks = disks
         self._initial_membership = initial
 
-        # These nodes were promoted to voters by force.
+        # Nodes for which a forced promotion to voter was requested.
         self.force_promoted: set[NodeId] = set()
         self.on_election: Callable[[NodeId], None] = lambda leader: None
 
-        # ``on_commit`` is called with the first node that commits an entry.
+        # Called with the first node that commits an entry.
         self.on_commit: Callable[[NodeId], None] = lambda node: None
         self.committed = committed
 
@@ -72,26 +75,27 @@ class SafetyChecker:
         # ``_commit_terms[i - 1]`` is the term of the node that first committed index i.
         self._commit_terms: list[Term] = []
 
-        # ``_voter_sets`` has the set of voters, or the old and the new set during a joint consensus. In each set,
-        # a majority must have all committed entries.
+        # The voter set, or the old and the new set during joint consensus. A majority of each set must have
+        # all committed entries.
         self._voter_sets = initial.voter_sets
         self._leaders: dict[Term, NodeId] = {}
 
-        # ``_entries`` maps (index, term) to the entry and the term of its predecessor.
+        # (index, term) -> (entry, term of the previous entry)
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
         self._paxos = PaxosChecker(world, self._entries)
+        # (term, voter) -> candidate
         self._votes: dict[tuple[Term, NodeId], NodeId] = {}
 
-        # ``_timeout_now_targets`` maps a term to the nodes to which its leader has sent a TimeoutNow.
+        # The nodes to which each term's leader has sent a ``TimeoutNow``.
         self._timeout_now_targets: dict[Term, set[NodeId]] = {}
-        # The remaining fields hold what was last seen of each node.
+        # The remaining fields hold the last observed state of each node.
         self._commit_indexes: dict[NodeId, Index] = {}
 
-        # Each node's log begins after the entry that ``_boundaries`` has for the node.
+        # The log boundary: the entry immediately before the first entry of the node's log.
         self._boundaries: dict[NodeId, SnapshotMeta] = {}
         self._memberships: dict[NodeId, Membership] = {}
 
-        # ``_transfers`` has each leader's leadership transfer in progress, with the last index of its log.
+        # Each leader's ongoing leadership transfer, and the last index of its log.
         self._transfers: dict[NodeId, tuple[LeaderTransfer, Index]] = {}
 
     @property
@@ -107,108 +111,113 @@ class SafetyChecker:
         return self._initial_membership if last is None else decode_membership(last.data)
 
     def discard_votes(self, name: NodeId) -> None:
-        """Forgets the votes of a removed node. If ``name`` is added again, it is another node."""
+        """Discard the votes of a removed node, because a node added later under ``name`` is a new voter."""
         self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[1] != name}
 
     def check_admission(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
-        """Checks the first start of a node from a disk.
+        """Check a node's identity when it first starts from a disk.
 
-        All disks must belong to one cluster. Unless the node ``joins`` later, its data directory must be the
-        one that the first entry of the log records for this member.
+        All disks must belong to the same cluster. Unless the node ``joins`` an existing cluster, its data
+        directory id must match the id that the first log entry records for this member.
         """
-        own = self._disks[name]
-        own.cluster_id, own.directory = identity.cluster_id, identity.directory
+        durable = self._disks[name]
+        durable.cluster_id = identity.cluster_id
+        durable.directory = identity.directory
         if len({disk.cluster_id for disk in self._disks.values() if disk.cluster_id}) > 1:
             raise InvariantViolation(f"identity: {name} is in a second cluster, {identity.cluster_id}")
         for disk in self._disks.values():
             if disk.entries:
-                run = decode_membership(disk.entries[0].data).get_incarnation(name)
-                if not joins and run is not None and run.directory != identity.directory:
+                registered = decode_membership(disk.entries[0].data).get_incarnation(name)
+                if not joins and registered is not None and registered.directory != identity.directory:
                     raise InvariantViolation(
                         f"identity: {name} is admitted with another disk than the member's"
                     )
 
-    def check_restart(self, name: NodeId, begin: StartupState, snapshot: SnapshotMeta | None) -> None:
-        """Checks that a node has recovered what was durable, and at most the batch that was being written."""
+    def check_restart(self, name: NodeId, startup: StartupState, snapshot: SnapshotMeta | None) -> None:
+        """Check that a node has recovered all durable state, plus at most the batch it was writing."""
         durable = self._disks[name]
-        log = begin.log
-        incarnation = begin.incarnation
-        for boundary in (begin.wal_boundary, log.boundary):
+        log = startup.log
+        incarnation = startup.incarnation
+        for boundary in (startup.wal_boundary, log.boundary):
             self._check_boundary(name, boundary)
-        first = log.boundary.index
-        entries = [*self.committed[:first], *log.slice(Index(first + 1), 1 << 62)]
-        found = begin.hard_state, entries
+        boundary_index = log.boundary.index
+        entries = [*self.committed[:boundary_index], *log.slice(Index(boundary_index + 1), 1 << 62)]
+        recovered = startup.hard_state, entries
 
-        # A blank disk now has the first entries of the cluster, or no entries.
+        # On first startup, accept the disk's contents: either the cluster's initial entries, or none.
         if durable.is_blank and not durable.entries:
-            durable.hard_state, durable.entries = found
+            durable.hard_state, durable.entries = recovered
         if incarnation <= durable.incarnation:
             raise InvariantViolation(
                 f"{name} starts as incarnation {incarnation} after {durable.incarnation}"
             )
-        if found != durable.predict_recovery(snapshot):
-            if found != durable.with_unconfirmed_writes().predict_recovery(snapshot):
+        if recovered != durable.predict_recovery(snapshot):
+            if recovered != durable.with_unconfirmed_writes().predict_recovery(snapshot):
                 raise InvariantViolation(
-                    f"durability: {name} recovers {begin.hard_state} and {len(entries)} entries, but "
+                    f"durability: {name} recovers {startup.hard_state} and {len(entries)} entries, but "
                     f"{durable.hard_state} and {len(durable.entries)} entries were durable"
                 )
             self._world.probes["unsynced batch survived"] += 1
-        durable.hard_state, durable.entries = found
+        durable.hard_state, durable.entries = recovered
         durable.incarnation = incarnation
         durable.unconfirmed = []
         durable.snapshot_index = snapshot.index if snapshot else Index(0)
 
-        # Snapshots before the beginning of the log on disk can't be used for later starts. ``floor`` may only
-        # be a guess so far, if the previous start was interrupted (see ``DurableState.record_interrupted_startup``).
-        durable.installed_index = begin.wal_boundary.index
+        # Later startups can't use snapshots that precede the start of the log on disk. Until now,
+        # ``installed_index`` may have been an estimate, if the previous startup was interrupted (see
+        # ``DurableState.record_interrupted_startup``).
+        durable.installed_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
         self._boundaries[name] = log.boundary
         self.on_entries_replaced()
 
-    def check_repair(self, name: NodeId, begin: StartupState) -> None:
-        """Checks a start that has found damage. Called before ``check_restart``.
+    def check_repair(self, name: NodeId, startup: StartupState) -> None:
+        """Check a startup that has detected corruption. Called before ``check_restart``.
 
-        Either the node has lost nothing, or it is in a later term and knows how far its log went.
+        Either the node has lost nothing, or it must have moved to a later term and know where its log ended.
         """
         durable = self._disks[name]
-        log = begin.log
-        first = log.boundary.index
-        entries = [*self.committed[:first], *log.slice(Index(first + 1), 1 << 62)]
-        snapshot = begin.applied if begin.applied.index else None
-        states = durable, durable.with_unconfirmed_writes()
-        if any((begin.hard_state, entries) == each.predict_recovery(snapshot) for each in states):
+        log = startup.log
+        boundary_index = log.boundary.index
+        entries = [*self.committed[:boundary_index], *log.slice(Index(boundary_index + 1), 1 << 62)]
+        snapshot = startup.applied if startup.applied.index else None
+        possible_states = durable, durable.with_unconfirmed_writes()
+        if any(
+            (startup.hard_state, entries) == state.predict_recovery(snapshot) for state in possible_states
+        ):
             return
-        if begin.hard_state.current_term <= durable.hard_state.current_term:
+        if startup.hard_state.current_term <= durable.hard_state.current_term:
             raise InvariantViolation(
-                f"repair: {name} continues in {begin.hard_state} after {durable.hard_state}"
+                f"repair: {name} continues in {startup.hard_state} after {durable.hard_state}"
             )
-        known = max(get_log_end(entries), begin.lost_end)
-        if known < min(get_log_end(each.entries) for each in states):
+        known_end = max(get_log_end(entries), startup.lost_end)
+        if known_end < min(get_log_end(state.entries) for state in possible_states):
             raise InvariantViolation(
-                f"repair: the log of {name} ended at {get_log_end(durable.entries)}, not {known}"
+                f"repair: the log of {name} ended at {get_log_end(durable.entries)}, not {known_end}"
             )
-        durable.record_repair(begin.hard_state, entries, begin.lost_end)
+        durable.record_repair(startup.hard_state, entries, startup.lost_end)
         self._world.probes["damage repaired"] += 1
 
     def _check_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
-        """Checks that a log begins after a committed entry."""
-        at = self.committed[boundary.index - 1] if 0 < boundary.index <= len(self.committed) else None
-        if boundary != (SnapshotMeta(at.index, at.term, at.time_ms) if at else NO_SNAPSHOT):
+        """Check that a log starts at index 1, or immediately after a committed entry."""
+        entry = self.committed[boundary.index - 1] if 0 < boundary.index <= len(self.committed) else None
+        if boundary != (SnapshotMeta(entry.index, entry.term, entry.time_ms) if entry else NO_SNAPSHOT):
             raise InvariantViolation(f"{name} begins its log after {boundary}, which was never committed")
 
     def on_entries_replaced(self) -> None:
-        """Checks that a majority still has the committed entries, after a disk's entries were replaced."""
+        """Check that a majority still has the committed entries after a disk's entries were replaced."""
         self._world.probes["conflicting suffix cut"] += 1
         if self.committed:
             self._check_durability()
 
     def _check_durability(self) -> None:
         last = self.committed[-1]
-        for half in self._voter_sets:
-            check_durability(last, [self._disks[voter].get_durable_entries(last) for voter in half])
+        for voters in self._voter_sets:
+            check_durability(last, [self._disks[voter].get_durable_entries(last) for voter in voters])
 
     def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
+        """Check the invariants after a turn of ``node`` has produced ``ready``."""
         name = node.node_id
         role = node.role
         boundary = node.log.boundary
@@ -229,8 +238,8 @@ class SafetyChecker:
             self._boundaries[name] = boundary
         if ready.write is not None and ready.write.entries:
             self._check_log_matching(node, ready.write.entries)
-            known = max(len(self.committed), node.commit_index)
-            check_membership_changes(node, ready.write.entries, known, self.force_promoted)
+            highest_commit = max(len(self.committed), node.commit_index)
+            check_membership_changes(node, ready.write.entries, highest_commit, self.force_promoted)
         self._check_commit_advance(node)
         self._memberships[name] = node.membership
         self._check_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
@@ -238,19 +247,24 @@ class SafetyChecker:
             self._check_committed(entry, f"state machine safety: {name} applies")
 
     def _check_new_learners(self, node: ConsensusNode, leader: Leader) -> None:
-        """Checks that a new member has the entries that the leader counts for it.
+        """Check that the leader's match index for a new learner doesn't exceed the learner's durable log.
 
-        A removed member may have had the same id.
+        The leader could otherwise be using the progress of a removed member with the same id.
         """
-        before = self._memberships.get(node.node_id, node.membership).members
-        for name in (each.node for each in node.membership.learners if each.node not in before):
+        old_members = self._memberships.get(node.node_id, node.membership).members
+        new_learners = (
+            learner.node for learner in node.membership.learners if learner.node not in old_members
+        )
+        for name in new_learners:
             if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
                 raise InvariantViolation(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
     def _check_new_leader(self, node: ConsensusNode, leader: Leader) -> None:
+        """Record an election, and check the winner's quorum and leader completeness."""
         name = node.node_id
         term = node.current_term
-        self._world.probes["leader replaced"] += bool(self._leaders)
+        if self._leaders:
+            self._world.probes["leader replaced"] += 1
         self._leaders[term] = name
         self._world.record_step(name, f"is elected leader of term {term}")
         votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
@@ -259,14 +273,18 @@ class SafetyChecker:
         # The voters are taken from the log before the leader's first entry, not from the previous turn: a
         # Paxos candidate may have learned of them in the turn in which it wins.
         check_election_quorum(name, node.membership_at(Index(leader.term_start_index - 1)), votes)
-        # An election may be won late, after later terms have committed more entries. The winner needn't have
-        # those entries.
-        earlier = [e for e, at in zip(self.committed, self._commit_terms, strict=True) if at < term]
-        check_leader_completeness(node.log, earlier)
+        # A node may win its election late, after later terms have committed more entries. It only needs the
+        # entries that were committed in earlier terms.
+        required_entries = [
+            entry
+            for entry, commit_term in zip(self.committed, self._commit_terms, strict=True)
+            if commit_term < term
+        ]
+        check_leader_completeness(node.log, required_entries)
         self.on_election(name)
 
     def _check_transfer(self, node: ConsensusNode, transfer: LeaderTransfer | None, ready: Ready) -> None:
-        """Checks a leadership transfer (thesis 3.10).
+        """Check a leadership transfer (section 3.10 of the Raft thesis).
 
         The leader appends nothing during the transfer, and the target must have the whole log on disk.
         """
@@ -276,8 +294,8 @@ class SafetyChecker:
             self._transfers.pop(name, None)
         else:
             # One transfer may end and the next begin in the same turn, with new entries in between.
-            known, end = self._transfers.get(name, (None, last_index))
-            if known is transfer and end != last_index:
+            previous_transfer, previous_last_index = self._transfers.get(name, (None, last_index))
+            if previous_transfer is transfer and previous_last_index != last_index:
                 raise InvariantViolation(f"transfer: {name} appends {last_index} during a transfer")
             self._transfers[name] = transfer, last_index
         for envelope in ready.messages:
@@ -289,7 +307,7 @@ class SafetyChecker:
         return term in self._timeout_now_targets
 
     def check_transfer_result(self, name: NodeId, result: tuple[NodeId, Term]) -> None:
-        """Checks that the reported new leader really was the leader of that term."""
+        """Check that the (leader, term) that a transfer reports was really elected."""
         leader, term = result
         self._world.probes["transfer completed"] += 1
         self._world.trace(f"{name} hears that {leader} leads term {term}")
@@ -297,55 +315,60 @@ class SafetyChecker:
             raise InvariantViolation(f"transfer: {leader} was never the leader of term {term}")
 
     def _check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
-        before = node.log.term_at(Index(entries[0].index - 1)) or 0
+        previous_term = node.log.term_at(Index(entries[0].index - 1)) or 0
         for entry in entries:
-            known = self._entries.setdefault((entry.index, entry.term), (entry, before))
-            if (known[0] is not entry and known[0] != entry) or known[1] != before:
+            recorded = self._entries.setdefault((entry.index, entry.term), (entry, previous_term))
+            if (recorded[0] is not entry and recorded[0] != entry) or recorded[1] != previous_term:
                 raise InvariantViolation(
-                    f"log matching: {node.node_id} has {entry} after {before}, not {known}"
+                    f"log matching: {node.node_id} has {entry} after {previous_term}, not {recorded}"
                 )
-            before = entry.term
+            previous_term = entry.term
 
-    def _check_committed(self, entry: Entry, what: str) -> None:
-        known = self.committed[entry.index - 1]
-        if known is not entry and known != entry:
-            raise InvariantViolation(f"{what} {entry}, but {known} was committed")
+    def _check_committed(self, entry: Entry, error_prefix: str) -> None:
+        committed_entry = self.committed[entry.index - 1]
+        if committed_entry is not entry and committed_entry != entry:
+            raise InvariantViolation(f"{error_prefix} {entry}, but {committed_entry} was committed")
 
     def _check_commit_advance(self, node: ConsensusNode) -> None:
+        """Check any change of the node's commit index, and record the entries that it is first to commit."""
         name = node.node_id
-        after = node.commit_index
-        before = self._commit_indexes.get(name, Index(0))
-        if after == before:
+        new_commit = node.commit_index
+        old_commit = self._commit_indexes.get(name, Index(0))
+        if new_commit == old_commit:
             return
-        check_commit_monotonic(name, before, after)
-        self._commit_indexes[name] = after
-        known = len(self.committed)
-        start = max(before, node.log.boundary.index)
-        for entry in node.log.slice(Index(start + 1), 1 << 62, after):
+        check_commit_monotonic(name, old_commit, new_commit)
+        self._commit_indexes[name] = new_commit
+        highest_commit = len(self.committed)
+        start = max(old_commit, node.log.boundary.index)
+        for entry in node.log.slice(Index(start + 1), 1 << 62, new_commit):
             if entry.index > len(self.committed):
                 self.committed.append(entry)
-                self.batch_counts.append(self.batch_counts[-1] + (entry.kind is EntryKind.BATCH))
+                new_batches = 1 if entry.kind is EntryKind.BATCH else 0
+                self.batch_counts.append(self.batch_counts[-1] + new_batches)
                 self._commit_terms.append(node.current_term)
-                self._world.probes["members changed"] += entry.kind is EntryKind.CONFIG
+                if entry.kind is EntryKind.CONFIG:
+                    self._world.probes["members changed"] += 1
             else:
                 self._check_committed(entry, f"commit: {name} commits")
-        if len(self.committed) < after:
-            raise InvariantViolation(f"commit: {name} commits {after}, but its log ends before")
-        if len(self.committed) > known:
-            self._world.trace(f"{name}@{node.current_term} commits {after}")
+        if len(self.committed) < new_commit:
+            raise InvariantViolation(f"commit: {name} commits {new_commit}, but its log ends before")
+        if len(self.committed) > highest_commit:
+            self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
             if self._world.has_details:
-                self._world.record_step(name, f"commits entry {after}")
-            # The voters of the node's previous turn count, because the commit may have changed its membership
-            # in this turn.
+                self._world.record_step(name, f"commits entry {new_commit}")
+            # Use the voters from the node's previous turn, because the commit itself may have changed the
+            # membership in this turn.
             self._voter_sets = self._memberships.get(name, node.membership).voter_sets
             if isinstance(node.role, Leader):
-                disk = self._disks[name].entries
-                self._paxos.check_commit(name, node.current_term, after, disk, self._voter_sets)
+                durable_entries = self._disks[name].entries
+                self._paxos.check_commit(
+                    name, node.current_term, new_commit, durable_entries, self._voter_sets
+                )
             self._check_durability()
             self.on_commit(name)
 
     def check_sent_messages(self, sender: NodeId, envelopes: Sequence[messages.Envelope]) -> None:
-        """Checks that the sender's disk has what its votes and acknowledgements promise."""
+        """Check that the sender has persisted the state that its votes and acknowledgements promise."""
         for envelope in envelopes:
             if isinstance(envelope.message, PROMISE_MESSAGES) and getattr(envelope.message, "granted", True):
                 self._check_promise(sender, envelope)
@@ -357,7 +380,7 @@ class SafetyChecker:
         on_disk = durable.hard_state
         if on_disk.current_term < term:
             raise InvariantViolation(f"{sender} promises in term {term}, but its disk has {on_disk}")
-        # A batch has the writes of several turns, so the disk may be ahead of the promise, even by terms.
+        # A disk write batches several turns, so the disk may be ahead of the message, even in a later term.
         same_term = on_disk.current_term == term
         match message:
             case messages.AppendEntriesReply():
@@ -378,20 +401,23 @@ class SafetyChecker:
                 self._check_vote(term, sender, promise.receiver, on_disk)
 
     def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
-        known = self._votes.setdefault((term, voter), candidate)
-        if known != candidate:
-            raise InvariantViolation(f"{voter} votes for {known} and {candidate} in term {term}")
+        """Check that ``voter`` votes for only one candidate per term, and has persisted the vote."""
+        first_vote = self._votes.setdefault((term, voter), candidate)
+        if first_vote != candidate:
+            raise InvariantViolation(f"{voter} votes for {first_vote} and {candidate} in term {term}")
         self._paxos.record_promise(voter, term)
         if on_disk.current_term == term and on_disk.voted_for != candidate:
             raise InvariantViolation(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
 
 
 def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, disk: DurableState) -> None:
-    """Checks that the ``disk`` of a transfer's target has the sender's ``last`` entry (thesis 3.10).
+    """Check that a transfer target's ``disk`` has the leader's ``last`` entry (Raft thesis, section 3.10).
 
-    The sender may be deposed without knowing it. Then a leader of a later term may have removed what the
-    receiver had acknowledged, and the receiver ignores this message. Nor does the sender know yet if the
-    receiver's disk was replaced.
+    There are two exceptions, because the sender's knowledge may be out of date:
+
+    - The target's disk was replaced.
+    - The target is in a later term, so the sender has been deposed. A newer leader may have removed entries
+      that the target had acknowledged, and the target ignores the message.
     """
     if disk.is_replaced:
         return
@@ -404,30 +430,32 @@ def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, di
 def check_membership_changes(
     node: ConsensusNode, entries: Sequence[Entry], committed: int, forced: Container[NodeId]
 ) -> None:
-    """Checks the membership changes among ``entries``, which are new in the node's log.
+    """Check the membership changes among ``entries``, which were just appended to the node's log.
 
-    ``committed`` is the highest commit index of any node. ``forced`` nodes may become voters before one of
-    their starts is registered.
+    ``committed`` is the highest commit index of any node. Only the ``forced`` nodes may become voters without
+    a registered incarnation.
     """
-    new = [entry for entry in entries if entry.kind is EntryKind.CONFIG]
-    if not new:
+    config_entries = [entry for entry in entries if entry.kind is EntryKind.CONFIG]
+    if not config_entries:
         return
-    first = Index(max(committed, node.log.boundary.index) + 1)
-    pending = [each.index for each in node.log.slice(first, 1 << 62) if each.kind is EntryKind.CONFIG]
+    first_uncommitted = Index(max(committed, node.log.boundary.index) + 1)
+    pending = [
+        entry.index for entry in node.log.slice(first_uncommitted, 1 << 62) if entry.kind is EntryKind.CONFIG
+    ]
     if len(pending) > 1:
         raise InvariantViolation(f"{node.node_id} has membership changes at {pending}, after {committed}")
-    if node.membership != decode_membership(new[-1].data):
+    if node.membership != decode_membership(config_entries[-1].data):
         raise InvariantViolation(f"{node.node_id} doesn't use the last membership of its log")
     role = node.role
     if (
         isinstance(role, Leader)
-        and new[-1].term == node.current_term
+        and config_entries[-1].term == node.current_term
         and node.commit_index < role.term_start_index
     ):
         raise InvariantViolation(
             f"{node.node_id} changes members before it has committed anything of its term"
         )
-    for entry in new:
+    for entry in config_entries:
         before = node.membership_at(Index(entry.index - 1))
         after = decode_membership(entry.data)
         check_membership_transition(before, after)
@@ -439,24 +467,24 @@ def check_membership_changes(
 def check_election_quorum(
     leader: NodeId, membership: Membership, votes: Mapping[NodeId, NodeId | None]
 ) -> None:
-    """Checks that a majority of the voters has voted for ``leader``.
+    """Check that a majority of the voters has voted for ``leader``.
 
-    During a joint consensus, that must hold for both the old and the new voters. ``votes`` has the candidate
-    for which each node voted in the leader's term.
+    During joint consensus, this must hold for both the old and the new voters. ``votes`` maps each node to
+    the candidate that it voted for in the leader's term.
     """
-    for half in membership.voter_sets:
-        given = [voter for voter in half if votes[voter] == leader]
-        if len(given) < majority(len(half)):
-            raise InvariantViolation(f"{leader} leads, but only {given} of {half} voted for it")
+    for voters in membership.voter_sets:
+        supporters = [voter for voter in voters if votes[voter] == leader]
+        if len(supporters) < majority(len(voters)):
+            raise InvariantViolation(f"{leader} leads, but only {supporters} of {voters} voted for it")
 
 
 def check_membership_transition(before: Membership, after: Membership) -> None:
-    """Checks that the voters only change through a joint membership of the old and the new voters."""
+    """Check that the voters change only through a joint membership of the old and the new voters."""
     if after.is_joint and not before.is_joint:
         is_valid = after.outgoing == before.voters
     else:
         is_valid = not after.is_joint and after.voters == before.voters
     # A joining node doesn't know the previous members, so it has no voters before its first change.
     if before.voters and not is_valid:
-        was = f"{before.voters}, joint with {before.outgoing}"
-        raise InvariantViolation(f"invalid membership change: voters {after.voters} after {was}")
+        old_voters = f"{before.voters}, joint with {before.outgoing}"
+        raise InvariantViolation(f"invalid membership change: voters {after.voters} after {old_voters}")

@@ -1,13 +1,17 @@
-"""Invariants of cluster time (``consensus/clock.py`` explains them):
+"""Invariant checks for cluster time and leader leases.
 
-- Between two commits, it never advances more than a real clock, even if the leader changes.
-- Between two times at which a leader could commit, it advances by at most an election timeout.
-- A new leader continues from the latest time that it or one of its voters knows.
+The invariants of cluster time are explained in ``consensus/clock.py``:
 
-And those of leader leases. The essential one is that no node leads a later term while another has a lease.
-That is only visible if there is an election at just that time, so its preconditions are checked, too: each
-voter keeps the grants that a leader relies on, by the voter's own clock; a leader that has sent a
-``TimeoutNow`` has no lease; and a leader with a lease has committed everything that any node has.
+- Between two commits, cluster time never advances more than a real clock, even if the leader changes.
+- Between two points at which a leader is able to commit, it advances by at most one election timeout.
+- A new leader continues from the latest cluster time known to itself or to a node that voted for it.
+
+The main invariant of leader leases is that no node leads a later term while another node holds a lease. A
+violation shows only if an election happens at exactly the wrong time, so the preconditions are checked too:
+
+- Each voter, by its own clock, honors a lease grant for as long as the leader relies on it.
+- A leader that has sent a ``TimeoutNow`` holds no lease.
+- A leader that holds a lease has committed every entry that any node has committed.
 """
 
 from __future__ import annotations
@@ -22,8 +26,9 @@ from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import Index, InvariantViolation, NodeId, Term
 from raftkv.sim.checks.safety_checks import SafetyChecker
 
-# Cluster time is in whole milliseconds.
+# Tolerance for comparing cluster times, which are whole milliseconds.
 SLACK_MS = 2.0
+# Tolerance for floating-point errors in conversions between clocks.
 ROUNDING_MS = 1e-6
 
 _LastHeartbeat = tuple[Term, int]
@@ -33,7 +38,7 @@ _NO_HEARTBEAT: _LastHeartbeat = (Term(0), 0)
 
 
 class ClockedServer(Protocol):
-    """A server with its own clock, and the others of its cluster."""
+    """The part of ``SimServer`` that these checks need: its clock, consensus node and cluster's servers."""
 
     name: NodeId
     consensus: ConsensusNode | None
@@ -52,7 +57,7 @@ class ClockedServer(Protocol):
 
 @dataclass(slots=True)
 class _LeaderState:
-    """The state of a leader when it was elected, or could last commit."""
+    """A leader's state when it was elected, or when it was last known to be able to commit."""
 
     term: Term
     at_ms: float  # by the leader's own clock
@@ -63,20 +68,22 @@ class _LeaderState:
 
 
 class ClusterTimeChecker:
+    """A checker for the cluster time invariants listed in the module docstring."""
+
     def __init__(self, clock_drift: float) -> None:
         self._max_rate = 1 + clock_drift
 
-        # This is the latest heartbeat that each node has received since its last start.
+        # The latest heartbeat that each node has received since it started.
         self._heartbeats: dict[NodeId, _LastHeartbeat] = {}
 
-        # This is the latest heartbeat that any voter had received, by candidate and term.
+        # The latest heartbeat received by any node that granted its vote, by (candidate, term).
         self._voters_heartbeats: dict[tuple[NodeId, Term], _LastHeartbeat] = {}
         self._leaders: dict[NodeId, _LeaderState] = {}
 
-        # This is the term of the last commit.
+        # The term of the latest commit.
         self._term = Term(0)
 
-        # ``_ahead_ms`` is the smallest lead of cluster time over real time at any commit so far.
+        # The minimum, over all commits so far, of cluster time minus the time of the fastest possible clock.
         self._ahead_ms = float("inf")
 
     def on_node_started(self, name: NodeId) -> None:
@@ -84,7 +91,7 @@ class ClusterTimeChecker:
         self._leaders.pop(name, None)
 
     def on_message_received(self, node: ConsensusNode, envelope: Envelope) -> None:
-        """Records the cluster time that a message brings. Must be called before ``node`` handles it."""
+        """Record the cluster time that a message conveys. Must be called before ``node`` handles it."""
         message = envelope.message
         if isinstance(message, Heartbeat) and envelope.term >= node.current_term:
             name = node.node_id
@@ -92,41 +99,43 @@ class ClusterTimeChecker:
                 self._heartbeats.get(name, _NO_HEARTBEAT), (envelope.term, message.time_ms)
             )
         elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
-            last = self._heartbeats.get(envelope.sender, _NO_HEARTBEAT)
-            if last[0] < envelope.term == node.current_term:
+            voter_heartbeat = self._heartbeats.get(envelope.sender, _NO_HEARTBEAT)
+            if voter_heartbeat[0] < envelope.term == node.current_term:
                 candidacy = node.node_id, envelope.term
                 self._voters_heartbeats[candidacy] = max(
-                    self._voters_heartbeats.get(candidacy, _NO_HEARTBEAT), last
+                    self._voters_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
                 )
 
     def check_leader(self, leader: ClockedServer, node: ConsensusNode, role: Leader) -> None:
-        """Checks the leader's cluster time.
+        """Check the leader's cluster time.
 
-        Must be called whenever it may have learned that it can commit.
+        Must be called whenever the leader may have learned that it is able to commit.
         """
         time_ms = node.cluster_time_ms
         at_ms = leader.clock_ms
         assert time_ms is not None
-        now = _LeaderState(
+        current = _LeaderState(
             node.current_term, at_ms, time_ms, node.commit_index, node.log.last_index, role.confirmed_ms
         )
-        before = self._leaders.get(node.node_id)
-        if before is None or before.term != now.term:
+        previous = self._leaders.get(node.node_id)
+        if previous is None or previous.term != current.term:
             self._check_term_start(node, role, time_ms)
-            self._leaders[node.node_id] = now
+            self._leaders[node.node_id] = current
             return
-        has_committed = now.commit_index > before.commit_index
-        gap_ms = node.timing.election_timeout_min_ms
-        if time_ms > before.time_ms + min(at_ms - before.at_ms, gap_ms) + SLACK_MS:
-            raise InvariantViolation(f"cluster time: {node.node_id} advances it from {before} to {now}")
+        has_committed = current.commit_index > previous.commit_index
+        max_advance_ms = node.timing.election_timeout_min_ms
+        if time_ms > previous.time_ms + min(at_ms - previous.at_ms, max_advance_ms) + SLACK_MS:
+            raise InvariantViolation(f"cluster time: {node.node_id} advances it from {previous} to {current}")
         if has_committed:
             self._check_rate(node, time_ms - leader.to_world_ms(at_ms) * self._max_rate)
+        # A leader with no uncommitted entries shows that it could commit by having its leadership confirmed.
         if has_committed or (
-            now.confirmed_ms > before.confirmed_ms and before.commit_index == before.last_index
+            current.confirmed_ms > previous.confirmed_ms and previous.commit_index == previous.last_index
         ):
-            self._leaders[node.node_id] = now
+            self._leaders[node.node_id] = current
 
     def _check_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
+        """Check that a new leader continues from the latest cluster time known to it or its voters."""
         entry = node.log.meta_at(Index(role.term_start_index - 1))
         name = node.node_id
         term = node.current_term
@@ -139,9 +148,9 @@ class ClusterTimeChecker:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
     def _check_rate(self, node: ConsensusNode, ahead_ms: float) -> None:
-        """Checks at a commit that cluster time hasn't run faster than a real clock.
+        """Check, at a commit, that cluster time hasn't run faster than a real clock.
 
-        A leader that was replaced may learn of a commit late, so older terms are skipped.
+        Older terms are skipped, because a deposed leader may learn of a commit late.
         """
         if node.current_term < self._term:
             return
@@ -155,20 +164,20 @@ class ClusterTimeChecker:
 def check_leader_lease(
     leader: ClockedServer, node: ConsensusNode, role: Leader, checks: SafetyChecker
 ) -> None:
-    """Checks a leader lease, when ``leader`` may have received a lease grant or may confirm a read."""
+    """Check the leader lease. Called when ``leader`` may have received a grant or may confirm a read."""
     servers = leader.servers
     clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
         if progress.vote_lease_expires_ms > clock_ms:
             _check_lease_grant(leader, servers[peer], progress.vote_lease_expires_ms)
     term = node.current_term
-    left_ms = node.lease_until_ms - clock_ms
-    if left_ms <= 0:
+    remaining_ms = node.lease_until_ms - clock_ms
+    if remaining_ms <= 0:
         return
 
-    def fail(why: str) -> NoReturn:
+    def fail(reason: str) -> NoReturn:
         raise InvariantViolation(
-            f"lease: {leader.name} has one in term {term} for another {left_ms} ms, but {why}"
+            f"lease: {leader.name} has one in term {term} for another {remaining_ms} ms, but {reason}"
         )
 
     if checks.has_sent_timeout_now(term):
@@ -181,9 +190,9 @@ def check_leader_lease(
 
 
 def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_ms: float) -> None:
-    """Checks that ``voter`` keeps its lease grant for as long as ``leader`` relies on it.
+    """Check that ``voter`` honors its lease grant for as long as ``leader`` relies on it.
 
-    A voter that is down doesn't vote, and keeps its grant when it starts again.
+    A voter that is down is skipped: it can't vote, and it honors the grant after a restart.
     """
     if voter.consensus is None:
         return
@@ -194,9 +203,9 @@ def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_ms: 
 
 
 def check_no_older_lease(leader: ClockedServer, term: Term) -> None:
-    """Checks that no other node has, by its own clock, a lease of a term before that of ``leader``."""
+    """Check that no node still holds, by its own clock, a leader lease from before ``term``."""
     for other in leader.servers.values():
         if other.consensus is not None and other.consensus.current_term < term:
-            left_ms = other.consensus.lease_until_ms - other.clock_ms
-            if left_ms > 0:
+            remaining_ms = other.consensus.lease_until_ms - other.clock_ms
+            if remaining_ms > 0:
                 raise InvariantViolation(f"lease: {other.name} has one while {leader.name} leads term {term}")

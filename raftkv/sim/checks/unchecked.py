@@ -1,4 +1,4 @@
-"""Checks that accept everything, for runs that test something other than the nodes' invariants."""
+"""No-op checkers, for simulations that test something other than the nodes' invariants."""
 
 from __future__ import annotations
 

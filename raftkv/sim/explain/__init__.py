@@ -1,1 +1,1 @@
-"""Short simulations for people who learn the protocols: stories, diagrams and comparisons."""
+"""Short simulations that teach the consensus protocols, with sequence diagrams of Raft and Paxos."""

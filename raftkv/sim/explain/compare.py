@@ -1,4 +1,4 @@
-"""Short scenarios that show how Raft and Paxos differ."""
+"""The scenarios of ``raftkv compare``, which show how Raft and Paxos elections differ."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ ALGORITHMS = {"raft": RaftElection, "paxos": PaxosElection}
 
 @dataclass(frozen=True, slots=True)
 class ComparisonScenario:
-    """A scenario, which ``play`` runs on a cluster. Only what follows ``begin_recording`` is shown."""
+    """A scripted scenario and its description.
+
+    ``play`` drives a cluster of ``size`` nodes. Only the steps after it calls ``begin_recording`` are shown.
+    """
 
     name: str
     summary: str
 
-    # This describes the cluster when the recording begins.
+    # A description of the cluster at the start of the recording.
     situation: str
     explanation: str
     size: int
@@ -28,7 +31,7 @@ class ComparisonScenario:
 
 
 def play_scenario(scenario: ComparisonScenario, algorithm: str) -> ProtocolRecording:
-    """Runs ``scenario`` with one of the ``ALGORITHMS``, and returns the recording."""
+    """Run ``scenario`` with one of the ``ALGORITHMS``, and return the recording."""
     cluster = LockstepCluster(scenario.size, ALGORITHMS[algorithm])
     scenario.play(cluster)
     return replace(cluster.finish_recording(), title=f"{scenario.name} with {algorithm.title()}")
@@ -41,7 +44,7 @@ def _play_stale_hub(cluster: LockstepCluster) -> None:
     cluster.propose_entry()
     cluster.propose_entry()
     cluster.connect_only("n1")
-    # The disconnected leader n1 steps down in this time.
+    # Wait for the isolated leader n1 to step down.
     cluster.run(1_000)
     cluster.begin_recording()
     cluster.connect_only("n3", "n1", "n2", "n4", "n5")

@@ -1,4 +1,6 @@
-"""Draws a story as a sequence diagram: a vertical line for each node or process, time runs down.
+"""Rendering of a story (the recorded steps of a simulation) as a sequence diagram for the terminal.
+
+Each node or process has a vertical line, called a *lane*. Time runs from top to bottom.
 
 ::
 
@@ -20,34 +22,35 @@ from rich.text import Text
 
 from raftkv.sim.world.story import LogView, Story, StoryStep
 
-TIME_WIDTH = 5  # characters, at least
+TIME_WIDTH = 5  # minimum, in characters
 
-# A diagram that shows logs gives all lanes together this many characters.
+# The total width of all lanes in a diagram that shows logs, in characters.
 LANES_WIDTH = 30
 
-# Text is shown beside the lines only if this many characters are left for it.
+# The minimum width for captions beside the lanes. With less space, they go on separate rows.
 TEXT_WIDTH = 36
 SUBSCRIPT_DIGITS = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
 EMPTY_TEXT = Text()
 STYLES = {"✓": "bold green", "✗": "bold red", "★": "bold green", "×": "bold red", "●": "bold", "│": "dim"}
 
-# A lane is drawn with these signs while its node or process is in that state.
+# The symbol for a lane, by the state of its node or process.
 LANE_SYMBOLS = {"paused": "┊", "down": " ", "finished": " "}
 
-# An event is drawn with the sign of the state that it leads to.
+# The symbol for an event, by the state that the event leads to.
 EVENT_SYMBOLS = {"paused": "‖", "down": "×", "finished": "┴"}
 
 
 def render_story(story: Story, console: Console) -> str:
-    """Returns the diagram of ``story``, with the width and the colours of ``console``."""
+    """Return the diagram of ``story``, using the width and the colors of ``console``."""
     with console.capture() as capture:
         console.print(SequenceDiagram(story, console.width).render())
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
 class SequenceDiagram:
+    """The layout of a story as a table of times, lanes and captions, for ``width`` terminal columns."""
+
     def __init__(self, story: Story, width: int) -> None:
-        """``width`` is in characters."""
         self._story = story
         self._lane_width = LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
         self._columns: dict[str, int] = {}
@@ -57,10 +60,10 @@ class SequenceDiagram:
             self._header += f"{lane} ".ljust(self._lane_width or 3)
         self._states: dict[str, str] = {}
         self._in_seconds = any(step.at_ms >= 1000 for step in story.steps) and not story.first_logs
-        time = max(TIME_WIDTH, len(self._format_time(story.end_ms)))
-        self._is_wide = width >= time + 1 + len(self._header) + TEXT_WIDTH
+        time_width = max(TIME_WIDTH, len(self._format_time(story.end_ms)))
+        self._is_wide = width >= time_width + 1 + len(self._header) + TEXT_WIDTH
         self._grid = Table.grid(padding=(0, 1, 0, 0))
-        self._grid.add_column(width=time, justify="right", style="dim")
+        self._grid.add_column(width=time_width, justify="right", style="dim")
         self._grid.add_column(no_wrap=self._is_wide, overflow="fold")
         if self._is_wide:
             self._grid.add_column(overflow="fold")
@@ -90,7 +93,7 @@ class SequenceDiagram:
         return f"{at_ms / 1000:.3f}" if self._in_seconds else str(at_ms)
 
     def _add_row(self, time: str, line: Text = EMPTY_TEXT, words: Text = EMPTY_TEXT) -> None:
-        """Adds a row, with ``words`` beside ``line`` if there is room, and otherwise below it."""
+        """Add a row. The caption goes beside ``line`` in a wide diagram, and below it otherwise."""
         if self._is_wide:
             self._grid.add_row(time, line, words)
             return
@@ -100,7 +103,7 @@ class SequenceDiagram:
                 time = ""
 
     def _render_logs(self, logs: Mapping[str, LogView]) -> Text:
-        """Returns a line with each entry's term, in small digits unless the node knows it is committed."""
+        """Render each log as its entries' terms, in subscript unless the node knows they are committed."""
         line = Text()
         for node in self._columns:
             log = logs.get(node, LogView((), 0))
@@ -111,25 +114,30 @@ class SequenceDiagram:
         return line
 
     def _render_arrows(self, step: StoryStep) -> Text:
-        drawn = [" "] * len(self._header)
+        """Render the lanes for one step, with arrows for the requests or replies of ``step.node``."""
+        cells = [" "] * len(self._header)
         for node, column in self._columns.items():
-            drawn[column] = LANE_SYMBOLS.get(self._states.get(node, ""), "│")
+            cells[column] = LANE_SYMBOLS.get(self._states.get(node, ""), "│")
         if not step.node:
-            return Text("".join(drawn), style="dim cyan")
-        hub = self._columns[step.node]
-        ends = [hub, *(self._columns[other] for other in step.others)]
-        drawn[min(ends) : max(ends)] = "─" * (max(ends) - min(ends))
-        for other, answer in step.others.items():
-            place = self._columns[other]
-            if answer is None:
-                drawn[place] = "◀" if place < hub else "▶"
+            return Text("".join(cells), style="dim cyan")
+        node_column = self._columns[step.node]
+        endpoints = [node_column, *(self._columns[other] for other in step.others)]
+        cells[min(endpoints) : max(endpoints)] = "─" * (max(endpoints) - min(endpoints))
+        for other, accepted in step.others.items():
+            other_column = self._columns[other]
+            # None marks an outgoing request. True and False mark a reply.
+            if accepted is None:
+                cells[other_column] = "◀" if other_column < node_column else "▶"
             else:
-                drawn[place] = "✓" if answer else "✗"
-                drawn[hub - 1 if place < hub else hub + 1] = "▶" if place < hub else "◀"
-        drawn[hub] = "●" if step.others else EVENT_SYMBOLS.get(step.state, "★")
-        line = Text("".join(drawn), style="cyan")
-        for sign, style in STYLES.items():
-            line.highlight_words([sign], style)
+                cells[other_column] = "✓" if accepted else "✗"
+                if other_column < node_column:
+                    cells[node_column - 1] = "▶"
+                else:
+                    cells[node_column + 1] = "◀"
+        cells[node_column] = "●" if step.others else EVENT_SYMBOLS.get(step.state, "★")
+        line = Text("".join(cells), style="cyan")
+        for symbol, style in STYLES.items():
+            line.highlight_words([symbol], style)
         return line
 
 

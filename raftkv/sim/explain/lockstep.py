@@ -1,8 +1,7 @@
-"""A small cluster in lockstep, to watch the protocol: real ``ConsensusNode``s, time in steps of a
-millisecond.
+"""A minimal cluster for demonstrating the protocol: real ``ConsensusNode``s that run in lockstep.
 
-A message takes one millisecond, and so does a write to a disk. Only the election timeouts are random, and
-they are the same in every run.
+Time advances in steps of one millisecond. Delivering a message takes one step, and so does a disk write. Only
+the election timeouts are random, and their seeds are fixed, so every run is the same.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class LockstepCluster:
         self._links = {frozenset(pair) for pair in combinations(names, 2)}
         self._now_ms = 0
 
-        # These messages were sent in the current millisecond.
+        # The messages sent in the current millisecond.
         self._sent: list[Envelope] = []
         self._pending_writes: list[tuple[ConsensusNode, Ready]] = []
         self.begin_recording()
@@ -49,19 +48,19 @@ class LockstepCluster:
         return self._recorder.finish()
 
     def elect(self, name: str) -> None:
-        """Makes ``name`` the first leader."""
+        """Make ``name`` the first leader."""
         self._nodes[NodeId(name)].start_fast_election()
         self.run_until_converged()
 
     def propose_entry(self) -> None:
-        """Proposes an entry at the leader, and runs for a few milliseconds."""
+        """Propose an entry on the leader, and run for a few milliseconds."""
         leader = find_leader(self._nodes)
         assert leader is not None
         leader.propose([b"x"])
         self.run(10)
 
     def kill(self, name: str) -> None:
-        """Kills the node ``name``. The other nodes notice that their connections break."""
+        """Kill the node ``name``, and notify the other nodes of their broken connections."""
         dead = self._nodes.pop(NodeId(name))
         self._links = {link for link in self._links if dead.node_id not in link}
         self._recorder.record_event(dead, "is killed.")
@@ -69,11 +68,11 @@ class LockstepCluster:
             node.on_peer_lost(dead.node_id)
 
     def connect_only(self, name: str, *others: str) -> None:
-        """Cuts all links except those between ``name`` and ``others``."""
+        """Connect ``name`` to each of ``others``, and cut all other links."""
         self._links = {frozenset((NodeId(name), NodeId(other))) for other in others}
 
     def run_until_converged(self) -> None:
-        """Runs until a leader and all nodes that it reaches have committed its log, for at most 20 s."""
+        """Run until a leader and its connected peers have committed its whole log, for at most 20 s."""
         self.run(20_000, until=self._has_converged)
 
     def _has_converged(self) -> bool:
@@ -84,22 +83,20 @@ class LockstepCluster:
             if node is leader or {name, leader.node_id} in self._links
         )
 
-    def run(self, ms: int, until: Callable[[], bool] = lambda: False) -> None:
-        end_ms = self._now_ms + ms
+    def run(self, duration_ms: int, until: Callable[[], bool] = lambda: False) -> None:
+        end_ms = self._now_ms + duration_ms
         next_ms = self._now_ms + 1
         while self._now_ms < end_ms and not until():
             self._now_ms = min(next_ms, end_ms)
             self._step()
             self._recorder.advance_to(self._now_ms, self._sent)
             next_ms = self._now_ms + 1
+            # While nothing is in flight, skip ahead to the next timer.
             if not self._sent and not self._pending_writes:
                 next_ms = max(next_ms, ceil(min(node.due_ms for node in self._nodes.values())))
 
     def _step(self) -> None:
-        """Delivers the messages and completes the writes of the last millisecond.
-
-        Then each node has a turn.
-        """
+        """Deliver the last millisecond's messages, complete its writes, and run a turn on each node."""
         arrived, self._sent = self._sent, []
         written, self._pending_writes = self._pending_writes, []
         for envelope in arrived:
@@ -118,4 +115,6 @@ class LockstepCluster:
                 self._pending_writes.append((node, ready))
 
     def _send(self, envelopes: Iterable[Envelope]) -> None:
-        self._sent += [each for each in envelopes if {each.sender, each.receiver} in self._links]
+        self._sent += [
+            envelope for envelope in envelopes if {envelope.sender, envelope.receiver} in self._links
+        ]

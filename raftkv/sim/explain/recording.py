@@ -1,7 +1,7 @@
-"""Records what happens in a cluster in a few steps, for people who learn the protocol.
+"""Recording of a cluster's activity as a short story, for readers who are learning the protocol.
 
-A request to several nodes is one step, and so are their replies. Heartbeats are only counted, and repetitions
-of earlier steps are omitted.
+To keep the story short, a request sent to several nodes is a single step, and so are their replies.
+Heartbeats are only counted, and steps that repeat an earlier step are omitted.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ NodesById = Mapping[NodeId, ConsensusNode]
 
 @dataclass(slots=True)
 class ProtocolRecording(Story):
-    """A story with totals.
+    """A story with summary statistics.
 
-    ``leaderless_ms`` is the time without a leader. ``messages`` includes heartbeats.
+    ``leader`` is the final leader, and ``leaderless_ms`` is the total time without a leader. ``messages``,
+    ``bytes`` and ``entries`` count the traffic, including heartbeats.
     """
 
     leader: NodeId | None = None
@@ -34,8 +35,10 @@ class ProtocolRecording(Story):
 
 
 class ProtocolRecorder:
+    """An observer that turns elections, messages and commits into a ``ProtocolRecording``."""
+
     def __init__(self, now_ms: int, nodes: NodesById) -> None:
-        """``nodes`` are the running nodes. The caller keeps this mapping up to date."""
+        """Start a recording. ``nodes`` holds the running nodes, and the caller keeps it up to date."""
         self._nodes = nodes
         logs = capture_logs(nodes)
         self._recording = ProtocolRecording(lanes=list(logs), first_logs=logs)
@@ -53,22 +56,24 @@ class ProtocolRecorder:
         self._recording.end_ms = self._now_ms - self._started_ms
         return self._recording
 
-    def record_event(self, node: ConsensusNode, what: str) -> None:
-        """Adds a step for an event. ``what`` is a sentence without its subject, ``node``."""
+    def record_event(self, node: ConsensusNode, description: str) -> None:
+        """Add a step whose text is the node's name followed by ``description``, such as "is killed"."""
         nodes = self._nodes
         self._leader = find_leader(nodes)
         name = node.node_id
         at_ms = self._now_ms - self._started_ms
         state: LaneState = "" if name in nodes else "down"
-        self._add_step(StoryStep(at_ms, name, f"{name} {what}", capture_logs(nodes), state=state))
+        self._add_step(StoryStep(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state))
 
     def advance_to(self, now_ms: int, sent: Sequence[Envelope]) -> None:
-        """Advances to ``now_ms``, and records the messages that were ``sent`` since the last call."""
+        """Advance to ``now_ms``, and record the messages ``sent`` since the last call."""
         recording = self._recording
         nodes = self._nodes
-        recording.leaderless_ms += now_ms - self._now_ms if self._leader is None else 0
+        if self._leader is None:
+            recording.leaderless_ms += now_ms - self._now_ms
         self._now_ms = now_ms
-        old_leader, self._leader = self._leader, find_leader(nodes)
+        old_leader = self._leader
+        self._leader = find_leader(nodes)
         if self._leader not in (None, old_leader):
             term = self._leader.current_term
             self.record_event(self._leader, f"is elected leader of term {term}, and appends an empty entry.")
@@ -92,7 +97,7 @@ class ProtocolRecorder:
 
 
 def _make_dedup_key(step: StoryStep) -> tuple[object, ...]:
-    """Returns a value that is equal for steps that differ only in time, or in nodes with equal logs."""
+    """Return a key that is equal for steps that differ only in time, or in nodes with identical logs."""
     return step.text, step.message, list(step.others.values()), step.logs.get(step.node)
 
 
@@ -112,33 +117,34 @@ def capture_logs(nodes: NodesById) -> dict[str, LogView]:
 
 
 def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope]) -> list[StoryStep]:
-    """Returns the steps for all messages that were sent at one moment."""
+    """Group simultaneously sent messages into one step per requesting node and message type."""
     groups: dict[tuple[NodeId, type], list[Envelope]] = {}
     for envelope in sent:
         if not isinstance(envelope.message, messages.Heartbeat | messages.HeartbeatReply):
-            node = envelope.sender if _classify_reply(envelope.message) is None else envelope.receiver
-            groups.setdefault((node, type(envelope.message)), []).append(envelope)
+            requester = envelope.sender if _classify_reply(envelope.message) is None else envelope.receiver
+            groups.setdefault((requester, type(envelope.message)), []).append(envelope)
     steps = []
-    for (node, kind), group in groups.items():
+    for (requester, message_type), group in groups.items():
+        # The dict serves as an ordered set.
         texts = dict.fromkeys(_describe_message(envelope, nodes) for envelope in group)
-        others: dict[str, bool | None] = {
-            envelope.receiver if envelope.sender == node else envelope.sender: _classify_reply(
-                envelope.message
-            )
-            for envelope in group
-        }
-        if issubclass(kind, messages.PreVoteReply | messages.RequestVoteReply):
-            voters = len(nodes[node].membership.voters)
+        others: dict[str, bool | None] = {}
+        for envelope in group:
+            peer = envelope.receiver if envelope.sender == requester else envelope.sender
+            others[peer] = _classify_reply(envelope.message)
+        if issubclass(message_type, messages.PreVoteReply | messages.RequestVoteReply):
+            voters = len(nodes[requester].membership.voters)
 
             # The candidate votes for itself.
-            votes = 1 + sum(reply is True for reply in others.values())
+            votes = 1 + list(others.values()).count(True)
             texts[f"{votes} of {voters} votes: {'a' if votes >= majority(voters) else 'no'} majority."] = None
-        steps.append(StoryStep(at_ms, node, " ".join(texts), capture_logs(nodes), kind.__name__, others))
+        steps.append(
+            StoryStep(at_ms, requester, " ".join(texts), capture_logs(nodes), message_type.__name__, others)
+        )
     return steps
 
 
 def _classify_reply(message: messages.Message) -> bool | None:
-    """Returns True if ``message`` accepts a request, False if it rejects one, and None if it is no reply."""
+    """Return True if ``message`` accepts a request, False if it rejects one, and None otherwise."""
     match message:
         case messages.PreVoteReply() | messages.RequestVoteReply():
             return message.granted
@@ -179,7 +185,7 @@ def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
 
 
 def _format_entry_range(entries: Sequence[Entry]) -> str:
-    """Returns a text such as ``entry 3`` or ``entries 3 to 5``."""
+    """Return a text such as ``entry 3`` or ``entries 3 to 5``."""
     first = entries[0].index
     last = entries[-1].index
     return f"entry {first}" if first == last else f"entries {first} to {last}"

@@ -1,1 +1,1 @@
-"""The faults of a simulation: which a seed has, and how each is injected."""
+"""Fault injection for the simulator: selecting the faults of a seed, and injecting each kind."""

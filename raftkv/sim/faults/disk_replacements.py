@@ -1,12 +1,15 @@
-"""Replaces a member's disk by an empty one, or by an older copy of its own, also while all nodes are down.
-The others must reject it, and no acknowledged write may be lost.
+"""Faults that replace a member's disk with an empty disk, or with an older copy of the same disk.
 
-A majority of the disks is never replaced or damaged. An older copy is only restored where the other members
-can notice it (docs/reference/guarantees.md, "What raftkv doesn't guarantee"):
+This may also happen while all nodes are down. The other members must reject the node, and no acknowledged
+write may be lost. A replaced disk is called *foreign* if every member can detect the replacement.
 
-- all of them have a later start of that node in their logs; or
-- the leader knows what the node has acknowledged since. Other members may still accept the copy, so all of
-  them have the entries that it lacks, and the node has cast no vote since.
+A majority of the disks always stays intact. An older copy is restored only in the two cases in which the
+other members can detect it (docs/reference/guarantees.md, "What raftkv doesn't guarantee"):
+
+- Every member's log registers a later incarnation of the node.
+- The leader knows that the node has acknowledged entries since the copy was made. The other members may still
+  accept the copy, so this case also requires that they all have the entries that the copy lacks, and that the
+  node hasn't voted since.
 """
 
 from __future__ import annotations
@@ -28,15 +31,18 @@ from raftkv.sim.world.network import Link
 
 
 class DiskReplacementFaults:
+    """Faults that wipe a disk or restore an old copy, including disk loss during bootstrap."""
+
     def __init__(self, injector: FaultInjector, operator: MemberReplacer) -> None:
         self._injector = injector
         self._world = injector.world
         self._plan = injector.plan
         self._network = injector.network
         self.operator = operator
+        # When the first initial member created its log, and thereby the cluster.
         self._created_ms: float | None = None
 
-        # This records when initial members lost their disks before the cluster was created.
+        # When each initial member's disk was wiped, if that happened before the cluster was created.
         self._wiped_ms: dict[NodeId, float] = {}
 
     def lost_disk(self) -> None:
@@ -47,28 +53,35 @@ class DiskReplacementFaults:
         self._wipe_disk(server)
 
     def _wipe_disk(self, server: SimServer) -> None:
-        self._world.probes["initial member lost its disk"] += server.durable.is_blank
-        is_initial_member = not self._cluster_exists()
+        if server.durable.is_blank:
+            self._world.probes["initial member lost its disk"] += 1
+        is_before_bootstrap = not self._cluster_exists()
         self._replace_disk(server, None, "an empty disk", is_foreign=True)
-        if is_initial_member:
-            # The member counts as a new node, unless the cluster is being created (see ``on_log_created``).
+        if is_before_bootstrap:
+            # The wiped member counts as a new node, unless bootstrap is already under way (see
+            # ``on_log_created``).
             server.is_replaced = server.is_foreign = False
             self._wiped_ms[server.name] = self._world.now_ms
 
     def _can_lose_disk(self, server: SimServer) -> bool:
-        """Whether a majority would keep its disks if ``server`` lost its disk."""
-        # With spares, a forced membership change may need all disks.
-        most = 0 if self._plan.spares else (self._plan.size - 1) // 2
+        """Return whether a majority of the disks would stay intact if ``server`` lost its disk."""
+        # With spare servers, a forced membership change may depend on every disk.
+        max_lost = 0 if self._plan.spares else (self._plan.size - 1) // 2
         if self._plan.replaces_members:
-            # The cluster has fewer members until the lost one is replaced.
-            most = 1
+            # The cluster has one member fewer during a replacement.
+            max_lost = 1
         if not self._cluster_exists():
-            return self._plan.size == 1 or len(self._find_recently_wiped()) < most
-        return self.operator.replacing is None and not server.has_lost_data and self.count_lost_disks() < most
+            return self._plan.size == 1 or len(self._find_recently_wiped()) < max_lost
+        return (
+            self.operator.replacing is None
+            and not server.has_lost_data
+            and self.count_lost_disks() < max_lost
+        )
 
     def count_lost_disks(self) -> int:
-        """Returns how many members have lost their data. A majority must keep its disks."""
-        return sum(each.has_lost_data for each in self._injector.servers) + len(self._find_recently_wiped())
+        """Return the number of members that have lost their data, which must remain a minority."""
+        lost = [server for server in self._injector.servers if server.has_lost_data]
+        return len(lost) + len(self._find_recently_wiped())
 
     def _maybe_stop_all(self) -> None:
         if self._injector.random.random() < 0.5:
@@ -78,45 +91,51 @@ class DiskReplacementFaults:
     def _cluster_exists(self) -> bool:
         return any(
             name.endswith(".log")
-            for each in self._injector.servers
-            for name in each.files.list_directory(DATA_DIRECTORY)
+            for server in self._injector.servers
+            for name in server.files.list_directory(DATA_DIRECTORY)
         )
 
-    def _replace_disk(self, server: SimServer, disk: DiskCopy | None, what: str, *, is_foreign: bool) -> None:
+    def _replace_disk(
+        self, server: SimServer, disk: DiskCopy | None, description: str, *, is_foreign: bool
+    ) -> None:
+        """Kill ``server`` and replace its disk with ``disk``, or with an empty disk if that is None."""
         server.kill()
-        self._world.trace(f"{server.name} gets {what}")
+        self._world.trace(f"{server.name} gets {description}")
         server.replace_disk(disk, is_foreign=is_foreign)
         if self._plan.replaces_members and self._cluster_exists():
             self.operator.replace(server)
             if self._plan.size >= 5:
-                # The other members are still a majority if one more is cut off.
+                # With five or more members, a majority remains even if a second member is partitioned.
                 other = self._injector.random.choice(self._injector.other_servers(server))
                 self._keep_disconnected(server, self._network.cut_links(self._network.node_links(other.name)))
 
-    def _keep_disconnected(self, replaced: SimServer, cut: list[Link]) -> None:
-        """Keeps a node disconnected until the member is ``replaced``, so it doesn't learn of the new disk."""
+    def _keep_disconnected(self, replaced: SimServer, cut_links: list[Link]) -> None:
+        """Keep a node partitioned during a member replacement, so that it doesn't learn of the new disk.
+
+        Afterwards, request a leadership transfer to the ``replaced`` member, and then heal the partition.
+        """
         if self.operator.replacing is not None:
             self._injector.call_later(
-                self._plan.outage_ms / 4, partial(self._keep_disconnected, replaced, cut)
+                self._plan.outage_ms / 4, partial(self._keep_disconnected, replaced, cut_links)
             )
             return
-        for each in self._injector.current_leaders():
-            self._injector.request_transfer(each, replaced.name)
+        for leader in self._injector.current_leaders():
+            self._injector.request_transfer(leader, replaced.name)
         self._injector.call_later(
-            self._plan.timing.election_timeout_max_ms, partial(self._injector.heal_links, cut)
+            self._plan.timing.election_timeout_max_ms, partial(self._injector.heal_links, cut_links)
         )
 
     def _running_initial_members(self) -> list[SimServer]:
-        """Returns the running initial members that haven't joined yet.
+        """Return the running initial members that haven't joined yet.
 
         The list is empty if all members that haven't joined have lost their disks.
         """
-        waiting = [server for server in self._injector.servers if server.durable.is_blank]
-        is_over = all(server.is_replaced for server in waiting)
-        return [] if is_over else [server for server in waiting if server.is_up]
+        unjoined = [server for server in self._injector.servers if server.durable.is_blank]
+        all_replaced = all(server.is_replaced for server in unjoined)
+        return [] if all_replaced else [server for server in unjoined if server.is_up]
 
     def fail_initial_member(self) -> None:
-        """Cuts the power of an initial member, or replaces its disk."""
+        """Cut the power of an initial member that hasn't joined yet, or wipe its disk."""
         server = self._injector.pick_from(self._running_initial_members())
         if self._injector.random.random() < 0.5 and self._can_lose_disk(server):
             self._wipe_disk(server)
@@ -124,11 +143,12 @@ class DiskReplacementFaults:
             server.cut_power(self._injector.random.choice(list(TornWriteMode)))
 
     def on_log_created(self) -> None:
-        """Called when an initial member begins its log. Sometimes another one loses its disk at that moment,
-        while the others still rely on its earlier answers.
+        """Randomly wipe the disk of an unjoined initial member. Called when a member creates its log.
+
+        At this point of the bootstrap, the other members still rely on the wiped member's earlier responses.
         """
         if not self._plan.latest_start_ms:
-            # In this plan, the cluster is created before the run.
+            # This plan starts with an already bootstrapped cluster.
             return
         if self._created_ms is None:
             self._created_ms = self._world.now_ms
@@ -136,16 +156,20 @@ class DiskReplacementFaults:
             self._injector.call_later(0.0, self._wipe_and_restart_initial_member)
 
     def _wipe_and_restart_initial_member(self) -> None:
-        if initial_members := [each for each in self._running_initial_members() if self._can_lose_disk(each)]:
-            # The first initial member, which is often the creator, is chosen more often.
-            server = self._injector.random.choice(
-                (initial_members[0], self._injector.random.choice(initial_members))
-            )
+        candidates = [member for member in self._running_initial_members() if self._can_lose_disk(member)]
+        if candidates:
+            # Favor the first initial member, because it often creates the cluster.
+            random_candidate = self._injector.random.choice(candidates)
+            server = self._injector.random.choice((candidates[0], random_candidate))
             self._wipe_disk(server)
             self._injector.restart(server)
 
     def may_reject_initial_member(self, server: SimServer) -> bool:
-        """Whether an initial member was asked before it lost its disk, or removed before it joined."""
+        """Return whether the cluster has a valid reason to reject ``server``, and update its state if so.
+
+        An initial member may be rejected if it was removed before it joined, or if it lost its disk after it
+        was queried during bootstrap.
+        """
         if not self._plan.latest_start_ms:
             return False
         configs = [entry for entry in server.durable.committed if entry.kind is EntryKind.CONFIG]
@@ -161,15 +185,20 @@ class DiskReplacementFaults:
         return True
 
     def _find_recently_wiped(self) -> list[SimServer]:
-        """Returns the initial members that may have answered the creator last from their former disks."""
-        asked_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
-        waiting = [
+        """Return the initial members whose last response to the cluster's creator may predate a wipe."""
+        earliest_query_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
+        unjoined = [
             server for server in self._injector.servers if server.durable.is_blank and not server.is_replaced
         ]
-        return [server for server in waiting if self._wiped_ms.get(server.name, -math.inf) >= asked_ms]
+        return [
+            server for server in unjoined if self._wiped_ms.get(server.name, -math.inf) >= earliest_query_ms
+        ]
 
     def restore_old_disk(self) -> None:
-        """Copies a disk now, and restores it as soon as that is allowed. Half of the time, kills the node."""
+        """Copy a disk now, and restore the copy once the other members can detect that it is outdated.
+
+        In half of the cases, also kill the node, so that it restarts with a later incarnation.
+        """
         server = self._injector.pick_running_server()
         if server.node is None or server.has_lost_data:
             raise FaultNotApplicable
@@ -178,10 +207,11 @@ class DiskReplacementFaults:
         self._schedule_restore(server, server.copy_disk())
 
     def _schedule_restore(self, server: SimServer, copy: DiskCopy) -> None:
-        pause_ms = self._injector.random.uniform(0, self._plan.outage_ms / 2)
-        self._injector.call_later(pause_ms, partial(self._try_restore_copy, server, copy))
+        delay_ms = self._injector.random.uniform(0, self._plan.outage_ms / 2)
+        self._injector.call_later(delay_ms, partial(self._try_restore_copy, server, copy))
 
     def _try_restore_copy(self, server: SimServer, copy: DiskCopy) -> None:
+        """Restore ``copy`` if a case in the module docstring applies. Otherwise, retry later or give up."""
         if not self._can_lose_disk(server):
             if self._plan.replaces_members:
                 # The restore may become possible later.
@@ -200,26 +230,35 @@ class DiskReplacementFaults:
             self._schedule_restore(server, copy)
 
     def _is_newer_incarnation_replicated(self, server: SimServer, copy: DurableState) -> bool:
-        """Whether all logs have an entry that registers a later start, or another data directory."""
-        since: Entry | None = None
+        """Return whether all logs register a later incarnation than ``copy``, or another data directory."""
+        # The membership entry that made the copy outdated.
+        outdated_by: Entry | None = None
         for entry in copy.committed:
             if entry.kind is EntryKind.CONFIG:
-                run = decode_membership(entry.data).get_incarnation(server.name)
-                if run is None or (run.directory == copy.directory and run.number <= copy.incarnation):
-                    since = None
-                elif since is None:
-                    since = entry
-        members = [each for each in self._injector.servers if not each.is_foreign]
-        return since is not None and all(each.durable.has_entry(since) for each in members)
+                registered = decode_membership(entry.data).get_incarnation(server.name)
+                if registered is None or (
+                    registered.directory == copy.directory and registered.number <= copy.incarnation
+                ):
+                    outdated_by = None
+                elif outdated_by is None:
+                    outdated_by = entry
+        members = [member for member in self._injector.servers if not member.is_foreign]
+        return outdated_by is not None and all(member.durable.has_entry(outdated_by) for member in members)
 
     def _has_acked_later_entries(self, server: SimServer, copy: DurableState) -> bool:
-        now = server.durable
-        if (copy.hard_state, copy.incarnation) != (now.hard_state, now.incarnation) or not now.entries:
+        """Return whether a leader knows that ``server`` acknowledged committed entries that ``copy`` lacks.
+
+        The hard state and the incarnation must be unchanged, and all other members must have the server's
+        last entry.
+        """
+        current = server.durable
+        has_changed = (copy.hard_state, copy.incarnation) != (current.hard_state, current.incarnation)
+        if has_changed or not current.entries:
             return False
-        others = [each for each in self._injector.other_servers(server) if not each.is_foreign]
-        if not all(each.durable.has_entry(now.entries[-1]) for each in others):
+        others = [other for other in self._injector.other_servers(server) if not other.is_foreign]
+        if not all(other.durable.has_entry(current.entries[-1]) for other in others):
             return False
-        nodes = [each.consensus for each in others if each.consensus is not None]
+        nodes = [other.consensus for other in others if other.consensus is not None]
         return any(
             min(node.role.progress[server.name].match_index, node.commit_index) > len(copy.entries)
             for node in nodes

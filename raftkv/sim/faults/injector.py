@@ -1,6 +1,7 @@
-"""The building blocks of faults: choosing a server, cutting links, restarting processes.
+"""Primitives for fault injection: picking a server, cutting links and restarting processes.
 
-The other modules of this folder have the kinds of faults, which share one ``FaultInjector``.
+The fault classes in the other modules of this package share one ``FaultInjector``. A *link* is one direction
+between two nodes. An *outage* lasts for a random time with the mean ``plan.outage_ms``.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ def format_links(links: Iterable[Link]) -> str:
 
 
 class FaultInjector:
+    """Access to a simulated cluster, with the operations from which faults are composed."""
+
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self.world = context.world
 
-        # While a fault is injected, this is replaced by the fault's own generator.
+        # The scheduler swaps in a fault's own random generator while it injects that fault.
         self.random = context.world.random
         self.plan = context.plan
         self.network = context.network
@@ -36,17 +39,17 @@ class FaultInjector:
         self.names = list(servers)
         self.stopped = False
 
-    def call_later(self, delay_ms: float, call: Callable[[], object]) -> None:
-        """Schedules ``call``, which is skipped if the faults are stopped by then."""
+    def call_later(self, delay_ms: float, callback: Callable[[], object]) -> None:
+        """Schedule ``callback``, but skip it if fault injection has stopped by then."""
 
-        def act() -> None:
+        def call_unless_stopped() -> None:
             if not self.stopped:
-                call()
+                callback()
 
-        self.world.call_later(delay_ms, act)
+        self.world.call_later(delay_ms, call_unless_stopped)
 
-    def call_after_outage(self, call: Callable[[], object]) -> None:
-        self.call_later(self.random.expovariate(1 / self.plan.outage_ms), call)
+    def call_after_outage(self, callback: Callable[[], object]) -> None:
+        self.call_later(self.random.expovariate(1 / self.plan.outage_ms), callback)
 
     def running_servers(self) -> list[SimServer]:
         return [server for server in self.servers if server.is_up]
@@ -58,75 +61,81 @@ class FaultInjector:
         return [other for other in self.servers if other.name != server.name]
 
     def pick_from(self, servers: list[SimServer]) -> SimServer:
+        """Pick one of ``servers`` at random. Raises ``FaultNotApplicable`` if there are none."""
         if not servers:
             raise FaultNotApplicable
         return self.random.choice(servers)
 
     def pick_running_server(self) -> SimServer:
-        """Returns a running server. Half of the time, the choice is only among the leaders."""
+        """Pick a running server. Half of the time, pick only among the leaders, if there are any."""
         running = self.running_servers()
         if not running:
             raise FaultNotApplicable
-        return self.random.choice(self.random.choice((self.current_leaders() or running, running)))
+        candidates = self.random.choice((self.current_leaders() or running, running))
+        return self.random.choice(candidates)
 
     def pick_server_name(self) -> NodeId:
         return self.pick_running_server().name if self.running_servers() else self.names[0]
 
     def pick_leader(self) -> SimServer:
-        """Returns a leader that a majority of the other nodes can replace."""
+        """Pick a leader. Requires at least three nodes, so that the others can elect a successor."""
         return self.pick_from(self.current_leaders() if len(self.names) >= 3 else [])
 
     def restart(self, server: SimServer) -> None:
+        """Start ``server`` if it is down, occasionally with a power cut during startup."""
         if not server.is_up:
             self.world.probes["restart"] += 1
             if self.random.random() < 0.05:
                 server.files.calls_until_power_cut = self.random.randrange(8)
             server.start()
 
-    def slow_down_disk(self, server: SimServer, sync_ms: float) -> None:
-        server.fsync_delay_ms = sync_ms
+    def slow_down_disk(self, server: SimServer, fsync_delay_ms: float) -> None:
+        server.fsync_delay_ms = fsync_delay_ms
         self.call_after_outage(partial(setattr, server, "fsync_delay_ms", 0.0))
 
-    def request_transfer(self, asked: SimServer, target: NodeId | None) -> None:
-        if asked.accepts_requests and not self.stopped:
-            self.world.trace(f"{asked.name} is asked to let {target or 'another'} lead")
-            asked.transfer_leadership(target, self.plan.timeout_ms)
+    def request_transfer(self, server: SimServer, target: NodeId | None) -> None:
+        if server.accepts_requests and not self.stopped:
+            self.world.trace(f"{server.name} is asked to let {target or 'another'} lead")
+            server.transfer_leadership(target, self.plan.timeout_ms)
 
     def fail_soon(self, server: SimServer, probe: str, fail: Callable[[SimServer], object]) -> None:
-        """Calls ``fail`` right after the current event, before anything else can happen."""
-        process = server.process_number
+        """Call ``fail`` right after the current event, before anything else can happen.
 
-        def act() -> None:
-            if server.process_number == process and server.is_up:
+        The call is counted under ``probe``. It is skipped if the server's current process has exited by then.
+        """
+        process_number = server.process_number
+
+        def fail_if_running() -> None:
+            if server.process_number == process_number and server.is_up:
                 self.world.probes[probe] += 1
                 fail(server)
 
-        self.call_later(0.0, act)
+        self.call_later(0.0, fail_if_running)
 
     def cut_power(self, server: SimServer) -> None:
-        """Cuts the server's power in such a way that most of its last writes survive."""
+        """Cut the server's power in such a way that most of its latest writes survive."""
         server.cut_power(self.random.choice((TornWriteMode.KEPT, TornWriteMode.SECTORS)))
 
     def disconnect(self, server: SimServer) -> None:
-        """Cuts the server's outgoing links, its incoming links, or both."""
+        """Cut the server's outgoing links, its incoming links, or both."""
         network = self.network
-        self.cut_links(
-            self.random.choice((network.outgoing_links, network.incoming_links, network.node_links))(
-                server.name
-            )
-        )
+        get_links = self.random.choice((network.outgoing_links, network.incoming_links, network.node_links))
+        self.cut_links(get_links(server.name))
 
     def cut_links(self, links: Iterable[Link]) -> bool:
-        """Cuts ``links`` for an outage, and returns whether there were any. Some peers notice the cut."""
-        cut = self.network.cut_links(links)
-        self.world.record_step("", f"cut {format_links(cut)}")
-        notice = self.random.choice((0.0, 0.5, 1.0))
-        for one, other in cut:
-            if self.random.random() < notice:
-                self.network.disconnect(one, other, [other])
-        self.call_after_outage(partial(self.heal_links, cut))
-        return bool(cut)
+        """Cut ``links`` for the duration of an outage, and return whether there were any.
 
-    def heal_links(self, cut: list[Link]) -> None:
-        self.world.record_step("", f"heal {format_links(cut)}")
-        self.network.heal_links(cut)
+        A random subset of the receivers is notified of the broken connection.
+        """
+        cut_links = self.network.cut_links(links)
+        self.world.record_step("", f"cut {format_links(cut_links)}")
+        notify_probability = self.random.choice((0.0, 0.5, 1.0))
+        for sender, receiver in cut_links:
+            if self.random.random() < notify_probability:
+                self.network.disconnect(sender, receiver, [receiver])
+        self.call_after_outage(partial(self.heal_links, cut_links))
+        return bool(cut_links)
+
+    def heal_links(self, links: list[Link]) -> None:
+        self.world.record_step("", f"heal {format_links(links)}")
+        self.network.heal_links(links)

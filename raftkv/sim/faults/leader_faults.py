@@ -1,12 +1,12 @@
-"""Faults of leaders at the worst moment.
+"""Faults that hit a leader at the worst possible time.
 
-Leader leases and cluster time depend on when a leader notices that it was replaced. With ``stale_leader``,
-it notices that as late as possible: reads through it must fail. The names of the four variants appear in the
-trace.
+Leader leases and cluster time depend on when a leader notices that it has been deposed. The "stale_leader"
+fault delays this for as long as possible, and reads through the stale leader must fail. The fault has four
+variants, whose method names appear in the trace.
 
-The fault ``divergent_logs`` is for Paxos: two successive leaders have entries that no other node has, so the
-log forks. Then a node with a slow disk reaches only these two. It adopts one log, then the other, and leads
-while it writes the first.
+The "divergent_logs" fault targets Paxos elections. Two successive leaders each append entries that no other
+node has, so the log forks. A third node with a slow disk, the *hub*, is then connected to only these two. It
+adopts one log and then the other, and becomes leader while it is still writing the first.
 """
 
 from __future__ import annotations
@@ -23,24 +23,28 @@ from raftkv.sim.world.network import Link
 
 POLL_MS = 2.0
 
-# The first leader of a fork appends at most this many entries for the fork.
+# The maximum number of entries that the "divergent_logs" fault makes the first leader append.
 FORK_ENTRIES = 12
 
 
 @dataclass(slots=True)
 class _LogFork:
-    # The first leader continues to write while it is disconnected.
+    """The state of an ongoing "divergent_logs" fault."""
+
+    # Keeps appending entries while it is partitioned.
     first_leader: SimServer
 
-    # The hub is the node that adopts both logs.
+    # The node that adopts both logs.
     hub: SimServer
 
-    # The second leader is killed once it has written its first entry.
+    # Killed once it has written its first entry.
     second_leader: SimServer | None = None
     cut_links: tuple[Link, ...] = ()
 
 
 class LeaderFaults:
+    """Faults that crash or partition leaders, often triggered by an election or a commit."""
+
     def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
         self._world = injector.world
@@ -50,31 +54,35 @@ class LeaderFaults:
         self._current_fork: _LogFork | None = None
 
     def leader_churn(self) -> None:
-        """Makes leaders fail soon after their election and come back, as in figure 8 of the Raft paper."""
+        """Make leaders fail soon after their election and then return, as in figure 8 of the Raft paper."""
         until_ms = self._world.now_ms + self._injector.random.uniform(1, 4) * self._plan.outage_ms
         self._fail_leaders(until_ms, self._injector.random.choice((2.0, 10.0, 60.0)), self._injector.random)
 
-    def _fail_leaders(self, until_ms: float, mean_pause_ms: float, random: Random) -> None:
+    def _fail_leaders(self, until_ms: float, mean_interval_ms: float, random: Random) -> None:
         if self._world.now_ms > until_ms:
             return
         for server in self._injector.current_leaders():
-            random.choice((self._injector.cut_power, self._injector.disconnect))(server)
-        pause_ms = random.expovariate(1 / mean_pause_ms)
-        self._injector.call_later(pause_ms, partial(self._fail_leaders, until_ms, mean_pause_ms, random))
+            fail = random.choice((self._injector.cut_power, self._injector.disconnect))
+            fail(server)
+        delay_ms = random.expovariate(1 / mean_interval_ms)
+        self._injector.call_later(delay_ms, partial(self._fail_leaders, until_ms, mean_interval_ms, random))
 
     def fail_on_progress(self) -> None:
-        """Makes nodes fail before the others learn of their election or commit: the rest of figure 8."""
-        for_ms = self._injector.random.uniform(0.2, 2) * self._plan.outage_ms
-        self._progress_fails_until_ms = self._world.now_ms + for_ms
+        """For a while, make nodes fail before their peers learn of their election or commit.
+
+        Together with the "leader_churn" fault, this covers figure 8 of the Raft paper.
+        """
+        duration_ms = self._injector.random.uniform(0.2, 2) * self._plan.outage_ms
+        self._progress_fails_until_ms = self._world.now_ms + duration_ms
 
     def on_election(self, name: NodeId) -> None:
-        """Called at each election. Some leaders are disconnected before their first entry is replicated."""
+        """Advance any log fork, and possibly disconnect the new leader before it replicates an entry."""
         self._on_election_during_fork(name)
         if self._injector.random.random() < 0.5:
             self._fail_after_progress(name, self._cut_outgoing)
 
     def on_commit(self, name: NodeId) -> None:
-        """Called when ``name`` is the first node to commit an entry."""
+        """Possibly make ``name`` fail. Called when it is the first node to commit an entry."""
         self._fail_after_progress(
             name, self._injector.random.choice((self._injector.cut_power, self._cut_outgoing))
         )
@@ -86,34 +94,34 @@ class LeaderFaults:
             )
 
     def _cut_outgoing(self, server: SimServer) -> None:
-        """Cuts the server's outgoing links, or all of its links. Messages in flight are lost, too."""
-        self._injector.cut_links(
-            self._injector.random.choice((self._network.outgoing_links, self._network.node_links))(
-                server.name
-            )
-        )
+        """Cut the server's outgoing links, or all of its links. Messages in flight are lost too."""
+        get_links = self._injector.random.choice((self._network.outgoing_links, self._network.node_links))
+        self._injector.cut_links(get_links(server.name))
 
     def reelect_leader(self) -> None:
-        """Disconnects a leader until another node is elected, and then has it elected again.
+        """Partition a leader until another node is elected, and then transfer leadership back to it.
 
-        The time for which it was disconnected must not count as cluster time.
+        The time that it spent partitioned must not count as cluster time.
         """
         leader = self._injector.pick_leader()
-        cut = self._network.cut_links(self._list_bidirectional_links(leader))
+        cut_links = self._network.cut_links(self._list_bidirectional_links(leader))
         self._world.trace(f"{leader.name} is cut off until another one leads")
         until_ms = self._world.now_ms + 4 * self._plan.timing.election_timeout_max_ms
-        self._await_successor(leader, cut, until_ms)
+        self._await_successor(leader, cut_links, until_ms)
 
-    def _await_successor(self, former: SimServer, cut: list[Link], until_ms: float) -> None:
-        successors = [server for server in self._injector.current_leaders() if server is not former]
+    def _await_successor(self, old_leader: SimServer, cut_links: list[Link], until_ms: float) -> None:
+        """Poll for a new leader until ``until_ms``, then heal the links and request a transfer back."""
+        successors = [server for server in self._injector.current_leaders() if server is not old_leader]
         if not successors and self._world.now_ms < until_ms:
-            self._injector.call_later(POLL_MS, partial(self._await_successor, former, cut, until_ms))
+            self._injector.call_later(
+                POLL_MS, partial(self._await_successor, old_leader, cut_links, until_ms)
+            )
             return
-        self._injector.heal_links(cut)
+        self._injector.heal_links(cut_links)
         for attempt in range(1, 6):
             for server in successors:
                 self._injector.call_later(
-                    attempt * POLL_MS, partial(self._injector.request_transfer, server, former.name)
+                    attempt * POLL_MS, partial(self._injector.request_transfer, server, old_leader.name)
                 )
 
     def stale_leader(self) -> None:
@@ -129,52 +137,55 @@ class LeaderFaults:
         variant(leader)
 
     def _delay_follower_replies(self, leader: SimServer) -> None:
-        """Delays the followers' replies until they have noticed that their connections are broken."""
+        """Delay the followers' replies until the followers have noticed their broken connections."""
         timing = self._plan.timing
         random = self._injector.random
         now_ms = self._world.now_ms
         outgoing = self._network.outgoing_links(leader.name)
         incoming = self._network.incoming_links(leader.name)
-        # This is a little less than the time after which a leader without replies steps down.
-        for_ms = random.uniform(0.6, 1) * (timing.election_timeout_min_ms - timing.heartbeat_ms)
-        cut_at_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
-        self._network.clog_links(incoming, now_ms + for_ms)
-        self._cut_silently(cut_at_ms, outgoing)
+        # Slightly less than the time after which a leader that receives no replies steps down.
+        reply_delay_ms = random.uniform(0.6, 1) * (timing.election_timeout_min_ms - timing.heartbeat_ms)
+        cut_delay_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
+        self._network.clog_links(incoming, now_ms + reply_delay_ms)
+        self._cut_silently(cut_delay_ms, outgoing)
         self._injector.call_later(
-            cut_at_ms + 1, partial(self._notify_leader_lost, leader, [other for _, other in outgoing])
+            cut_delay_ms + 1,
+            partial(self._notify_leader_lost, leader, [follower for _, follower in outgoing]),
         )
-        self._cut_silently(for_ms + 1, incoming)
+        self._cut_silently(reply_delay_ms + 1, incoming)
 
     def _isolate_and_notify_followers(self, leader: SimServer) -> None:
-        """Disconnects the leader so that all followers notice it.
+        """Partition the leader, and notify all followers of the broken connection.
 
-        Sometimes their disks are slow, so that the next leader is elected long before its first commit.
+        Sometimes also slow down their disks, so that the next leader is elected long before its first commit.
         """
         if self._injector.random.random() < 0.5:
-            sync_ms = self._injector.random.uniform(0.05, 0.3) * self._plan.timing.election_timeout_min_ms
+            fsync_delay_ms = (
+                self._injector.random.uniform(0.05, 0.3) * self._plan.timing.election_timeout_min_ms
+            )
             for server in self._injector.other_servers(leader):
-                self._injector.slow_down_disk(server, sync_ms)
+                self._injector.slow_down_disk(server, fsync_delay_ms)
         self._cut_silently(0.0, self._list_bidirectional_links(leader))
         for other in self._injector.other_servers(leader):
             self._network.disconnect(leader.name, other.name, [other.name])
 
     def _restart_followers_during_lease(self, leader: SimServer) -> None:
-        """Disconnects some followers until their lease grants expire.
+        """Cut some followers' links to the leader until their lease grants expire, then restart the rest.
 
-        They notice the loss of the leader when the other followers restart.
+        At the time of the restart, the leader is partitioned completely, and the first group of followers is
+        notified that it is unreachable.
         """
         random = self._injector.random
         others = self._injector.other_servers(leader)
-        cut_off = random.sample(others, random.randint(1, max(1, (len(others) - 1) // 2)))
-        at_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
+        partitioned = random.sample(others, random.randint(1, max(1, (len(others) - 1) // 2)))
+        delay_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
         links = self._list_bidirectional_links(leader)
-        names = [server.name for server in cut_off]
-        self._cut_silently(0.0, [link for link in links if link[0] in names or link[1] in names], at_ms)
-        self._cut_silently(at_ms, links)
-        self._injector.call_later(
-            at_ms, partial(self._kill_and_restart, [each for each in others if each not in cut_off])
-        )
-        self._injector.call_later(at_ms, partial(self._notify_leader_lost, leader, names))
+        names = [server.name for server in partitioned]
+        self._cut_silently(0.0, [link for link in links if link[0] in names or link[1] in names], delay_ms)
+        self._cut_silently(delay_ms, links)
+        to_restart = [server for server in others if server not in partitioned]
+        self._injector.call_later(delay_ms, partial(self._kill_and_restart, to_restart))
+        self._injector.call_later(delay_ms, partial(self._notify_leader_lost, leader, names))
 
     def _kill_and_restart(self, servers: Iterable[SimServer]) -> None:
         for server in servers:
@@ -183,58 +194,62 @@ class LeaderFaults:
                 self._injector.restart(server)
 
     def _delay_leadership_transfer(self, leader: SimServer) -> None:
-        """Makes the target learn of a transfer late, when the leader may have chosen another target."""
+        """Delay the messages to a transfer's target until the leader may have chosen another target."""
         timing = self._plan.timing
         random = self._injector.random
         target = random.choice(self._injector.other_servers(leader)).name
-        for_ms = random.uniform(0.1, 1.5) * timing.election_timeout_min_ms
-        self._network.clog_links([(leader.name, target)], self._world.now_ms + for_ms)
+        delay_ms = random.uniform(0.1, 1.5) * timing.election_timeout_min_ms
+        self._network.clog_links([(leader.name, target)], self._world.now_ms + delay_ms)
         self._injector.request_transfer(leader, target)
         if random.random() < 0.5:
             self._injector.call_later(
-                random.uniform(0, for_ms), partial(self._injector.request_transfer, leader, leader.name)
+                random.uniform(0, delay_ms), partial(self._injector.request_transfer, leader, leader.name)
             )
-        self._cut_silently(random.uniform(0.9, 1) * for_ms, self._network.incoming_links(leader.name))
+        self._cut_silently(random.uniform(0.9, 1) * delay_ms, self._network.incoming_links(leader.name))
 
     def _list_bidirectional_links(self, server: SimServer) -> list[Link]:
         return self._network.outgoing_links(server.name) + self._network.incoming_links(server.name)
 
     def _notify_leader_lost(self, leader: SimServer, others: Iterable[NodeId]) -> None:
-        """Notifies ``others`` that the leader is unreachable. Their own messages may still arrive."""
+        """Notify ``others`` that the leader is unreachable. Their messages may still reach the leader."""
         for other in others:
             self._network.on_peer_lost(other, leader.name)
 
-    def _cut_silently(self, delay_ms: float, links: list[Link], for_ms: float | None = None) -> None:
-        """Cuts ``links`` without notice, by default for long enough to elect another leader."""
+    def _cut_silently(self, delay_ms: float, links: list[Link], duration_ms: float | None = None) -> None:
+        """Cut ``links`` after ``delay_ms``, without notifying any node.
+
+        The default duration is long enough to elect another leader.
+        """
         timing = self._plan.timing
-        if for_ms is None:
-            for_ms = (
+        if duration_ms is None:
+            duration_ms = (
                 timing.lease_ms + self._injector.random.uniform(0.5, 1.5) * timing.election_timeout_max_ms
             )
 
         def cut() -> None:
             self._world.record_step("", f"cut {format_links(links)}")
-            self._injector.call_later(
-                for_ms, partial(self._injector.heal_links, self._network.cut_links(links))
-            )
+            cut_links = self._network.cut_links(links)
+            self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut_links))
 
         self._injector.call_later(delay_ms, cut)
 
     def divergent_logs(self) -> None:
+        """Start a log fork: partition the leader, and make it append entries that it can't replicate."""
         if self._current_fork is not None:
             raise FaultNotApplicable
-        first = self._injector.pick_from(self._injector.current_leaders())
-        hub = self._injector.random.choice(self._injector.other_servers(first))
-        fork = self._current_fork = _LogFork(first, hub)
-        self._connect_only(fork, (link for link in self._network.links if first.name not in link))
+        leader = self._injector.pick_from(self._injector.current_leaders())
+        hub = self._injector.random.choice(self._injector.other_servers(leader))
+        fork = self._current_fork = _LogFork(leader, hub)
+        self._connect_only(fork, (link for link in self._network.links if leader.name not in link))
         for number in range(1, FORK_ENTRIES + 1):
             # Compacting revision 1 appends an entry that changes nothing.
-            write = partial(first.compact, 1, self._plan.timeout_ms)
+            write = partial(leader.compact, 1, self._plan.timeout_ms)
             self._injector.call_later(number * self._plan.network.mean_delay_ms, write)
-        for_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
-        self._injector.call_later(for_ms, partial(self._end_fork, fork))
+        duration_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
+        self._injector.call_later(duration_ms, partial(self._end_fork, fork))
 
     def _on_election_during_fork(self, name: NodeId) -> None:
+        """Isolate the fork's second leader when it is elected, or schedule the end if the hub wins."""
         fork = self._current_fork
         if fork is None or self._injector.stopped:
             return
@@ -248,29 +263,30 @@ class LeaderFaults:
                 3 * self._plan.fsync_ms, partial(self._connect_hub, fork, fork.second_leader)
             )
 
-    def _connect_hub(self, fork: _LogFork, second: SimServer) -> None:
+    def _connect_hub(self, fork: _LogFork, second_leader: SimServer) -> None:
+        """Restart the second leader, slow down the hub's disk, and connect the hub to both leaders."""
         if fork is not self._current_fork:
             return
-        second.kill()
-        self._injector.restart(second)
+        second_leader.kill()
+        self._injector.restart(second_leader)
         fork.hub.fsync_delay_ms = (
             self._injector.random.uniform(0.1, 0.3) * self._plan.timing.election_timeout_min_ms
         )
 
-        # The second leader's disk is slow, too, so that its promise arrives second.
-        second.fsync_delay_ms = fork.hub.fsync_delay_ms / 4
-        pairs = [(fork.hub.name, other.name) for other in (fork.first_leader, second)]
+        # Slow down the second leader's disk too, so that its Paxos promise arrives after the first leader's.
+        second_leader.fsync_delay_ms = fork.hub.fsync_delay_ms / 4
+        pairs = [(fork.hub.name, other.name) for other in (fork.first_leader, second_leader)]
         self._connect_only(fork, [*pairs, *((other, hub) for hub, other in pairs)])
 
     def _connect_only(self, fork: _LogFork, links: Iterable[Link]) -> None:
-        """Cuts all links except ``links``, and heals the links that the fork had cut before."""
-        before = fork.cut_links
-        kept = {*links}
+        """Cut all links except ``links``, replacing the fork's previous cuts."""
+        previous_cuts = fork.cut_links
+        connected = {*links}
         fork.cut_links = tuple(
-            self._network.cut_links(link for link in self._network.links if link not in kept)
+            self._network.cut_links(link for link in self._network.links if link not in connected)
         )
-        self._network.heal_links(before)
-        self._world.trace(f"fork: left are {format_links(sorted(kept))}")
+        self._network.heal_links(previous_cuts)
+        self._world.trace(f"fork: left are {format_links(sorted(connected))}")
 
     def _end_fork(self, fork: _LogFork) -> None:
         if fork is self._current_fork:

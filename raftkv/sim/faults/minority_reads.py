@@ -1,10 +1,12 @@
-"""A partition that leaves the leader with a single peer, at which clients keep reading.
+"""A fault that partitions the leader together with a single peer, on which clients keep reading.
 
-The peer is a learner, or one follower of five or more voters. Its ``ReadIndex`` requests still reach the old
-leader, but must not confirm the leadership: the other nodes elect a new leader and commit writes.
+The peer is a learner, or a follower in a cluster of five or more voters. Its ``ReadIndex`` requests still
+reach the old leader, but must not confirm the leadership, because the other nodes elect a new leader and
+commit writes.
 
-A stale read is only possible until CheckQuorum makes the old leader step down. So the majority notices the
-partition at once, and the fault sends its own requests: the regular clients soon block on the minority side.
+A stale read is only possible until CheckQuorum makes the old leader step down. To hit this short window, the
+fault notifies the majority of the partition immediately. It also sends its own requests, because the regular
+clients soon block on the minority side.
 """
 
 from __future__ import annotations
@@ -17,7 +19,6 @@ from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable, format
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ONE_SHOT_CLIENT, SimClients
 
-# The number of reads during one partition.
 READS_PER_PARTITION = 12
 
 
@@ -49,10 +50,10 @@ class MinorityReadFaults:
 
     def _partition(self, leader: SimServer, peer: SimServer) -> None:
         minority = (leader.name, peer.name)
-        cut = self._network.cut_links(
+        cut_links = self._network.cut_links(
             link for link in self._network.links if (link[0] in minority) != (link[1] in minority)
         )
-        self._world.record_step("", f"cut {format_links(cut)}")
+        self._world.record_step("", f"cut {format_links(cut_links)}")
         for name in self._injector.names:
             if name not in minority:
                 self._network.disconnect(leader.name, name, [name])
@@ -61,10 +62,10 @@ class MinorityReadFaults:
             self._injector.call_later(
                 number * duration_ms / READS_PER_PARTITION, partial(self._send_requests, leader, peer)
             )
-        self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut))
+        self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut_links))
 
     def _send_requests(self, old_leader: SimServer, peer: SimServer) -> None:
-        """Write at the new leader, if there is one, and read at ``peer``."""
+        """Send a write to the new leader, if there is one, and a read to ``peer``."""
         for leader in self._injector.current_leaders():
             if leader is not old_leader:
                 self._clients.send(ONE_SHOT_CLIENT, leader, self._plan.timeout_ms, is_read=False)
@@ -82,5 +83,5 @@ class MinorityReadFaults:
 
 def _has_quorum_without(membership: Membership, leader: SimServer, peer: SimServer) -> bool:
     return all(
-        len({*half} - {leader.name, peer.name}) >= majority(len(half)) for half in membership.voter_sets
+        len({*voters} - {leader.name, peer.name}) >= majority(len(voters)) for voters in membership.voter_sets
     )

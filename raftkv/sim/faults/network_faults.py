@@ -1,4 +1,4 @@
-"""Network faults: partitions, broken connections, congestion and narrow links."""
+"""Network faults: partitions, broken connections, congestion and limited bandwidth."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from raftkv.sim.world.network import Link
 
 
 class NetworkFaults:
+    """Faults on links. A link is a (sender, receiver) pair, so each direction can fail separately."""
+
     def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
         self._world = injector.world
@@ -32,19 +34,21 @@ class NetworkFaults:
         self._partition(self._network.outgoing_links(self._injector.pick_server_name()))
 
     def _pick_node_subset(self) -> list[NodeId]:
-        """Returns some of the nodes, and all of them only if there is just one."""
+        """Pick a nonempty subset of the nodes that omits at least one, unless there is only one node."""
         names = self._injector.random.sample(self._injector.names, len(self._injector.names))
         return names[: self._injector.random.randint(1, max(1, len(names) - 1))]
 
     def split(self) -> None:
-        part = self._pick_node_subset()
-        self._partition(link for link in self._network.links if (link[0] in part) != (link[1] in part))
+        """Partition the nodes into two sides."""
+        side = self._pick_node_subset()
+        self._partition(link for link in self._network.links if (link[0] in side) != (link[1] in side))
 
     def bridge(self) -> None:
-        part = self._pick_node_subset()
+        """Partition the nodes into two sides, except for one node that stays connected to both."""
+        side = self._pick_node_subset()
         bridge = self._injector.random.choice(self._injector.names)
         links = [link for link in self._network.links if bridge not in link]
-        self._partition(link for link in links if (link[0] in part) != (link[1] in part))
+        self._partition(link for link in links if (link[0] in side) != (link[1] in side))
 
     def _pick_link(self) -> Link:
         if len(self._injector.names) < 2:
@@ -53,46 +57,48 @@ class NetworkFaults:
         return sender, receiver
 
     def cut_pair(self) -> None:
-        one, other = self._pick_link()
-        self._partition([(one, other), (other, one)])
+        node, peer = self._pick_link()
+        self._partition([(node, peer), (peer, node)])
 
     def one_way(self) -> None:
         self._partition([self._pick_link()])
 
     def lose_connection(self) -> None:
-        one, other = self._pick_link()
-        notified = [name for name in (one, other) if self._injector.random.random() < 0.5]
+        """Break the connection between two nodes, each of which may or may not be notified."""
+        node, peer = self._pick_link()
+        notified = [name for name in (node, peer) if self._injector.random.random() < 0.5]
         notice = "with" if notified else "without"
         self._world.probes[f"connection lost {notice} notice"] += 1
-        self._world.trace(f"{one} and {other} lose their connection {notice} notice")
-        self._network.disconnect(one, other, notified)
+        self._world.trace(f"{node} and {peer} lose their connection {notice} notice")
+        self._network.disconnect(node, peer, notified)
 
     def clog(self) -> None:
+        """Hold back the messages on one link for a while."""
         link = self._pick_link()
-        for_ms = self._injector.random.expovariate(1 / self._plan.outage_ms)
-        self._network.clog_links([link], self._world.now_ms + for_ms)
+        duration_ms = self._injector.random.expovariate(1 / self._plan.outage_ms)
+        self._network.clog_links([link], self._world.now_ms + duration_ms)
 
     def swizzle(self) -> None:
-        """Clogs and unclogs nodes at different times, like FoundationDB's swizzle-clogging."""
+        """Clog and unclog nodes at different times, like FoundationDB's swizzle-clogging."""
         for name in self._injector.names:
             if self._injector.random.random() < 0.5:
-                begin_ms = self._injector.random.uniform(0, self._plan.outage_ms)
-                for_ms = self._injector.random.uniform(0, 2 * self._plan.outage_ms)
-                until_ms = self._world.now_ms + begin_ms + for_ms
+                delay_ms = self._injector.random.uniform(0, self._plan.outage_ms)
+                duration_ms = self._injector.random.uniform(0, 2 * self._plan.outage_ms)
+                until_ms = self._world.now_ms + delay_ms + duration_ms
                 self._injector.call_later(
-                    begin_ms, partial(self._network.clog_links, self._network.node_links(name), until_ms)
+                    delay_ms, partial(self._network.clog_links, self._network.node_links(name), until_ms)
                 )
         if len(self._injector.names) == 1:
             raise FaultNotApplicable
 
     def limit_bandwidth(self) -> None:
-        """Limits the bandwidth of one node's links or of all links, at times to less than elections need."""
+        """Limit the bandwidth of one node's links or all links, sometimes enough to disturb elections."""
         name = self._injector.pick_server_name()
-        is_one = self._injector.random.random() < 0.7
-        links = self._network.node_links(name) if is_one else list(self._network.links)
-        times = self._injector.random.choice((0.2, 1, 5))
-        bytes_per_ms = min_bandwidth_bytes_per_ms(self._plan.limits, self._plan.timing) / times
-        self._world.trace(f"links of {name if is_one else 'all'} carry {bytes_per_ms:.3f} bytes/ms")
+        is_single_node = self._injector.random.random() < 0.7
+        links = self._network.node_links(name) if is_single_node else list(self._network.links)
+        slowdown = self._injector.random.choice((0.2, 1, 5))
+        bytes_per_ms = min_bandwidth_bytes_per_ms(self._plan.limits, self._plan.timing) / slowdown
+        self._world.trace(f"links of {name if is_single_node else 'all'} carry {bytes_per_ms:.3f} bytes/ms")
         self._network.limit_bandwidth(links, bytes_per_ms)
         self._injector.call_after_outage(partial(self._network.limit_bandwidth, links, 0.0))
         if not links:

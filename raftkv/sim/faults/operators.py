@@ -1,5 +1,7 @@
-"""Membership changes that operators request: random ones, and the replacement of a member with a lost disk as
-documented (remove it, start a new one with ``--join`` and an empty data directory, add that).
+"""Simulated operator actions: random membership changes, and replacing a member that lost its disk.
+
+A replacement follows the documented procedure: remove the member, start a new node with ``--join`` and an
+empty data directory, and add that node.
 """
 
 from __future__ import annotations
@@ -26,17 +28,17 @@ POLL_MS = 10.0
 def draw_membership_change(random: Random, names: list[NodeId]) -> MembershipChange:
     node = random.choice(names)
     replaces = random.choice(names) if random.random() < 0.3 else None
-    kinds: list[MembershipChange] = [
+    changes: list[MembershipChange] = [
         AddLearner(node, f"{node}:1", random.random() < 0.8, replaces),
         PromoteLearner(node),
         RemoveMember(node),
         UpdateAddress(node, f"{node}:{random.randrange(1, 3)}"),
     ]
-    return random.choices(kinds, (5, 1, 3, 1))[0]
+    return random.choices(changes, (5, 1, 3, 1))[0]
 
 
 class MemberReplacer:
-    """Replaces one member at a time, and finishes even if the faults are stopped."""
+    """A simulated operator that replaces one member at a time, even after fault injection has stopped."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._checks = context.checks
@@ -47,13 +49,14 @@ class MemberReplacer:
         self.replacing: SimServer | None = None
         self._requested_change_type: type[MembershipChange] | None = None
 
-        # Each request may take this long.
+        # The timeout of each membership change request.
         self.timeout_ms = context.plan.timeout_ms
 
-        # The last request times out at this time.
+        # When the latest request times out.
         self._timeout_at_ms = 0.0
 
     def replace(self, server: SimServer) -> None:
+        """Start replacing ``server`` after a random delay. ``replacing`` is reset to None when done."""
         assert self.replacing is None
         self.replacing = server
         self._requested_change_type = None
@@ -61,6 +64,7 @@ class MemberReplacer:
         self._world.call_later(self._random.expovariate(1 / self._plan.outage_ms), self._advance_replacement)
 
     def _advance_replacement(self) -> None:
+        """Request the next membership change, and poll until the server is a voter again."""
         server = self.replacing
         assert server is not None
         membership = self._checks.membership
@@ -71,13 +75,11 @@ class MemberReplacer:
             self.replacing = None
             return
         change = None if membership.is_joint else self._next_change(server, membership)
-        # The same request is only repeated after its timeout, because it may still be carried out.
+        # Repeat a request only after it has timed out, because it may still take effect until then.
         is_pending = type(change) is self._requested_change_type and self._world.now_ms < self._timeout_at_ms
         if change is not None and not is_pending:
-            self._requested_change_type, self._timeout_at_ms = (
-                type(change),
-                self._world.now_ms + self.timeout_ms,
-            )
+            self._requested_change_type = type(change)
+            self._timeout_at_ms = self._world.now_ms + self.timeout_ms
             if isinstance(change, AddLearner):
                 self._prepare_empty_disk(server)
             self._request_change(change)
@@ -86,12 +88,13 @@ class MemberReplacer:
         self._world.call_later(POLL_MS, self._advance_replacement)
 
     def _next_change(self, server: SimServer, membership: Membership) -> MembershipChange | None:
+        """Return the next change to request, or None while the new member waits for its promotion."""
         if server.name not in membership.members:
             return AddLearner(server.name, f"{server.name}:1", promote=True)
         return None if server.joins else RemoveMember(server.name)
 
     def _prepare_empty_disk(self, server: SimServer) -> None:
-        """Gives the new member an empty data directory."""
+        """Give ``server`` an empty data directory, so that it joins as a new member."""
         server.kill()
         server.replace_disk(None, is_foreign=False)
         self._checks.discard_votes(server.name)
@@ -99,8 +102,9 @@ class MemberReplacer:
 
     def _request_change(self, change: MembershipChange) -> None:
         members = [server for server in self._servers.values() if not server.is_replaced]
-        servers = [server for server in members if server.accepts_requests]
-        if servers:
-            asked = self._random.choice([each for each in servers if each.is_leader] or servers)
-            request = partial(asked.change_members, change, force=False, timeout_ms=self.timeout_ms)
+        available = [server for server in members if server.accepts_requests]
+        if available:
+            leaders = [server for server in available if server.is_leader]
+            recipient = self._random.choice(leaders or available)
+            request = partial(recipient.change_members, change, force=False, timeout_ms=self.timeout_ms)
             self._world.call_later(0.0, request)

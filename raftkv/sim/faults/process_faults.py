@@ -1,4 +1,4 @@
-"""Faults of processes, and requests of operators that can disturb a cluster."""
+"""Process faults (crashes, pauses and restarts), and operator requests that can disrupt a cluster."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ class ProcessFaults:
         self._world = injector.world
         self._plan = injector.plan
 
-        # This many faults wait to strike between two slices of a command.
+        # The number of faults that ``on_slice`` has yet to inject.
         self._pending_slice_faults = 0
 
     def power_cut(self) -> None:
         self._injector.pick_running_server().cut_power(self._injector.random.choice(list(TornWriteMode)))
 
     def power_cut_in_write(self) -> None:
+        """Make a server lose power within its next few file system calls."""
         server = self._injector.pick_running_server()
         server.files.calls_until_power_cut = self._injector.random.randrange(10)
 
@@ -33,10 +34,11 @@ class ProcessFaults:
         self._injector.pick_running_server().kill()
 
     def strike_in_slice(self) -> None:
+        """Queue a fault for ``on_slice`` to inject while a command is partially applied."""
         self._pending_slice_faults += 1
 
     def on_slice(self, server: SimServer) -> None:
-        """Sometimes crashes the node or requests a snapshot. Called between two slices of a command."""
+        """Randomly inject a queued crash or snapshot request. Called between two slices of a command."""
         injector = self._injector
         if self._pending_slice_faults and not injector.stopped and injector.random.random() < 0.2:
             self._pending_slice_faults -= 1
@@ -47,11 +49,11 @@ class ProcessFaults:
                 injector.fail_soon(server, "crash between slices", crash)
 
     def mass_power_cut(self) -> None:
-        share = self._injector.random.choice((0.5, 1.0))
-        tear = self._injector.random.choice(list(TornWriteMode))
+        probability = self._injector.random.choice((0.5, 1.0))
+        torn_write_mode = self._injector.random.choice(list(TornWriteMode))
         for server in self._injector.running_servers():
-            if self._injector.random.random() < share:
-                server.cut_power(tear)
+            if self._injector.random.random() < probability:
+                server.cut_power(torn_write_mode)
 
     def pause(self) -> None:
         server = self._injector.pick_running_server()
@@ -59,12 +61,12 @@ class ProcessFaults:
         self._injector.call_after_outage(server.resume)
 
     def pause_all(self) -> None:
-        """Pauses all processes, as if the host of all virtual machines were suspended."""
+        """Pause all processes, as if the host of their virtual machines were suspended."""
         servers = self._injector.running_servers()
-        for_ms = self._injector.random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
+        duration_ms = self._injector.random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
         for server in servers:
             server.pause()
-        self._injector.call_later(for_ms, partial(self._resume, servers))
+        self._injector.call_later(duration_ms, partial(self._resume, servers))
         if not servers:
             raise FaultNotApplicable
 
@@ -73,33 +75,39 @@ class ProcessFaults:
             server.resume()
 
     def stop(self) -> None:
+        """Shut down a node gracefully, as SIGTERM does."""
         server = self._injector.pick_running_server()
         if server.is_stopping:
             raise FaultNotApplicable
         server.stop()
 
     def rolling_restart(self) -> None:
-        """Restarts all nodes, as in an upgrade, but without waiting until a node has caught up."""
-        rest = self._injector.random.sample(self._injector.servers, len(self._injector.servers))
-        self._restart_next(rest, self._injector.random.choice((0.0, 0.3)) * self._plan.outage_ms)
+        """Restart all nodes one by one, as in an upgrade, but without waiting for each to catch up."""
+        shuffled = self._injector.random.sample(self._injector.servers, len(self._injector.servers))
+        self._restart_next(shuffled, self._injector.random.choice((0.0, 0.3)) * self._plan.outage_ms)
 
-    def _restart_next(self, rest: list[SimServer], pause_ms: float) -> None:
-        if not rest:
+    def _restart_next(self, remaining: list[SimServer], delay_ms: float) -> None:
+        if not remaining:
             self._world.probes["rolling restart completed"] += 1
             return
-        server = rest.pop()
+        server = remaining.pop()
         self._world.trace(f"{server.name}'s turn to be restarted")
         if server.is_up and not server.is_stopping:
             server.stop()
-        then = partial(self._injector.call_later, pause_ms, partial(self._restart_next, rest, pause_ms))
-        self._restart_after_exit(server, server.process_number, then)
+        restart_next = partial(self._restart_next, remaining, delay_ms)
+        on_restarted = partial(self._injector.call_later, delay_ms, restart_next)
+        self._restart_after_exit(server, server.process_number, on_restarted)
 
-    def _restart_after_exit(self, server: SimServer, process: int, then: Callable[[], None]) -> None:
-        if server.is_up and server.process_number == process:
-            self._injector.call_later(POLL_MS, partial(self._restart_after_exit, server, process, then))
+    def _restart_after_exit(
+        self, server: SimServer, process_number: int, on_restarted: Callable[[], None]
+    ) -> None:
+        if server.is_up and server.process_number == process_number:
+            self._injector.call_later(
+                POLL_MS, partial(self._restart_after_exit, server, process_number, on_restarted)
+            )
         else:
             self._injector.restart(server)
-            then()
+            on_restarted()
 
     def _pick_serving_server(self) -> SimServer:
         server = self._injector.pick_running_server()
@@ -108,24 +116,24 @@ class ProcessFaults:
         return server
 
     def transfer(self) -> None:
-        """Requests a leadership transfer to any node, whatever its state, or to the leader's choice.
+        """Request a leadership transfer to a random node in any state, or to the leader's own choice.
 
-        Sometimes it requests several in a row. Then two nodes may become candidates in the same term, both
-        for a transfer.
+        Sometimes request several transfers in quick succession, which can make two transfer targets campaign
+        in the same term.
         """
-        asked = self._pick_serving_server()
-        self._injector.request_transfer(asked, self._injector.random.choice([*self._injector.names, None]))
+        server = self._pick_serving_server()
+        self._injector.request_transfer(server, self._injector.random.choice([*self._injector.names, None]))
         for _ in range(self._injector.random.choice((0, 0, 3))):
-            pause_ms = self._injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
+            delay_ms = self._injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
             target = self._injector.random.choice(self._injector.names)
-            self._injector.call_later(pause_ms, partial(self._injector.request_transfer, asked, target))
+            self._injector.call_later(delay_ms, partial(self._injector.request_transfer, server, target))
 
     def change_members(self) -> None:
-        asked = self._pick_serving_server()
+        server = self._pick_serving_server()
         change = draw_membership_change(self._injector.random, self._injector.names)
         force = self._injector.random.random() < 0.2
-        self._world.trace(f"{asked.name} is asked for {change}{' by force' if force else ''}")
-        asked.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
+        self._world.trace(f"{server.name} is asked for {change}{' by force' if force else ''}")
+        server.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
 
     def compact(self) -> None:
         server = self._pick_serving_server()

@@ -1,8 +1,11 @@
-"""Injects the faults of a plan at their times.
+"""The scheduler that injects each fault of a simulation plan at its scheduled time.
 
-To add a kind of fault, add a method of that name to one of the classes of faults, and the name to
-``plan.FAULTS``. The method raises ``FaultNotApplicable`` if nothing can fail now. Durable data is lost on less than
-half of the nodes, so a cluster can always recover. All other faults may affect all nodes at once.
+To add a kind of fault, add its name to ``plan.FAULTS``, and a method ``inject_<name>`` to exactly one of the
+fault classes, such as ``NetworkFaults``. The method raises ``FaultNotApplicable`` if the fault can't be
+injected in the current state.
+
+Durable data is lost on fewer than half of the nodes, so the cluster can always recover. All other faults may
+affect all nodes simultaneously.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ from raftkv.sim.world.plan import ScheduledFault
 
 
 class FaultScheduler:
+    """The owner of a cluster's fault classes. Dispatches faults by name, and restarts exited processes."""
+
     def __init__(
         self, context: ClusterContext, servers: Mapping[NodeId, SimServer], clients: SimClients
     ) -> None:
@@ -55,7 +60,7 @@ class FaultScheduler:
             self._world.call_at(fault.at_ms, partial(self._inject, fault))
 
     def stop(self) -> None:
-        """Stops injecting faults and restarting processes. Existing damage stays."""
+        """Stop injecting faults and restarting processes. Faults that are in effect aren't healed."""
         self._injector.stopped = True
 
     def _inject(self, fault: ScheduledFault) -> None:
@@ -63,19 +68,20 @@ class FaultScheduler:
             return
         self.injected += (fault,)
         self._world.record_step("", f"fault {fault.number} {fault.kind}")
+        # Each fault has its own seed, so that omitting one doesn't change the random choices of the others.
         self._injector.random = Random(fault.seed)
-        [group] = (each for each in self._fault_families if hasattr(each, fault.kind))
+        [family] = (candidate for candidate in self._fault_families if hasattr(candidate, fault.kind))
         try:
-            getattr(group, fault.kind)()
+            getattr(family, fault.kind)()
             self._world.probes[f"fault {fault.kind}"] += 1
         except FaultNotApplicable:
             pass
         self._injector.random = self._world.random
 
     def on_server_exit(self, server: SimServer) -> None:
-        """Breaks the connections of a process that has ended for any reason, and restarts it later.
+        """Break the connections of a process that has exited for any reason, and schedule its restart.
 
-        Only some peers notice the broken connections.
+        Only a random subset of the peers is notified of the broken connections.
         """
         injector = self._injector
         self.disks.on_server_exit(server)

@@ -1,7 +1,9 @@
-"""The last part of some runs: a healthy cluster has one gray failure, and must continue to serve.
+"""Trials: a late phase of some runs, in which a healthy cluster must keep serving despite one gray failure.
 
-During the run, several faults occur at once, so there is no limit on the time to recover. Here nothing else
-fails, so there is one. Each function is one trial.
+Earlier in a run, faults overlap, so the recovery time can't be bounded. During a trial, nothing else fails,
+so a deadline is enforced. Each ``_run_..._trial`` function implements one trial.
+
+Throughout this module, ``core`` is the majority of servers that were repaired after the fault phase.
 """
 
 from __future__ import annotations
@@ -22,32 +24,34 @@ from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.operations import Put
 
-# After the disk timeout, a leader with a hung disk must be replaced within this many of the longest election
+# After the disk timeout, a leader with a hung disk must be replaced within this many maximum election
 # timeouts.
 REPLACEMENT_TIMEOUTS = 10
 
-# The trial with narrow links lasts this many of the longest election timeouts.
+# Duration of the low-bandwidth trial, in maximum election timeouts.
 LOW_BANDWIDTH_TIMEOUTS = 10
-# A large value has this many times ``max_urgent_bytes``.
+# Size of a large value, as a multiple of ``max_urgent_bytes``.
 LARGE_VALUE_FACTOR = 10
 POLL_MS = 5.0
 
-# While a member is slow, clients write this many times what a log may hold, in values of a tenth of that.
+# The slow-member trial writes ``_WRITTEN_LOGS`` times the log's size limit, in values so large that
+# ``_VALUES_PER_LOG`` of them fill the log.
 _WRITTEN_LOGS = 6
 _VALUES_PER_LOG = 10
 
-# A slow member's log may exceed its limit by a quarter, and by what the leader sends at once: its whole log.
+# Maximum growth of a slow member's log, as a multiple of its size limit. The log may exceed the limit by a
+# quarter, plus one burst of entries from the leader, which can be the leader's whole log.
 _MAX_LOGS = 3
 
-# After this time, each node has checked its disk space.
+# Every node checks its free disk space within this time.
 _SPACE_CHECKED_MS = 600.0
 
-# A node counts as slow for this many disk timeouts after a slow write.
+# A node is considered slow for this many disk timeouts after a slow write.
 _SLOW_DISK_TIMEOUTS = 10
 
 
 class ClusterUnderTest(Protocol):
-    """What a trial needs of its simulation, which documents the methods."""
+    """The subset of ``Simulation`` that trials use. See that class for the methods."""
 
     world: SimWorld
     plan: SimulationPlan
@@ -70,7 +74,7 @@ class ClusterUnderTest(Protocol):
 
 
 def run_gray_failure_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
-    """Runs the trial of the plan, if there is one. The nodes of ``core`` must be running and agree."""
+    """Run the plan's trial, if any. The servers in ``core`` must be running and have converged."""
     trials = {
         "hung_disk": _run_hung_disk_trial,
         "limit_bandwidth": _run_low_bandwidth_trial,
@@ -86,14 +90,16 @@ def run_gray_failure_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> 
 
 
 def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
-    """The leader's disk hangs, and perhaps others. If the other nodes are a majority, one of them must become
-    the leader. Otherwise the leader must stay: reads need no disk, and no other node could be elected.
+    """Hang the leader's disk, and possibly others, and check which node ends up as the leader.
+
+    If the working nodes form a majority, one of them must take over. Otherwise the leader must not step down,
+    because reads need no disk, and no other node could be elected.
     """
     timing = sim.plan.timing
     random = sim.world.random
     leader = _find_leader(core)
-    hung = [each for each in core if each is leader or random.random() < 0.2]
-    working = [each for each in core if each not in hung]
+    hung = [server for server in core if server is leader or random.random() < 0.2]
+    working = [server for server in core if server not in hung]
     for server in hung:
         server.fsync_gate.hang()
     write = sim.clients.send(0, leader, timing.disk_timeout_ms, is_read=False)
@@ -102,7 +108,7 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
         sim.world.probes["leader with a hung disk replaced"] += 1
         sim.run_until(
             within_ms,
-            lambda: any(each.is_leader for each in working) and not leader.is_leader,
+            lambda: any(server.is_leader for server in working) and not leader.is_leader,
             core,
             error=f"{leader.name} has a hung disk, and wasn't replaced as the leader",
         )
@@ -113,70 +119,75 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
         sim.run_until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), core)
         if not leader.is_leader:
             raise InvariantViolation(f"{leader.name} gave up leadership, but no other node can be elected")
-        sim.check_availability(core, kinds=(True,))
+        sim.check_availability(core, kinds=(True,))  # reads only
     for server in hung:
         server.fsync_gate.resume()
 
 
 def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
-    """Clients write large and small values. Sending a large one takes longer than the election timeout. There
-    must be no election, no entry may overtake earlier ones, and none may be appended twice.
+    """Limit the bandwidth of all links while clients write large and small values.
 
-    A leader that is the only voter could commit more than its links carry, so the load is limited.
+    Sending a large value takes longer than the election timeout. Even so, there must be no election, no entry
+    may overtake earlier entries, and no entry may be appended twice.
+
+    The load is throttled, because a leader that is the only voter could commit more than its links can carry.
     """
     world = sim.world
     random = sim.world.random
     timing = sim.plan.timing
     leader = _find_leader(core)
-    refusals = sim.network.append_rejections
-    elections = sim.checks.election_count
-    refused = sum(refusals[server.name] for server in core)
+    rejections = sim.network.append_rejections
+    elections_before = sim.checks.election_count
+    rejections_before = sum(rejections[server.name] for server in core)
     bytes_per_ms = min_bandwidth_bytes_per_ms(sim.plan.limits, timing)
     sim.network.limit_bandwidth(sim.network.links, bytes_per_ms)
     value_bytes = sim.clients.value_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
-    max_pending = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
+    max_backlog = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
     end_ms = world.now_ms + LOW_BANDWIDTH_TIMEOUTS * timing.election_timeout_max_ms
-    sent: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
+    pending_requests: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
     while world.now_ms < end_ms:
-        for server, requests in sent.items():
-            requests[:] = [each for each in requests if not each.outcome]
-            pending = _max_lag(core) + sum(map(len, sent.values()))
-            if len(requests) < 3 and pending < max_pending and random.random() < 0.1:
+        for server, requests in pending_requests.items():
+            requests[:] = [request for request in requests if not request.outcome]
+            backlog = _max_lag(core) + sum(map(len, pending_requests.values()))
+            if len(requests) < 3 and backlog < max_backlog and random.random() < 0.1:
                 requests.append(sim.clients.send(0, server, sim.recovery_timeout_ms))
         world.run(world.now_ms + POLL_MS)
         if _has_duplicate_batches(leader):
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
     sim.run_until_converged(core)
-    # The second value no longer fits beside the heartbeats. On the other connection, it could overtake the
-    # first.
-    for share in (0.7, 0.35):
-        leader.put(b"filler", bytes(int(share * sim.plan.limits.max_urgent_bytes)), sim.recovery_timeout_ms)
+    # Write two values that together exceed ``max_urgent_bytes``. The second doesn't fit on the urgent
+    # (heartbeat) connection, and could overtake the first on the bulk connection.
+    for fraction in (0.7, 0.35):
+        leader.put(
+            b"filler", bytes(int(fraction * sim.plan.limits.max_urgent_bytes)), sim.recovery_timeout_ms
+        )
         world.run(world.now_ms + 1)
     sim.run_until_converged(core)
-    if sim.checks.election_count != elections:
+    if sim.checks.election_count != elections_before:
         raise InvariantViolation(f"slow links caused an election: {leader.name} was the leader")
-    if sum(refusals[server.name] for server in core) != refused:
+    if sum(rejections[server.name] for server in core) != rejections_before:
         raise InvariantViolation("entries overtook earlier ones on a slow link")
     sim.network.limit_bandwidth(sim.network.links, 0.0)
 
 
 def _run_full_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
-    """Some disks are full or nearly full, among them the leader's. If a voter has space, it must become the
-    leader. If a majority has space, all nodes must accept writes. In any case, deletes and small writes must
-    succeed, and nodes must be able to restart.
+    """Fill the leader's disk, and possibly others, completely or almost completely.
+
+    If any voter has free space, such a voter must become the leader. If a majority has free space, all nodes
+    must accept writes. In any case, deletes and small writes must succeed, and nodes must be able to restart.
     """
     random = sim.world.random
     leader = _find_leader(core)
-    share = random.choice((0.0, 0.5, 1.0))
-    full = [each for each in core if each is leader or random.random() < share]
+    probability = random.choice((0.0, 0.5, 1.0))
+    full = [server for server in core if server is leader or random.random() < probability]
     for server in full:
         server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES))
-    with_space = [each for each in core if each not in full]
-    if any(each.name in sim.checks.membership.voters for each in with_space):
+    with_space = [server for server in core if server not in full]
+    if any(server.name in sim.checks.membership.voters for server in with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
         sim.run_until(
             sim.recovery_timeout_ms,
-            lambda: any(each.is_leader for each in with_space),
+            lambda: any(server.is_leader for server in with_space),
             core,
             error="the leader's disk is full, and no node with space replaced it",
         )
@@ -199,24 +210,25 @@ def _run_full_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
 
 
 def _run_slow_member_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
-    """The disk of a follower is slow or hangs, while clients write much more than its log may hold. If the
-    others are a majority, they must accept all writes. The follower's log must stay bounded. When its disk is
-    well again, it must catch up and serve.
+    """Slow down or hang a follower's disk while clients write much more than its log can hold.
+
+    If the other nodes form a majority, they must accept all writes. The follower's log must stay bounded.
+    Once its disk recovers, the follower must catch up and serve requests.
     """
     random = sim.world.random
     leader = _find_leader(core)
-    slow = random.choice([each for each in core if each is not leader] or [leader])
-    if slow is leader or not _are_majority(sim, [each for each in core if each is not slow]):
+    slow = random.choice([server for server in core if server is not leader] or [leader])
+    if slow is leader or not _are_majority(sim, [server for server in core if server is not slow]):
         return
     if random.random() < 0.5:
         slow.fsync_gate.hang()
     else:
         slow.fsync_delay_ms = 2 * sim.plan.timing.election_timeout_max_ms
     limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
-    most_bytes = _measure_log_bytes(slow) + _MAX_LOGS * limit_bytes
+    max_bytes = _measure_log_bytes(slow) + _MAX_LOGS * limit_bytes
     for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
         _write_data(sim, core, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
-        if _measure_log_bytes(slow) > most_bytes:
+        if _measure_log_bytes(slow) > max_bytes:
             raise InvariantViolation(
                 f"{slow.name} has {_measure_log_bytes(slow)} bytes of log, limit {limit_bytes}"
             )
@@ -230,7 +242,7 @@ def _run_slow_member_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> 
 
 
 def _write_data(sim: ClusterUnderTest, core: Sequence[SimServer], server: SimServer, value: bytes) -> None:
-    """Writes ``value`` with the checks of a real client's write, which may wait for room but must get it."""
+    """Write ``value`` with a real client's admission checks. It may wait for capacity, but must succeed."""
     assert server.node is not None
     deadline = server.loop.time() + sim.recovery_timeout_ms / 1000
     write = server.loop.create_task(server.node.database.execute(Put(b"filler", value), deadline=deadline))
@@ -240,7 +252,7 @@ def _write_data(sim: ClusterUnderTest, core: Sequence[SimServer], server: SimSer
 
 
 def _measure_log_bytes(server: SimServer) -> int:
-    """Returns the size of the data of all entries that ``server`` has in memory."""
+    """Return the total data size of the log entries that ``server`` holds in memory."""
     if server.consensus is None:
         return 0
     log = server.consensus.log
@@ -262,13 +274,13 @@ def _are_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool
 
 
 def _max_lag(core: Sequence[SimServer]) -> int:
-    """Returns the number of entries that the shortest log lacks."""
-    ends = [server.consensus.log.last_index for server in core if server.consensus is not None]
-    return max(ends) - min(ends)
+    """Return how many entries the shortest log is behind the longest."""
+    last_indexes = [server.consensus.log.last_index for server in core if server.consensus is not None]
+    return max(last_indexes) - min(last_indexes)
 
 
 def _has_duplicate_batches(leader: SimServer) -> bool:
-    """Whether the uncommitted part of the log has a batch twice."""
+    """Return whether a batch occurs more than once in the uncommitted part of the log."""
     node = leader.consensus
     assert node is not None
     batches = [entry.data for entry in node.log.slice(Index(node.commit_index + 1), 1 << 62) if entry.data]
@@ -280,22 +292,25 @@ def _accepts_writes(server: SimServer) -> bool:
 
 
 def _wait_until_healthy(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
-    """Waits until the leader considers all nodes fit to lead, and no write is in progress.
+    """Wait until the leader considers all nodes healthy, and no disk write is in progress.
 
-    After a hang, the leader would otherwise transfer its leadership. And the disk of a node that is writing
-    would count as hung before the others.
+    Otherwise, an earlier hang would make the leader transfer its leadership during the trial, and a disk that
+    is in the middle of a write would be detected as hung before the others.
 
-    The slowest clock determines when a hang is forgotten. One more disk timeout is for the messages.
+    The deadline allows for the slowest clock, which determines how long a node is considered slow after a
+    hang, plus one disk timeout for message delivery.
     """
 
-    def is_fit() -> bool:
+    def are_all_healthy() -> bool:
         names = [server.name for server in core]
         for server in core:
             role = server.consensus.role if server.consensus is not None else None
             if isinstance(role, Leader):
-                others = [progress for name, progress in role.progress.items() if name in names]
-                stays = role.unhealthy_since_ms == float("inf") and role.transfer is None
-                return stays and not any(progress.is_slow or progress.unhealthy_reason for progress in others)
+                followers = [progress for name, progress in role.progress.items() if name in names]
+                keeps_leadership = role.unhealthy_since_ms == float("inf") and role.transfer is None
+                return keeps_leadership and not any(
+                    progress.is_slow or progress.unhealthy_reason for progress in followers
+                )
         return False
 
     # A slow write may have begun before the faults ended.
@@ -304,7 +319,7 @@ def _wait_until_healthy(sim: ClusterUnderTest, core: Sequence[SimServer]) -> Non
     sim.run_until(
         within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
         # This also waits for a new leader's first entry.
-        lambda: is_fit() and sim.has_converged(core) and not any(map(_is_writing, core)),
+        lambda: are_all_healthy() and sim.has_converged(core) and not any(map(_is_writing, core)),
         core,
     )
 

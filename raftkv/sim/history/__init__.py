@@ -1,1 +1,1 @@
-"""Runs with archives and wall clocks, in which clients read the past, roll keys back and purge them."""
+"""History simulation: runs with archives and wall clocks that test history reads, rollbacks and purges."""

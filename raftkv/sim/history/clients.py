@@ -1,6 +1,6 @@
-"""Clients that read the past, roll keys back and purge them over REST. The model checks each answer.
+"""REST clients for history reads, rollbacks and purges. Every response is checked against ``HistoryModel``.
 
-The methods raise ``RaftkvError`` if a member refuses or doesn't answer.
+The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _TIMEOUT_S = 2.0
 _WATCH_S = 0.2
 _ROUNDING_MS = 2.0
 
-# Nodes mistake a clock that is set back by less than this for a late batch.
+# Tolerance for times in runs with clock jumps. Nodes mistake a smaller backward jump for a delayed batch.
 _JUMP_ERROR_MS = 2_500.0
 _INTERNAL_ERROR = 500
 
@@ -50,7 +50,8 @@ class KeySelector(NamedTuple):
     kind: str  # "key" or "prefix"
     name: bytes
 
-    # If the keys' history gives way, an unknown key in a diff also stands for all later keys.
+    # Whether a full archive evicts the history of these keys first. If so, a key that a diff reports as
+    # unknown also stands for all later keys.
     is_evictable: bool = False
 
     def covers(self, key: bytes) -> bool:
@@ -62,18 +63,24 @@ class KeySelector(NamedTuple):
 
 
 class WallClockReading(NamedTuple):
-    """What a clock has shown at the virtual time ``at_ms``. Its meaning may change until it is pinned."""
+    """The value of a member's wall clock at the virtual time ``at_ms``.
+
+    The state that the reading refers to may change until a member pins it, that is, resolves it to a fixed
+    point in the history.
+    """
 
     wall_ms: int
     at_ms: float
 
 
 class RelativeTime(NamedTuple):
+    """A point in time given as an age: ``ms`` milliseconds before the request."""
+
     ms: int
 
 
 class DiffPreview(NamedTuple):
-    """The moments of a diff. ``unknown`` has the keys or prefixes about which the member knows nothing."""
+    """The start and end of a diff, and the keys or prefixes whose history is ``unknown`` to the member."""
 
     since: QueriedPointInTime
     until: QueriedPointInTime
@@ -81,6 +88,8 @@ class DiffPreview(NamedTuple):
 
 
 class HistoryClients:
+    """Sends history requests, checks the responses, and counts the ``outcomes`` by error code."""
+
     def __init__(self, clusters: HistoryClusterRegistry) -> None:
         self._clusters = clusters
         self._world = clusters.world
@@ -90,79 +99,81 @@ class HistoryClients:
     async def send_request(
         self, server: SimServer, route: str, query: JsonObject, body: Any = None
     ) -> JsonObject:
-        """Sends a request, and returns the JSON of the response. ``route`` is a method and a path."""
+        """Send a request, and return the decoded JSON response. ``route`` has the form ``"GET /path"``."""
         method, path = route.split()
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
-        encoded = None if body is None else msgspec.json.encode(body)
-        request = Request(method, path, _build_query(query), headers, encoded)
+        encoded_body = None if body is None else msgspec.json.encode(body)
+        request = Request(method, path, _build_query(query), headers, encoded_body)
         target = build_request_target(request)
         try:
-            reply = await send_http_request(server, request, _TIMEOUT_S)
-            if reply.status == _INTERNAL_ERROR:
-                raise InvariantViolation(f"{server.name} fails at {method} {target}: {reply.body!r}")
-            if reply.status >= 400:
-                raise parse_error(reply)
+            response = await send_http_request(server, request, _TIMEOUT_S)
+            if response.status == _INTERNAL_ERROR:
+                raise InvariantViolation(f"{server.name} fails at {method} {target}: {response.body!r}")
+            if response.status >= 400:
+                raise parse_error(response)
         except RaftkvError as error:
             self.outcomes[error.code] += 1
             self._world.trace(f"{server.name} {method} {target}: {error.code}: {error.detail}")
             raise
         self.outcomes["ok"] += 1
         self._world.trace(f"{server.name} {method} {target}: ok")
-        return reply.json()
+        return response.json()
 
     async def _fetch_all_pages(self, server: SimServer, route: str, query: JsonObject) -> list[JsonObject]:
         query = {**query, "limit": self._world.random.choice((3, 1000, 1000))} if "GET" in route else query
         pages = [await self.send_request(server, route, query)]
         while cursor := pages[-1]["cursor"]:
-            more = {"cursor": cursor} | ({"limit": 1000} if "GET" in route else {})
-            pages.append(await self.send_request(server, route, query | more))
+            page_query = {"cursor": cursor} | ({"limit": 1000} if "GET" in route else {})
+            pages.append(await self.send_request(server, route, query | page_query))
         return pages
 
     def _resolve_point_in_time(
         self,
         when: QueriedPointInTime | WallClockReading | RelativeTime,
         text: str,
-        asked_ms: float,
-        answered_ms: float,
+        requested_ms: float,
+        responded_ms: float,
     ) -> QueriedPointInTime:
-        """Returns what ``when`` may mean in a request. ``text`` is how later requests name the moment."""
+        """Convert ``when`` to the model's point in time, which later requests can refer to as ``text``."""
         if isinstance(when, QueriedPointInTime):
             return when
-        earliest_ms, latest_ms = self._compute_time_bounds(when, asked_ms, answered_ms)
-        error_ms = _JUMP_ERROR_MS if self._clusters.clock_jumps else _ROUNDING_MS
+        earliest_ms, latest_ms = self._compute_time_bounds(when, requested_ms, responded_ms)
+        tolerance_ms = _JUMP_ERROR_MS if self._clusters.clock_jumps else _ROUNDING_MS
         return self._model.resolve_time_range(
-            text, min(earliest_ms, asked_ms) - error_ms, latest_ms + error_ms, answered_ms
+            text, min(earliest_ms, requested_ms) - tolerance_ms, latest_ms + tolerance_ms, responded_ms
         )
 
     def _compute_time_bounds(
-        self, when: WallClockReading | RelativeTime, asked_ms: float, answered_ms: float
+        self, when: WallClockReading | RelativeTime, requested_ms: float, responded_ms: float
     ) -> tuple[float, float]:
-        """Returns the earliest and the latest true time that ``when`` may mean.
+        """Return the earliest and the latest virtual time that ``when`` may refer to.
 
-        Jumps of clocks widen this period.
+        Clock jumps widen this range.
         """
         jumps = self._clusters.clock_jumps
-        meant = (
-            (when.at_ms, when.at_ms)
-            if isinstance(when, WallClockReading)
-            else (asked_ms - when.ms, answered_ms - when.ms)
-        )
+        if isinstance(when, WallClockReading):
+            earliest_ms = latest_ms = when.at_ms
+        else:
+            earliest_ms = requested_ms - when.ms
+            latest_ms = responded_ms - when.ms
         if not jumps:
-            return meant
-        # Groups go by their own clocks. And time without a leader hides that clocks were set back.
-        is_plain = (
+            return earliest_ms, latest_ms
+        # The timeline is unreliable with several groups, because each group uses its own clocks, or if a
+        # period without a leader may have hidden a backward jump.
+        is_timeline_reliable = (
             len(self._clusters.all_groups) == 1
-            and self._clusters.jumps_hidden_until_ms < meant[0] - _JUMP_ERROR_MS
+            and self._clusters.jumps_hidden_until_ms < earliest_ms - _JUMP_ERROR_MS
         )
-        agree = len({server.clock_skew_ms for server in self._clusters.member_servers()}) == 1
-        if is_plain and agree and jumps[-1].at_ms < meant[0] - _JUMP_ERROR_MS:
+        clocks_agree = len({server.clock_skew_ms for server in self._clusters.member_servers()}) == 1
+        if is_timeline_reliable and clocks_agree and jumps[-1].at_ms < earliest_ms - _JUMP_ERROR_MS:
             self._world.probes["moment after a jump of clocks"] += 1
-            return meant
+            return earliest_ms, latest_ms
         if isinstance(when, RelativeTime):
-            # An age that reaches across a jump ahead is too short.
-            return meant[0] if is_plain else -inf, inf
-        readings = [when.wall_ms - EPOCH_MS - each for each in (0.0, *(jump.error_ms for jump in jumps))]
-        return min(readings), max(readings)
+            # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
+            return (earliest_ms if is_timeline_reliable else -inf), inf
+        skews_ms = (0.0, *(jump.error_ms for jump in jumps))
+        candidates_ms = [when.wall_ms - EPOCH_MS - skew_ms for skew_ms in skews_ms]
+        return min(candidates_ms), max(candidates_ms)
 
     def _list_known_keys(self, keys: KeySelector) -> list[bytes]:
         return [keys.name] if keys.kind == "key" else list(filter(keys.covers, self._model.keys))
@@ -172,14 +183,14 @@ class HistoryClients:
     async def read_at(
         self, server: SimServer, keys: KeySelector, when: QueriedPointInTime | WallClockReading
     ) -> None:
-        """Reads a key or a list as it was at ``when``, and checks the answer."""
-        asked_ms = self._world.now_ms
-        found = {}
+        """Read a key or list a prefix as of ``when``, and check the response."""
+        requested_ms = self._world.now_ms
+        observed = {}
         revision = 0
         if keys.kind == "key":
             with suppress(NotFound):
                 route = f"GET /v1/kv/{quote(keys.name)}"
-                found[keys.name] = _parse_observed_version(
+                observed[keys.name] = _parse_observed_version(
                     await self.send_request(
                         server, route, {"at": _format_point_in_time(when), "format": "json"}
                     )
@@ -188,40 +199,45 @@ class HistoryClients:
             pages = await self._fetch_all_pages(
                 server, "GET /v1/kv", {**keys.query, "at": _format_point_in_time(when)}
             )
-            found = {
+            observed = {
                 item["key"].encode(): _parse_observed_version(item)
                 for page in pages
                 for item in page["items"]
             }
             revision = pages[0]["revision"] if len(self._clusters.all_groups) == 1 else 0
-        moment = self._resolve_point_in_time(when, _format_point_in_time(when), asked_ms, self._world.now_ms)
-        for key in (*self._list_known_keys(keys), *found):
-            self._model.check_key(server.name, moment, key, found.get(key), asked_ms)
+        point = self._resolve_point_in_time(
+            when, _format_point_in_time(when), requested_ms, self._world.now_ms
+        )
+        for key in (*self._list_known_keys(keys), *observed):
+            self._model.check_key(server.name, point, key, observed.get(key), requested_ms)
             then = [each.as_observed for each in self._model.get_versions(key) if each.revision <= revision][
                 -1
             ]
-            if revision and then != found.get(key):
+            if revision and then != observed.get(key):
                 raise InvariantViolation(
                     f"history: a list of {server.name} isn't that of revision {revision}"
                 )
-        self._world.probes["past read by revision" if moment.text.isdigit() else "past read by moment"] += 1
+        self._world.probes["past read by revision" if point.text.isdigit() else "past read by moment"] += 1
 
     async def preview_diff(
         self, server: SimServer, keys: KeySelector, when: QueriedPointInTime | WallClockReading | RelativeTime
     ) -> DiffPreview:
-        """Requests a diff from ``when`` to now, and checks it."""
-        asked_ms = self._world.now_ms
+        """Request a diff from ``when`` to now, and check it."""
+        requested_ms = self._world.now_ms
         pages = await self._fetch_all_pages(
             server, "GET /v1/diff", {**keys.query, "from": _format_point_in_time(when)}
         )
         return self._check_diff(
-            server, keys, pages, self._resolve_diff_start(when, pages[0], asked_ms), asked_ms
+            server, keys, pages, self._resolve_diff_start(when, pages[0], requested_ms), requested_ms
         )
 
     def _resolve_diff_start(
-        self, when: QueriedPointInTime | WallClockReading | RelativeTime, page: JsonObject, asked_ms: float
+        self,
+        when: QueriedPointInTime | WallClockReading | RelativeTime,
+        page: JsonObject,
+        requested_ms: float,
     ) -> QueriedPointInTime:
-        return self._resolve_point_in_time(when, page["from_moment"], asked_ms, self._world.now_ms)
+        return self._resolve_point_in_time(when, page["from_moment"], requested_ms, self._world.now_ms)
 
     def _check_diff(
         self,
@@ -229,122 +245,149 @@ class HistoryClients:
         keys: KeySelector,
         pages: Sequence[JsonObject],
         since: QueriedPointInTime,
-        asked_ms: float,
+        requested_ms: float,
     ) -> DiffPreview:
         model = self._model
-        name = server.name
-        until = model.resolve_now(pages[0]["to_moment"], asked_ms, self._world.now_ms)
-        changes = {each["key"].encode(): each for page in pages for each in page["changes"]}
-        unknown = [key for key, each in changes.items() if each["change"] == "unknown"]
+        member = server.name
+        until = model.resolve_now(pages[0]["to_moment"], requested_ms, self._world.now_ms)
+        changes = {change["key"].encode(): change for page in pages for change in page["changes"]}
+        unknown = [key for key, change in changes.items() if change["change"] == "unknown"]
         for key in dict.fromkeys((*self._list_known_keys(keys), *changes)):
             if key in unknown or (keys.is_evictable and unknown and min(unknown) <= key):
                 continue
             if key in changes:
-                model.check_key(name, since, key, _parse_observed_version(changes[key]["before"]), asked_ms)
-                model.check_key(name, until, key, _parse_observed_version(changes[key]["after"]), asked_ms)
+                model.check_key(
+                    member, since, key, _parse_observed_version(changes[key]["before"]), requested_ms
+                )
+                model.check_key(
+                    member, until, key, _parse_observed_version(changes[key]["after"]), requested_ms
+                )
             else:
-                model.check_unchanged(name, (since, until), key)
+                model.check_unchanged(member, (since, until), key)
         self._world.probes["diff with unknown keys" if unknown else "diff complete"] += 1
         return DiffPreview(since, until, unknown)
 
     async def compare_members(
         self, servers: Sequence[SimServer], keys: KeySelector, time: WallClockReading
     ) -> None:
-        """Asks several members about a time. Unless the logs grow meanwhile, it must mean the same to all."""
-        asked_ms = self._world.now_ms
+        """Request a diff since ``time`` from several members concurrently, and check the responses.
+
+        Unless a batch is applied in the meantime, all members must resolve ``time`` to the same state.
+        """
+        requested_ms = self._world.now_ms
         query = {**keys.query, "from": _format_point_in_time(time)}
-        asked = (self._fetch_all_pages(server, "GET /v1/diff", query) for server in servers)
-        answers = []
-        for server, pages in zip(servers, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+        requests = (self._fetch_all_pages(server, "GET /v1/diff", query) for server in servers)
+        responses = []
+        for server, pages in zip(
+            servers, await asyncio.gather(*requests, return_exceptions=True), strict=True
+        ):
             if not isinstance(pages, BaseException):
-                answers.append((server, pages, self._resolve_diff_start(time, pages[0], asked_ms)))
+                responses.append((server, pages, self._resolve_diff_start(time, pages[0], requested_ms)))
             elif not isinstance(pages, RaftkvError):
                 raise pages
-        is_still = self._clusters.last_applied_ms < asked_ms
-        self._world.probes["members compared"] += is_still and len(answers) > 1
-        for server, pages, since in answers:
-            self._check_diff(server, keys, pages, answers[0][2] if is_still else since, asked_ms)
+        was_idle = self._clusters.last_applied_ms < requested_ms
+        if was_idle and len(responses) > 1:
+            self._world.probes["members compared"] += 1
+        for server, pages, since in responses:
+            # Sharing the first response's point in time makes the model compare the members with each other.
+            _, _, first_since = responses[0]
+            self._check_diff(server, keys, pages, first_since if was_idle else since, requested_ms)
 
     async def list_versions(self, server: SimServer, key: bytes) -> None:
-        asked_ms = self._world.now_ms
+        """List the versions of ``key``, and check the response."""
+        requested_ms = self._world.now_ms
         pages = await self._fetch_all_pages(server, "GET /v1/history", {"key": key})
         listed = [
             ModelVersion(
-                each["revision"],
-                each["item"] and each["item"]["value"].encode(),
-                each["user"] or "",
-                time=each["time"],
+                version["revision"],
+                version["item"]["value"].encode() if version["item"] else None,
+                version["user"] or "",
+                time=version["time"],
             )
             for page in pages
-            for each in page["versions"]
+            for version in page["versions"]
         ]
-        since, removed = (max(page[name] or "" for page in pages) for name in ("since", "removed"))
-        since_ms = inf if removed or (since and self._clusters.clock_jumps) else -inf
-        if since and since_ms < inf:
+        since = max(page["since"] or "" for page in pages)
+        removed = max(page["removed"] or "" for page in pages)
+        # The list must be complete after ``since_ms``.
+        if removed or (since and self._clusters.clock_jumps):
+            since_ms = inf
+        elif since:
             since_ms = datetime.fromisoformat(since).timestamp() * 1000 - EPOCH_MS + _ROUNDING_MS
-        self._model.check_versions(server.name, key, listed, asked_ms, since_ms=since_ms)
+        else:
+            since_ms = -inf
+        self._model.check_versions(server.name, key, listed, requested_ms, since_ms=since_ms)
         self._world.probes[f"versions {removed or ('cut off' if since else 'whole')}"] += 1
 
     async def list_deleted(self, server: SimServer, keys: KeySelector) -> None:
-        asked_ms = self._world.now_ms
+        """List the deleted keys, and check the response. If it claims to be complete, check for omissions."""
+        requested_ms = self._world.now_ms
         pages = await self._fetch_all_pages(server, "GET /v1/history/deleted", keys.query)
-        listed = {each["key"].encode(): each["revision"] for page in pages for each in page["keys"]}
-        is_whole = not any(page["since"] for page in pages)
-        for key in (*listed, *self._list_known_keys(keys) * is_whole):
-            self._model.check_deleted(server.name, key, listed.get(key), asked_ms)
-        self._world.probes["deleted keys listed"] += bool(listed)
+        listed = {
+            deletion["key"].encode(): deletion["revision"] for page in pages for deletion in page["keys"]
+        }
+        is_complete = not any(page["since"] for page in pages)
+        known_keys = self._list_known_keys(keys) if is_complete else []
+        for key in (*listed, *known_keys):
+            self._model.check_deleted(server.name, key, listed.get(key), requested_ms)
+        if listed:
+            self._world.probes["deleted keys listed"] += 1
 
     async def watch(self, server: SimServer, key: bytes, first: ModelVersion) -> None:
-        """Watches a key briefly, starting with its version ``first``, and checks the events."""
-        asked_ms = self._world.now_ms
+        """Watch a key briefly, starting at its version ``first``, and check the events."""
+        requested_ms = self._world.now_ms
         query = _build_query({"key": key, "from": first.revision, "prev": "true"})
         request = Request("GET", "/v1/watch", query, {"Accept": "application/x-ndjson"})
         self._world.trace(f"{server.name} GET {build_request_target(request)}")
-        if (reply := await read_http_stream(server, request, _WATCH_S)).status >= 400:
-            raise parse_error(reply)
+        if (response := await read_http_stream(server, request, _WATCH_S)).status >= 400:
+            raise parse_error(response)
         events = [
             ObservedWatchEvent(
-                each["revision"],
-                _parse_observed_version(each["prev"]),
-                _parse_observed_version(each if "value" in each else None),
+                event["revision"],
+                _parse_observed_version(event["prev"]),
+                _parse_observed_version(event if "value" in event else None),
             )
-            for each in map(msgspec.json.decode, reply.body.splitlines())
-            if each["event"] in ("put", "delete")
+            for event in map(msgspec.json.decode, response.body.splitlines())
+            if event["event"] in ("put", "delete")
         ]
-        self._model.check_watch_events(server.name, key, first, events, asked_ms)
-        self._world.probes["past watched"] += bool(events)
-        self._world.probes["watch forwarded"] += bool(events) and FORWARDED_HEADER.lower() in reply.headers
+        self._model.check_watch_events(server.name, key, first, events, requested_ms)
+        if events:
+            self._world.probes["past watched"] += 1
+            if FORWARDED_HEADER.lower() in response.headers:
+                self._world.probes["watch forwarded"] += 1
 
     # -- changes ---------------------------------------------------------------------------------------------
 
     async def roll_back(
         self, server: SimServer, keys: KeySelector, to: DiffPreview | QueriedPointInTime | WallClockReading
     ) -> list[bytes]:
-        """Rolls keys back, checks the result, and returns the keys that were skipped."""
-        asked_ms = self._world.now_ms
+        """Roll keys back, check the result, and return the keys that were skipped."""
+        requested_ms = self._world.now_ms
         model = self._model
         if isinstance(to, DiffPreview):
             target = to.since
             previewed = to.until
             query = {"unchanged_since": to.until.text}
         else:
-            target = self._resolve_point_in_time(to, _format_point_in_time(to), asked_ms, inf)
-            previewed = model.resolve_now("", asked_ms)
+            target = self._resolve_point_in_time(to, _format_point_in_time(to), requested_ms, inf)
+            previewed = model.resolve_now("", requested_ms)
             query = {}
-        model.rollbacks.append(rollback := PendingRollback(keys.covers, target, previewed, asked_ms))
+        rollback = PendingRollback(keys.covers, target, previewed, requested_ms)
+        model.rollbacks.append(rollback)
         pages = await self._fetch_all_pages(
             server, "POST /v1/rollback", {**keys.query, "to": target.text, **query}
         )
-        skipped = {each["key"].encode(): each["reason"] for page in pages for each in page["skipped"]}
+        skipped = {item["key"].encode(): item["reason"] for page in pages for item in page["skipped"]}
         model.check_rolled_back(server.name, rollback, skipped)
-        self._world.probes["rollback wrote keys"] += any(page["restored"] + page["deleted"] for page in pages)
+        if any(page["restored"] + page["deleted"] for page in pages):
+            self._world.probes["rollback wrote keys"] += 1
         self._world.probes.update(f"rollback skipped a key: {reason}" for reason in skipped.values())
         return list(skipped)
 
     async def purge(self, server: SimServer, key: bytes) -> None:
-        asked_ms = self._world.now_ms
+        requested_ms = self._world.now_ms
         await self.send_request(server, "POST /v1/purge", {"key": key})
-        self._model.record_purge(key, asked_ms)
+        self._model.record_purge(key, requested_ms)
         self._world.probes["key purged"] += 1
 
 

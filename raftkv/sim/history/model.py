@@ -1,10 +1,11 @@
-"""The true past of a simulated store, and what a member may answer about it.
+"""A reference model of the store's history, against which the members' responses are checked.
 
-The model keeps every version of every key for ever, in the order in which the first node applied it. It
-shares no code with the archive. A member may always say that it doesn't know. Any other answer must be true,
-must agree with all earlier answers about the same moment, and must not contain a purged version.
+The model retains every version of every key, in the order in which the versions were first applied by any
+node. It shares no code with the archive. A member may always respond that it lacks the requested history. Any
+other response must be correct, must agree with all earlier responses about the same point in time, and must
+not contain a purged version.
 
-All times are the true, virtual ones. The model never looks at a wall clock or a stamp.
+All times are the simulator's virtual time. The model never uses a node's wall clock or a batch's timestamp.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from raftkv.sim.world.world import SimWorld
 
 
 class ObservedVersion(NamedTuple):
-    """A version in an answer. A key that didn't exist is shown as None."""
+    """A version of a key as returned by a member. None in its place means that the key didn't exist."""
 
     revision: int
     value: bytes
@@ -30,7 +31,7 @@ class ObservedVersion(NamedTuple):
 
 
 class ObservedWatchEvent(NamedTuple):
-    """A change, as a watch shows it."""
+    """A change as reported by a watch."""
 
     revision: int
     old: ObservedVersion | None
@@ -46,22 +47,22 @@ class ModelVersion:
     user: str = ""
     is_leased: bool = False
 
-    # A restored version was brought back by a restore from a backup.
+    # Whether the version came from restoring a backup.
     is_restored: bool = False
 
-    # A node stamped the version's batch at this time.
+    # When a node timestamped the version's batch.
     proposed_ms: float = -inf
 
-    # The first node applied the version at this time.
+    # When the version was first applied by any node.
     since_ms: float = -inf
-    # This is the position of the version's revision among those of all clusters.
+    # The position of the version's revision in the global order of all clusters' revisions.
     order: int = 0
     next: ModelVersion | None = None
 
-    # A purge of the version was acknowledged at this time.
+    # When a purge of the version was acknowledged.
     purged_ms: float = inf
 
-    # This is the version's time as the first member has shown it.
+    # The version's timestamp according to the first member that reported it.
     time: str | None = None
 
     @property
@@ -70,26 +71,34 @@ class ModelVersion:
 
     @property
     def until_ms(self) -> float:
+        """The time at which the next version replaced this one, or ``inf`` for the current version."""
         return inf if self.next is None else self.next.since_ms
 
 
 @dataclass(slots=True, eq=False)
 class QueriedPointInTime:
-    """A moment that requests name by ``text``. ``admits`` tells whether a version may have been current."""
+    """A point in time that requests refer to as ``text``.
+
+    The exact instant may be uncertain, so ``admits`` returns whether a version *may* have been current then.
+    """
 
     text: str
     admits: Callable[[ModelVersion], bool]
 
-    # This is the earliest time that the moment may mean.
+    # The earliest virtual time that ``text`` may refer to.
     at_ms: float
 
-    # This is what members have answered about each key at this moment.
+    # The version of each key that members have reported for this point in time.
     observed_versions: dict[bytes, ObservedVersion | None] = field(default_factory=dict)
 
 
 @dataclass(slots=True, eq=False)
 class PendingRollback:
-    """A rollback that may still write."""
+    """A rollback that hasn't reported success, and may therefore still write.
+
+    It resets the keys that it ``covers`` to their values at ``target``, unless they have changed since
+    ``previewed``.
+    """
 
     covers: Callable[[bytes], bool]
     target: QueriedPointInTime
@@ -98,240 +107,282 @@ class PendingRollback:
 
 
 class HistoryModel:
-    """All versions of all keys, with checks of the members' answers.
+    """All versions of all keys, and the checks of the members' responses against them.
 
-    The checks raise ``InvariantViolation``. Their argument ``name`` is the member that has answered.
+    The checks raise ``InvariantViolation``. In their arguments, ``member`` is the name of the responding
+    member, and ``requested_ms`` is the time at which the request was sent.
     """
 
     def __init__(self, world: SimWorld) -> None:
         self._world = world
 
-        # The versions of each key are ordered from the oldest to the newest.
+        # The versions of each key, oldest first. Index 0 is a placeholder for the time before the first
+        # write.
         self.keys: dict[bytes, list[ModelVersion]] = {}
         self.rollbacks: list[PendingRollback] = []
         self._order = 0
         self._last_revision = ("", 0)
 
-    # -- what happens ----------------------------------------------------------------------------------------
+    # -- recording -------------------------------------------------------------------------------------------
 
     def record_version(self, key: bytes, cluster_id: str, version: ModelVersion) -> None:
-        """Records that a cluster has changed a key. Only rollbacks and leases do so without a user."""
-        last = self.get_versions(key)[-1]
-        if not (version.user or version.is_restored or last.is_leased):
-            self._check_rollback_write(key, last, version)
-        self._order += self._last_revision != (cluster_id, version.revision)
+        """Record that a cluster has changed a key.
+
+        Apart from restores, only rollbacks and leases change keys without a user. Such a change to a key that
+        has no lease is therefore checked as a rollback.
+        """
+        previous = self.get_versions(key)[-1]
+        if not (version.user or version.is_restored or previous.is_leased):
+            self._check_rollback_write(key, previous, version)
+        if self._last_revision != (cluster_id, version.revision):
+            self._order += 1
         self._last_revision = cluster_id, version.revision
-        version.since_ms, version.order = self._world.now_ms, self._order
-        last.next = version
+        version.since_ms = self._world.now_ms
+        version.order = self._order
+        previous.next = version
         self.keys[key].append(version)
 
-    def record_purge(self, key: bytes, asked_ms: float) -> None:
-        """Records that a purge of ``key``, requested at ``asked_ms``, was acknowledged."""
+    def record_purge(self, key: bytes, requested_ms: float) -> None:
+        """Record that a purge of ``key``, sent at ``requested_ms``, was acknowledged."""
         for version in self.get_versions(key):
-            if version.until_ms < asked_ms and version.value is not None:
+            if version.until_ms < requested_ms and version.value is not None:
                 version.purged_ms = min(version.purged_ms, self._world.now_ms)
 
     def get_versions(self, key: bytes) -> list[ModelVersion]:
         return self.keys.get(key) or self.keys.setdefault(key, [ModelVersion()])
 
-    # -- moments ---------------------------------------------------------------------------------------------
+    # -- points in time --------------------------------------------------------------------------------------
 
-    def resolve_now(self, text: str, asked_ms: float, answered_ms: float = inf) -> QueriedPointInTime:
-        """Returns the moment that "now" means in a request."""
+    def resolve_now(self, text: str, requested_ms: float, responded_ms: float = inf) -> QueriedPointInTime:
+        """Return the point in time for "now", which is any instant between the request and its response."""
         return QueriedPointInTime(
-            text, lambda each: each.since_ms <= answered_ms and each.until_ms >= asked_ms, asked_ms
+            text,
+            lambda version: version.since_ms <= responded_ms and version.until_ms >= requested_ms,
+            requested_ms,
         )
 
     def resolve_revision(self, version: ModelVersion) -> QueriedPointInTime:
-        """Returns the moment that the revision of ``version`` names."""
+        """Return the point in time that the revision of ``version`` identifies."""
         order = version.order
         return QueriedPointInTime(
             str(version.revision),
-            lambda each: each.order <= order and (each.next is None or each.next.order > order),
+            lambda candidate: (
+                candidate.order <= order and (candidate.next is None or candidate.next.order > order)
+            ),
             version.since_ms,
         )
 
     def resolve_time_range(
-        self, text: str, earliest_ms: float, latest_ms: float, answered_ms: float = inf
+        self, text: str, earliest_ms: float, latest_ms: float, responded_ms: float = inf
     ) -> QueriedPointInTime:
-        """Returns the moment that a time or an age names.
+        """Return the point in time for a wall-clock time or an age, which lies within the given bounds.
 
-        A change may count once it is proposed, and must count once it is applied.
+        A change may be visible from the time it was proposed, and must be visible from the time it was
+        applied.
         """
 
-        def admits(each: ModelVersion) -> bool:
+        def admits(version: ModelVersion) -> bool:
             return (
-                each.proposed_ms <= latest_ms
-                and each.since_ms <= answered_ms
-                and each.until_ms >= earliest_ms
+                version.proposed_ms <= latest_ms
+                and version.since_ms <= responded_ms
+                and version.until_ms >= earliest_ms
             )
 
         return QueriedPointInTime(text, admits, earliest_ms)
 
-    def _find_possible_versions(self, moment: QueriedPointInTime, key: bytes) -> list[ModelVersion]:
-        found = [each for each in self.get_versions(key) if moment.admits(each)]
+    def _find_possible_versions(self, point: QueriedPointInTime, key: bytes) -> list[ModelVersion]:
+        """Return the versions that may have been current at ``point`` and agree with the responses so far."""
+        candidates = [version for version in self.get_versions(key) if point.admits(version)]
         return [
-            each for each in found if each.as_observed == moment.observed_versions.get(key, each.as_observed)
+            version
+            for version in candidates
+            if version.as_observed == point.observed_versions.get(key, version.as_observed)
         ]
 
     # -- checks of reads -------------------------------------------------------------------------------------
 
     def check_key(
         self,
-        name: str,
-        moment: QueriedPointInTime,
+        member: str,
+        point: QueriedPointInTime,
         key: bytes,
-        shown: ObservedVersion | None,
-        asked_ms: float,
+        observed: ObservedVersion | None,
+        requested_ms: float,
     ) -> None:
-        if (agreed := moment.observed_versions.setdefault(key, shown)) != shown:
+        """Check the version of ``key`` that a member has reported for ``point``."""
+        first_observed = point.observed_versions.setdefault(key, observed)
+        if first_observed != observed:
             raise InvariantViolation(
-                f"history: {name} has {shown} for {key!r} at {moment.text}, others {agreed}"
+                f"history: {member} has {observed} for {key!r} at {point.text}, others {first_observed}"
             )
-        if not (possible := self._find_possible_versions(moment, key)):
-            true = [each.as_observed for each in self.get_versions(key) if moment.admits(each)]
-            raise InvariantViolation(f"history: {name} has {shown} for {key!r} at {moment.text}, not {true}")
-        _check_not_purged(name, key, possible, asked_ms)
-
-    def check_unchanged(self, name: str, moments: Sequence[QueriedPointInTime], key: bytes) -> None:
-        """Checks that a key which a diff doesn't list may have had the same value at both moments."""
-        before, after = (self._find_possible_versions(each, key) for each in moments)
-        if not _collect_values(before) & _collect_values(after):
-            shown = [[each.as_observed for each in some] for some in (before, after)]
+        if not (possible := self._find_possible_versions(point, key)):
+            expected = [version.as_observed for version in self.get_versions(key) if point.admits(version)]
             raise InvariantViolation(
-                f"history: {name} finds no change of {key!r} since {moments[0].text}: {shown}"
+                f"history: {member} has {observed} for {key!r} at {point.text}, not {expected}"
+            )
+        _check_not_purged(member, key, possible, requested_ms)
+
+    def check_unchanged(self, member: str, points: Sequence[QueriedPointInTime], key: bytes) -> None:
+        """Check that a key that a diff omits may have had the same value at both points in time."""
+        before, after = (self._find_possible_versions(point, key) for point in points)
+        if not _collect_values(before) & _collect_values(after):
+            candidates = [[version.as_observed for version in versions] for versions in (before, after)]
+            raise InvariantViolation(
+                f"history: {member} finds no change of {key!r} since {points[0].text}: {candidates}"
             )
 
     def check_versions(
-        self, name: str, key: bytes, listed: Sequence[ModelVersion], asked_ms: float, *, since_ms: float
+        self, member: str, key: bytes, listed: Sequence[ModelVersion], requested_ms: float, *, since_ms: float
     ) -> None:
-        """Checks the versions that a member has ``listed``, newest first.
+        """Check the versions that a member has ``listed``, newest first.
 
-        The answer claims that no version after ``since_ms`` is missing.
+        The response claims that no version after ``since_ms`` is missing.
         """
-        true = self.get_versions(key)
-        found = []
-        for each in listed:
-            same = [one for one in true[1:] if (one.revision, one.value) == (each.revision, each.value)]
-            if not same:
-                raise InvariantViolation(f"history: {name} lists {each.as_observed}, which {key!r} never was")
-            _check_not_purged(name, key, same, asked_ms)
-            found.append(version := same[0])
-            version.time = version.time or each.time
-            if each.time is not None and (each.time, each.user) != (version.time, version.user):
+        versions = self.get_versions(key)
+        matched = []
+        for reported in listed:
+            matches = [
+                version
+                for version in versions[1:]
+                if (version.revision, version.value) == (reported.revision, reported.value)
+            ]
+            if not matches:
                 raise InvariantViolation(
-                    f"history: {name} has revision {each.revision} by {each.user!r} at {each.time}, others "
-                    f"by {version.user!r} at {version.time}"
+                    f"history: {member} lists {reported.as_observed}, which {key!r} never was"
                 )
-        if any(each.is_restored for each in true):
+            _check_not_purged(member, key, matches, requested_ms)
+            version = matches[0]
+            matched.append(version)
+            version.time = version.time or reported.time
+            if reported.time is not None and (reported.time, reported.user) != (version.time, version.user):
+                raise InvariantViolation(
+                    f"history: {member} has revision {reported.revision} by {reported.user!r} "
+                    f"at {reported.time}, others by {version.user!r} at {version.time}"
+                )
+        if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
-        # Where versions are missing, a list may only go on with a deletion.
-        present = [each for each in true if each.until_ms >= asked_ms]
-        is_current = (
-            found[0] in present if found and found[0].value is not None else None in _collect_values(present)
+        current = [version for version in versions if version.until_ms >= requested_ms]
+        if matched and matched[0].value is not None:
+            starts_with_current = matched[0] in current
+        else:
+            starts_with_current = None in _collect_values(current)
+        # After a gap, the list may continue only with a deletion.
+        is_valid_sequence = all(
+            old.next is new or (old.value is None and old.order < new.order) for new, old in pairwise(matched)
         )
-        is_right = (
-            is_current
-            and all(
-                old.next is new or (old.value is None and old.order < new.order)
-                for new, old in pairwise(found)
-            )
-            and all(
-                each in found for each in true if since_ms < each.proposed_ms and each.since_ms < asked_ms
-            )
+        is_complete = all(
+            version in matched
+            for version in versions
+            if since_ms < version.proposed_ms and version.since_ms < requested_ms
         )
-        if not is_right:
-            revisions = [[each.revision for each in some] for some in (listed, true[:0:-1])]
-            raise InvariantViolation(f"history: {name} lists {revisions[0]} for {key!r}, of {revisions[1]}")
+        if not (starts_with_current and is_valid_sequence and is_complete):
+            listed_revisions = [version.revision for version in listed]
+            all_revisions = [version.revision for version in reversed(versions[1:])]
+            raise InvariantViolation(
+                f"history: {member} lists {listed_revisions} for {key!r}, of {all_revisions}"
+            )
 
     def check_watch_events(
         self,
-        name: str,
+        member: str,
         key: bytes,
         first: ModelVersion,
         events: Sequence[ObservedWatchEvent],
-        asked_ms: float,
+        requested_ms: float,
     ) -> None:
-        """Checks that a watch from ``first`` on gets each change once and in order, until it ends."""
-        true = self.get_versions(key)
-        at = true.index(first)
-        pairs = list(pairwise(true[at - 1 : at + len(events)]))
+        """Check that a watch from ``first`` received each change once and in order, until it ended."""
+        versions = self.get_versions(key)
+        start = versions.index(first)
+        pairs = list(pairwise(versions[start - 1 : start + len(events)]))
         expected = [ObservedWatchEvent(new.revision, old.as_observed, new.as_observed) for old, new in pairs]
         if list(events) != expected:
-            raise InvariantViolation(f"history: a watch of {key!r} at {name} gets {events}, not {expected}")
+            raise InvariantViolation(f"history: a watch of {key!r} at {member} gets {events}, not {expected}")
         for version in chain(*pairs):
-            _check_not_purged(name, key, [version], asked_ms)
+            _check_not_purged(member, key, [version], requested_ms)
 
-    def check_deleted(self, name: str, key: bytes, revision: int | None, asked_ms: float) -> None:
-        """Checks a list of deleted keys.
+    def check_deleted(self, member: str, key: bytes, revision: int | None, requested_ms: float) -> None:
+        """Check what a list of deleted keys says about ``key``.
 
-        ``revision`` is that of the key's deletion in the list, or None if a complete list lacks the key.
+        ``revision`` is the listed revision of the deletion, or None if a complete list omits the key.
         """
-        true = self.get_versions(key)
-        current = [each for each in true if each.until_ms >= asked_ms]
-        deletions = [
-            each.revision if each.value is None and each is not true[0] else None for each in current
+        versions = self.get_versions(key)
+        current = [version for version in versions if version.until_ms >= requested_ms]
+        valid_revisions = [
+            version.revision if version.value is None and version is not versions[0] else None
+            for version in current
         ]
-        if revision not in deletions and not any(each.is_restored for each in true):
+        if revision not in valid_revisions and not any(version.is_restored for version in versions):
             raise InvariantViolation(
-                f"history: {name} says that {key!r} was deleted at {revision}: {deletions}"
+                f"history: {member} says that {key!r} was deleted at {revision}: {valid_revisions}"
             )
 
-    def check_erased(self, name: str, file: bytes) -> None:
-        """Checks that the archive of a member that has caught up has no purged value.
+    def check_erased(self, member: str, archive_data: bytes) -> None:
+        """Check that the archive file of a member that has caught up contains no purged value.
 
-        A value that was written again is exempt.
+        A value that was written again is exempt. The workload's values are unique in their first 12 bytes.
         """
         for key, versions in self.keys.items():
-            kept = _collect_values(each for each in versions if each.purged_ms == inf)
-            for each in versions:
-                if each.value is not None and each.value not in kept and each.value[:12] in file:
+            unpurged_values = _collect_values(version for version in versions if version.purged_ms == inf)
+            for version in versions:
+                if (
+                    version.value is not None
+                    and version.value not in unpurged_values
+                    and version.value[:12] in archive_data
+                ):
                     raise InvariantViolation(
-                        f"history: the archive of {name} has {each.as_observed} of {key!r}, purged"
+                        f"history: the archive of {member} has {version.as_observed} of {key!r}, purged"
                     )
 
     # -- checks of rollbacks ---------------------------------------------------------------------------------
 
-    def _check_rollback_write(self, key: bytes, last: ModelVersion, new: ModelVersion) -> None:
-        """Checks that a rollback writes only what the key was, and replaces only what its preview saw."""
-        for each in self.rollbacks:
+    def _check_rollback_write(self, key: bytes, previous: ModelVersion, new: ModelVersion) -> None:
+        """Check that a pending rollback explains the change from ``previous`` to ``new``.
+
+        A rollback may write only the value that the key had at its target, and may replace only the value
+        that the key had at its preview.
+        """
+        for rollback in self.rollbacks:
             targets = [
-                one
-                for one in self._find_possible_versions(each.target, key)
-                if one.purged_ms >= each.started_ms
+                version
+                for version in self._find_possible_versions(rollback.target, key)
+                if version.purged_ms >= rollback.started_ms
             ]
-            is_unchanged = last.value in _collect_values(self._find_possible_versions(each.previewed, key))
-            if each.covers(key) and new.value in _collect_values(targets) and is_unchanged:
+            is_unchanged = previous.value in _collect_values(
+                self._find_possible_versions(rollback.previewed, key)
+            )
+            if rollback.covers(key) and new.value in _collect_values(targets) and is_unchanged:
                 return
         raise InvariantViolation(
-            f"history: a rollback wrongly changes {key!r} from {last.as_observed} to {new.as_observed}"
+            f"history: a rollback wrongly changes {key!r} from {previous.as_observed} to {new.as_observed}"
         )
 
-    def check_rolled_back(self, name: str, rollback: PendingRollback, skipped: Collection[bytes]) -> None:
-        """Checks a rollback that has reported success.
+    def check_rolled_back(self, member: str, rollback: PendingRollback, skipped: Collection[bytes]) -> None:
+        """Check a rollback that has reported success.
 
         Each key that wasn't skipped must have had its old value at some time since the preview.
         """
         self.rollbacks.remove(rollback)
         for key, versions in self.keys.items():
             if rollback.covers(key) and key not in skipped:
-                since = [each for each in versions if each.until_ms >= rollback.previewed.at_ms]
-                if not _collect_values(
-                    targets := self._find_possible_versions(rollback.target, key)
-                ) & _collect_values(since):
+                since_preview = [
+                    version for version in versions if version.until_ms >= rollback.previewed.at_ms
+                ]
+                targets = self._find_possible_versions(rollback.target, key)
+                if not _collect_values(targets) & _collect_values(since_preview):
                     raise InvariantViolation(
-                        f"history: {name} reports a rollback to {rollback.target.text}, but {key!r} is "
-                        f"{versions[-1].as_observed}, not {[each.as_observed for each in targets]}"
+                        f"history: {member} reports a rollback to {rollback.target.text}, but {key!r} is "
+                        f"{versions[-1].as_observed}, not {[target.as_observed for target in targets]}"
                     )
 
 
 def _collect_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:
-    return {each.value for each in versions}
+    return {version.value for version in versions}
 
 
-def _check_not_purged(name: str, key: bytes, versions: Sequence[ModelVersion], asked_ms: float) -> None:
-    if all(each.purged_ms < asked_ms for each in versions):
+def _check_not_purged(member: str, key: bytes, versions: Sequence[ModelVersion], requested_ms: float) -> None:
+    """Fail if all ``versions`` that a response may refer to were purged before the request was sent."""
+    if all(version.purged_ms < requested_ms for version in versions):
         raise InvariantViolation(
-            f"history: {name} serves {versions[0].as_observed} of {key!r}, which was purged"
+            f"history: {member} serves {versions[0].as_observed} of {key!r}, which was purged"
         )

@@ -1,5 +1,7 @@
-"""Operators of a run with archives. They add a cluster that has a past of its own, move settings there,
-remove it and add it again. They restore a group from a backup, and replace a member.
+"""Administrative operations during a history simulation.
+
+Depending on the plan, the operator adds a second cluster that already has its own history, moves shards to
+it, removes it and adds it again. The operator may also restore a group from a backup, and replace a member.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ _RETRY_S = 0.5
 
 
 class OperatorWorkload:
-    """Runs the operators' tasks one after the other, and finishes them even if the faults have ended."""
+    """Runs the planned operations sequentially, and finishes them even after the faults have ended."""
 
     def __init__(
         self, clusters: HistoryClusterRegistry, clients: HistoryClients, workload: HistoryWorkload
@@ -35,41 +37,48 @@ class OperatorWorkload:
         self._live_groups = clusters.live_groups
         self._random = clusters.world.random
 
-        # The history before this time was given up.
+        # An operation has deliberately discarded history before this time.
         self.history_start_ms = -inf
 
     async def run(self) -> None:
         plan = self._plan
-        steps: list[Callable[[], Awaitable[None]]] = [self.replace_member] * plan.replaces
-        steps += [self.add_second_group, self.move_settings] * plan.joins + [
-            self.remove_second_group,
-            self.add_second_group,
-            self.move_settings,
-        ] * plan.removes
+        steps: list[Callable[[], Awaitable[None]]] = []
+        if plan.replaces:
+            steps.append(self.replace_member)
+        if plan.joins:
+            steps += [self.add_second_group, self.move_settings]
+        if plan.removes:
+            steps += [self.remove_second_group, self.add_second_group, self.move_settings]
         if plan.restores:
             # A restored cluster has no spare server, so a member is replaced before the restore.
-            steps.insert(self._random.randint(plan.replaces, len(steps)), self.restore_group)
+            earliest_position = 1 if plan.replaces else 0
+            steps.insert(self._random.randint(earliest_position, len(steps)), self.restore_group)
         for step in steps:
             await self._sleep_randomly(1.2 / (len(steps) + 1))
             await step()
 
-    async def _sleep_randomly(self, share: float) -> None:
-        await asyncio.sleep(self._random.uniform(0.3, 1) * share * self._plan.duration_ms / 1000)
+    async def _sleep_randomly(self, max_fraction: float) -> None:
+        """Sleep for a random time of up to ``max_fraction`` of the plan's duration."""
+        await asyncio.sleep(self._random.uniform(0.3, 1) * max_fraction * self._plan.duration_ms / 1000)
 
     async def _request_until_done(
-        self, is_done: Callable[[], object], what: str, call: Callable[[ShardAdmin, float], Awaitable[object]]
+        self,
+        is_done: Callable[[], object],
+        description: str,
+        call: Callable[[ShardAdmin, float], Awaitable[object]],
     ) -> None:
         while not is_done():
-            self._live_groups[HOME_GROUP_NAME].send_admin_request(what, call)
+            self._live_groups[HOME_GROUP_NAME].send_admin_request(description, call)
             await asyncio.sleep(_RETRY_S)
 
     def _is_in_shard_table(self, name: str) -> bool:
-        return (table := self._live_groups[HOME_GROUP_NAME].shard_table) is not None and name in table.groups
+        table = self._live_groups[HOME_GROUP_NAME].shard_table
+        return table is not None and name in table.groups
 
     async def add_second_group(self) -> None:
-        """Writes keys to the second cluster that the store has, too.
+        """Give the second cluster its own history, and add it to the store.
 
-        Then deletes them, and adds the cluster.
+        The history comes from writing and then deleting keys that also exist in the store.
         """
         group = self._live_groups[SECOND_GROUP]
         workload = self._workload
@@ -109,52 +118,52 @@ class OperatorWorkload:
         self._world.probes["group with history removed"] += 1
 
     async def restore_group(self) -> None:
-        """Replaces a group by a backup that is a few seconds old."""
+        """Replace a group with a cluster restored from a backup that is a few seconds old."""
         clusters = self._clusters
         name = self._random.choice(
             [HOME_GROUP_NAME, SECOND_GROUP] if self._is_in_shard_table(SECOND_GROUP) else [HOME_GROUP_NAME]
         )
-        old = self._live_groups[name]
-        backup = old.take_backup()
+        old_group = self._live_groups[name]
+        backup = old_group.take_backup()
         await self._sleep_randomly(0.15)
         self._world.record_step("", f"{name} is restored")
-        clusters.destroy_group(old)
-        new = self._live_groups[name] = clusters.create_group(name, backup)
-        new.start()
-        if new.machine.shards is not None:
+        clusters.destroy_group(old_group)
+        new_group = self._live_groups[name] = clusters.create_group(name, backup)
+        new_group.start()
+        if new_group.machine.shards is not None:
             urls = {
-                each: group.urls
-                for each, group in self._live_groups.items()
-                if each != HOME_GROUP_NAME and self._is_in_shard_table(each)
+                group_name: group.urls
+                for group_name, group in self._live_groups.items()
+                if group_name != HOME_GROUP_NAME and self._is_in_shard_table(group_name)
             }
             await self._request_until_done(
-                lambda: new.is_member,
+                lambda: new_group.is_member,
                 "confirm",
                 lambda admin, deadline: admin.confirm_restore(deadline, replace=True, addresses=urls),
             )
-        while not all(server.is_open for server in new.servers.values()):  # noqa: ASYNC110
+        while not all(server.is_open for server in new_group.servers.values()):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
         self.history_start_ms = self._world.now_ms
         self._world.probes["group with history restored"] += 1
 
     async def replace_member(self) -> None:
-        """Replaces a member of the first cluster by its spare server, and deletes the old archive."""
+        """Replace a member of the home cluster with the spare server, and delete the old member's archive."""
         group = self._live_groups[HOME_GROUP_NAME]
-        *voters, new = group.servers.values()
-        old = self._random.choice(voters)
-        sizes = group.plan.archives
-        # Without force, a member is only replaced if another one has room for its history.
-        force = sizes[-1] < sizes[voters.index(old)]
-        change = {"id": new.name, "address": f"{new.name}:1", "replaces": old.name, "force": force}
-        while old.name in group.checks.membership.members:
-            if new.name not in group.checks.membership.members:
+        *voters, spare = group.servers.values()
+        replaced = self._random.choice(voters)
+        archive_limits = group.plan.archives
+        # Without ``force``, a member is replaced only if another member has the capacity for its history.
+        force = archive_limits[-1] < archive_limits[voters.index(replaced)]
+        change = {"id": spare.name, "address": f"{spare.name}:1", "replaces": replaced.name, "force": force}
+        while replaced.name in group.checks.membership.members:
+            if spare.name not in group.checks.membership.members:
                 with suppress(RaftkvError):
                     await self._clients.send_request(
                         self._random.choice(voters), "POST /v1/cluster/members", {}, change
                     )
             await asyncio.sleep(_RETRY_S / 10)
-        old.kill()
-        old.archive.delete()
+        replaced.kill()
+        replaced.archive.delete()
         if force:
             self.history_start_ms = self._world.now_ms
         self._world.probes["member with history replaced"] += 1

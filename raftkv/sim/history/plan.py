@@ -1,18 +1,21 @@
-"""The plan of a run with archives. As in ``swarm.py``, each run leaves most things out."""
+"""The randomized plan of a history simulation. As in ``swarm.py``, each run omits most faults and features.
+
+"Settings" and "jobs" are the two main kinds of keys that ``workload.py`` writes.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from random import Random
 
-# An archive of this size never has to make room.
+# An archive of this size never needs to evict history.
 LARGE_ARCHIVE_BYTES = 1 << 30
-# An archive of this size only has to make room if its disk is short of space, and then keeps next to nothing.
+# An archive of this size evicts history only if its disk is low on space, and then retains almost nothing.
 MEDIUM_ARCHIVE_BYTES = 4 << 20
-# An archive of this size has room for small settings, but not for jobs.
+# An archive of this size fits the history of small settings, but not the history of jobs.
 SETTINGS_ARCHIVE_BYTES = 192 << 10
 
-# These faults are in ``history_faults.py``.
+# Faults that ``history_faults.py`` implements.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
 TRANSIENT_FAULTS = ("short_of_space", "block_archive", "slow_archive")
 _OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
@@ -20,44 +23,45 @@ _OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pau
 
 @dataclass(frozen=True, slots=True)
 class HistoryPlan:
-    """The plan of a run with archives. The default is a healthy cluster that keeps everything."""
+    """The plan of a history simulation. The default is a healthy cluster that retains its entire history."""
 
     duration_ms: float = 20_000.0
-    # The first cluster has this many nodes.
+    # The number of nodes in the home cluster.
     size: int = 3
 
-    # The servers get these size limits for their archives, in turn. 0 means no archive.
+    # Archive size limits, assigned to the servers round-robin. 0 means no archive.
     archives: tuple[int, ...] = (LARGE_ARCHIVE_BYTES,)
     archive_ms: float = 86_400_000.0
-    # Each cluster draws one of these sizes.
+    # Choices for ``SnapshotPlan.log_bytes``. Each cluster draws one.
     snapshot_bytes: tuple[int, ...] = (0,)
-    # Settings have values of this size.
+    # The size of a setting's value.
     value_bytes: int = 20
 
-    # The workload includes jobs, and keys with a lease.
+    # Whether the workload includes jobs, and keys with a lease.
     has_jobs: bool = False
     purges: bool = False
 
-    # These are kinds of faults with their rates, as in ``SimulationPlan``.
+    # (kind, faults per second) pairs, as in ``SimulationPlan``.
     faults: tuple[tuple[str, float], ...] = ()
 
-    # A second cluster joins the store.
+    # Whether a second cluster joins the store.
     joins: bool = False
 
-    # The second cluster leaves, and joins again.
+    # Whether the second cluster is removed and then added again.
     removes: bool = False
+    # Whether a group is restored from a backup.
     restores: bool = False
 
-    # A member is replaced.
+    # Whether a member is replaced.
     replaces: bool = False
 
-    # The disks are small, and the nodes measure them often.
+    # Whether the disks are small. If so, the nodes check their free space more often.
     has_small_disks: bool = False
 
 
 def draw_plan(random: Random) -> HistoryPlan:
-    def chance(share: float) -> bool:
-        return random.random() < share
+    def chance(probability: float) -> bool:
+        return random.random() < probability
 
     duration_ms = random.uniform(10_000, 30_000)
     archives, value_bytes, has_jobs = random.choice(
@@ -87,14 +91,14 @@ def draw_plan(random: Random) -> HistoryPlan:
 
 
 def with_transient_faults(plan: HistoryPlan, random: Random) -> HistoryPlan:
-    """Gives half of the plans disks that become full, tight or slow, and archives that are blocked."""
+    """Add temporary disk space shortages, and blocked or slow archives, to half of the plans."""
     if random.random() < 0.5:
         return plan
     kinds = random.sample(TRANSIENT_FAULTS, random.randint(1, len(TRANSIENT_FAULTS)))
     faults = tuple((kind, random.uniform(1, 4) / plan.duration_ms * 1000) for kind in kinds)
     return replace(
         plan,
-        archives=tuple(min(each, MEDIUM_ARCHIVE_BYTES) for each in plan.archives),
+        archives=tuple(min(limit_bytes, MEDIUM_ARCHIVE_BYTES) for limit_bytes in plan.archives),
         faults=plan.faults + faults,
         has_small_disks=True,
     )

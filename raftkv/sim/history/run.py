@@ -1,8 +1,8 @@
-"""Runs one seed with archives: faults, users and operators at first, and then an examination without faults.
+"""``HistorySimulation`` runs one seed: first users and operators under faults, then fault-free final checks.
 
-While there are faults, members may always say that they don't know. In the examination, each must have
-recovered (``recovery.py``) and know all that nothing has given it a reason to forget, and no archive may
-contain a purged value.
+During the faults, a member may always respond that it lacks the requested history. In the final checks, every
+member must have recovered (``recovery.py``) and must serve all history that it had no legitimate reason to
+lose. In addition, no archive may contain a purged value.
 """
 
 from __future__ import annotations
@@ -32,22 +32,23 @@ from raftkv.state_machine.commands.operations import Put
 
 _SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.02)
 
-# All that follows the faults must end within this time.
+# Time limit for everything after the fault phase.
 _FINISH_TIMEOUT_MS = 150_000.0
 
-# Requests are retried, because a member may only now notice damage, and fetch its archive again.
+# The final checks retry their requests, because a request may be the first to hit corruption, after which the
+# member has to fetch its archive again.
 _ATTEMPTS = 8
 _RETRY_S = 1.0
 
-# Each member is asked about this many moments of each kind.
+# The number of points in time of each kind for which each member is queried.
 _SAMPLE_SIZE = 2
 
-# Clocks differ, so members needn't know the moments within this time after the history began.
+# Because clocks differ, members needn't serve points in time this soon after the start of the history.
 _MARGIN_MS = 2_000.0
 
 
 class HistorySimulation:
-    """A simulated store with archives. Scenarios give it a ``plan``, and override ``run_scenario``."""
+    """A simulated store with archives. Scripted scenarios pass a ``plan`` and override ``run_scenario``."""
 
     clusters_class = HistoryClusterRegistry
 
@@ -68,29 +69,30 @@ class HistorySimulation:
         self.world = clusters.world
         self.groups = clusters.all_groups
         self.model = clusters.model
-        for name in (HOME_GROUP_NAME, SECOND_GROUP)[: 1 + self.plan.joins]:
+        group_names = [HOME_GROUP_NAME, SECOND_GROUP] if self.plan.joins else [HOME_GROUP_NAME]
+        for name in group_names:
             clusters.live_groups[name] = clusters.create_group(name)
         self.clients = HistoryClients(clusters)
         self.workload = HistoryWorkload(clusters, self.clients)
         self.operators = OperatorWorkload(clusters, self.clients, self.workload)
 
     def play(self) -> None:
-        """Runs the story to its end, and raises the error if anything goes wrong."""
+        """Run the scenario to completion, and raise any error that occurs."""
         world = self.world
         world.trace(f"seed {self.seed} {self.plan}")
         with self.clusters.simulation_context():
             for group in self.groups:
                 group.start()
-            story = self.clusters.start_task(self.run_scenario())
-            while not story.done():
+            scenario = self.clusters.start_task(self.run_scenario())
+            while not scenario.done():
                 if world.now_ms > self.plan.duration_ms + _FINISH_TIMEOUT_MS:
                     raise LivenessViolation("the operators or the examination don't finish")
                 world.run(world.now_ms + 100.0)
-            story.result()
+            scenario.result()
 
     async def run_scenario(self) -> None:
         self.clusters.sockets.faults = _SOCKET_FAULTS
-        users = [self.clusters.start_task(each) for each in self.workload.create_user_loops()]
+        users = [self.clusters.start_task(user_loop) for user_loop in self.workload.create_user_loops()]
         operators = self.clusters.start_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
         while not operators.done():
@@ -100,7 +102,7 @@ class HistorySimulation:
             user.cancel()
         self._heal_clusters()
 
-        # Requests end and members catch up in this time.
+        # Give pending requests time to finish, and members time to catch up.
         await asyncio.sleep(3.0)
         await self.run_final_checks()
 
@@ -117,25 +119,26 @@ class HistorySimulation:
                 if name in membership.members or (is_replacing and name == group.plan.names[-1])
             )
 
-    # -- the examination -------------------------------------------------------------------------------------
+    # -- final checks ----------------------------------------------------------------------------------------
 
     async def run_final_checks(self) -> None:
+        """Check that all members have recovered, serve their history, and have erased purged values."""
         random = self.world.random
         workload = self.workload
         await check_recovery(self.clusters, workload)
-        known_ms = self._compute_retained_since_ms()
+        retained_since_ms = self._compute_retained_since_ms()
         has_jumps = bool(self.clusters.clock_jumps)
-        is_alone = len(self.groups) == 1
+        is_single_group = len(self.groups) == 1
         for server in self.clusters.member_servers():
-            past: list[QueriedPointInTime | WallClockReading] = [
-                each
-                for some in (workload.diff_end_points, workload.pinned_points, workload.clock_readings)
-                for each in _sample(random, some)
+            sampled_points: list[QueriedPointInTime | WallClockReading] = [
+                point
+                for points in (workload.diff_end_points, workload.pinned_points, workload.clock_readings)
+                for point in _sample(random, points)
             ]
-            for when in past:
+            for when in sampled_points:
                 preview = partial(self._require_complete_diff, server, when)
-                if when.at_ms > known_ms and (
-                    not has_jumps or (is_alone and when in workload.diff_end_points)
+                if when.at_ms > retained_since_ms and (
+                    not has_jumps or (is_single_group and when in workload.diff_end_points)
                 ):
                     await self._retry_until_success(server, preview)
                     self.world.probes["member knows the past"] += 1
@@ -151,16 +154,19 @@ class HistorySimulation:
                 self.model.check_erased(server.name, server.archive.read())
 
     def _compute_retained_since_ms(self) -> float:
-        """Returns the time since which all members must know the settings, except for purged settings."""
+        """Return the time since which every member must have the history of all unpurged settings.
+
+        Return ``inf`` if no history is guaranteed to be retained.
+        """
         plan = self.plan
         if min(plan.archives) < SETTINGS_ARCHIVE_BYTES or plan.archive_ms < self.world.now_ms:
             return inf
         for group in self.clusters.running_groups:
-            # The only copy of a change may have been in a damaged archive, or may have been dropped.
+            # The only copy of a change may have been in a corrupt archive, or may have been dropped.
             servers = group.servers.values()
-            damaged = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
-            has_skipped = group.plan.spares or any(server.installed_snapshots for server in servers)
-            if damaged and (len(damaged) == group.plan.size or len(damaged) > 1 or has_skipped):
+            affected = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
+            has_skipped_changes = group.plan.spares or any(server.installed_snapshots for server in servers)
+            if affected and (len(affected) == group.plan.size or len(affected) > 1 or has_skipped_changes):
                 return inf
         return (
             self.operators.history_start_ms + _MARGIN_MS
@@ -176,35 +182,36 @@ class HistorySimulation:
             raise RaftkvError(f"it doesn't know {sorted(unknown)} at {preview.since.text}")
 
     async def _retry_until_success(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
-        for left in reversed(range(_ATTEMPTS)):
+        for remaining_attempts in reversed(range(_ATTEMPTS)):
             try:
                 await request()
             except RaftkvError as error:
-                if not left:
+                if not remaining_attempts:
                     raise InvariantViolation(f"history: {server.name} should know it, but: {error}") from None
             else:
                 return
             await asyncio.sleep(_RETRY_S)
 
     async def _check_rollback_works(self) -> None:
-        """Checks that a new change can be undone after any faults, unless an archive is missing or tiny."""
+        """Check that a new change can be rolled back after any faults, unless an archive is off or tiny."""
         members = self.clusters.member_servers()
         key = SETTING_KEYS[-1]
         if min(self.plan.archives) < SETTINGS_ARCHIVE_BYTES:
             return
-        first, second = (self.world.random.choice(members) for _ in range(2))
+        diff_server = self.world.random.choice(members)
+        rollback_server = self.world.random.choice(members)
 
-        async def undo() -> None:
+        async def write_and_roll_back() -> None:
             page = await self.clients.send_request(
-                first, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
+                diff_server, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
             )
             before = self.model.resolve_now(page["to_moment"], self.world.now_ms - 2_000, self.world.now_ms)
             self.workload.write(key, Put(key, self.workload.next_unique_value()))
             await asyncio.sleep(0.5)
-            if await self.clients.roll_back(second, KeySelector("key", key), before):
+            if await self.clients.roll_back(rollback_server, KeySelector("key", key), before):
                 raise RaftkvError(f"it skips {key!r}")
 
-        await self._retry_until_success(second, undo)
+        await self._retry_until_success(rollback_server, write_and_roll_back)
 
 
 def _sample(random: Random, items: list[Any]) -> list[Any]:

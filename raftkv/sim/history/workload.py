@@ -1,4 +1,8 @@
-"""The users of a run with archives. They write settings and jobs, and ask members about the past."""
+"""The client workload of a history simulation: random writes, history reads, rollbacks and purges.
+
+It writes three kinds of keys. *Settings* are a few long-lived keys whose history should be retained. *Jobs*
+and *sessions* (which have a lease) are large, short-lived keys whose history a full archive evicts first.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from raftkv.state_machine.commands.operations import Delete, Put, Txn
 
 SETTINGS = KeySelector("prefix", b"app/")
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
-_WEIGHTS = (10, 2, 2, 3, 1)
+_WEIGHTS = (10, 2, 2, 3, 1)  # relative write frequencies of ``SETTING_KEYS``
 JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
 _SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
 _JOB_BYTES = 3_000
@@ -29,6 +33,8 @@ T = TypeVar("T")
 
 
 class HistoryWorkload:
+    """Generates the users' requests, and collects points in time for later requests to query."""
+
     def __init__(self, clusters: HistoryClusterRegistry, clients: HistoryClients) -> None:
         self._clusters = clusters
         self._clients = clients
@@ -37,32 +43,32 @@ class HistoryWorkload:
         self._plan = clusters.plan
         self._random = clusters.world.random
         self._value_count = self._job_count = 0
-        # Members have pinned these moments.
+        # Points in time that a member has pinned, so that they refer to the same state in every request.
         self.pinned_points: list[QueriedPointInTime] = []
-        # These moments were "now", which needs no clock.
+        # The ends of diffs. They were resolved from "now", so they don't depend on any clock.
         self.diff_end_points: list[QueriedPointInTime] = []
-        # The members' clocks have shown these times.
+        # Samples of the members' wall clocks.
         self.clock_readings: list[WallClockReading] = []
 
-        # A purge of these keys was requested, and may have happened.
+        # Keys for which a purge was requested, whether or not it succeeded.
         self.purged_keys: set[bytes] = set()
 
     def create_user_loops(self) -> list[Coroutine[Any, Any, None]]:
-        """Returns a coroutine for each kind of user, which runs until it is cancelled."""
-        pauses_s: dict[Callable[[], Awaitable[None]], float] = {
+        """Return one coroutine per kind of user. Each runs until it is cancelled."""
+        mean_delays_s: dict[Callable[[], Awaitable[None]], float] = {
             self._change_setting: 0.2,
             self._read_history: 0.25,
             self._roll_back: 2.0,
         }
         if self._plan.has_jobs:
-            pauses_s[self.run_job] = 0.2
+            mean_delays_s[self.run_job] = 0.2
         if self._plan.purges:
-            pauses_s[self._purge] = 5.0
-        return [self._repeat_action(action, pause_s) for action, pause_s in pauses_s.items()]
+            mean_delays_s[self._purge] = 5.0
+        return [self._repeat_action(action, delay_s) for action, delay_s in mean_delays_s.items()]
 
-    async def _repeat_action(self, action: Callable[[], Awaitable[None]], pause_s: float) -> None:
+    async def _repeat_action(self, action: Callable[[], Awaitable[None]], mean_delay_s: float) -> None:
         while True:
-            await asyncio.sleep(self._random.expovariate(1 / pause_s))
+            await asyncio.sleep(self._random.expovariate(1 / mean_delay_s))
             if self._clusters.member_servers():
                 with suppress(RaftkvError):
                     await action()
@@ -75,17 +81,18 @@ class HistoryWorkload:
     # -- writes ----------------------------------------------------------------------------------------------
 
     def next_unique_value(self, size_bytes: int = 0) -> bytes:
-        """Returns a value that differs from all other values in its first 12 bytes."""
+        """Return a value that differs from all other values in its first 12 bytes."""
         self._value_count += 1
         return (b"value-%06d" % self._value_count).ljust(size_bytes, b".")
 
     def write(self, key: bytes, command: UserCommand) -> None:
-        """Sends a command to the group that has ``key``. The model learns the outcome from the log."""
+        """Send a command to the group that serves ``key``. The model learns the outcome from the log."""
         for group in self._clusters.live_groups.values():
             if isinstance(group, HistorySimGroup) and group.serves_key(key):
                 self.write_to_group(group, command)
 
     def write_to_group(self, group: SimGroup, command: UserCommand) -> None:
+        """Submit a command to a random member in the background. Do nothing if that member is unavailable."""
         server = group.servers[self._random.choice(group.checks.membership.members)]
         if server.node is None or not server.accepts_requests:
             return
@@ -99,35 +106,38 @@ class HistoryWorkload:
         server.loop.spawn(execute)
 
     async def _change_setting(self) -> None:
-        [key], draw = self._random.choices(SETTING_KEYS, _WEIGHTS), self._random.random()
+        [key] = self._random.choices(SETTING_KEYS, _WEIGHTS)
+        draw = self._random.random()
         command: UserCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
         if draw < 0.15:
             command = Delete(key)
         elif draw < 0.5 and b"{pair}" in key:
-            command = Txn(
-                [], [Put(each, self.next_unique_value()) for each in SETTING_KEYS if b"{pair}" in each], []
-            )
+            pair_keys = [setting for setting in SETTING_KEYS if b"{pair}" in setting]
+            command = Txn([], [Put(pair_key, self.next_unique_value()) for pair_key in pair_keys], [])
         self.write(key, command)
 
     async def run_job(self) -> None:
-        """Adds a job and finishes an earlier job, or begins a session that soon ends."""
+        """Add a job and delete the previous one, or create a session key that expires soon."""
         self._job_count += 1
         if self._random.random() < 0.2:
             key = _SESSIONS.name + b"%03d" % self._job_count
             self.write(key, Put(key, self.next_unique_value(_JOB_BYTES), ttl_ms=1000))
         else:
-            new, old = (JOBS.name + b"%03d" % number for number in (self._job_count, self._job_count - 1))
-            self.write(new, Txn([], [Put(new, self.next_unique_value(_JOB_BYTES)), Delete(old)], []))
+            new_key = JOBS.name + b"%03d" % self._job_count
+            old_key = JOBS.name + b"%03d" % (self._job_count - 1)
+            self.write(
+                new_key, Txn([], [Put(new_key, self.next_unique_value(_JOB_BYTES)), Delete(old_key)], [])
+            )
 
-    # -- the past --------------------------------------------------------------------------------------------
+    # -- history requests ------------------------------------------------------------------------------------
 
     def _pick_key_selector(self) -> KeySelector:
         return self._random.choice((SETTINGS, KeySelector("key", self._random.choice(SETTING_KEYS))))
 
     def _pick_clock_reading(self) -> WallClockReading:
-        """Returns a time that a member's clock has shown.
+        """Record the current time on a random member's wall clock, and return one of the readings so far.
 
-        It also records the present time, so that there are times from before each jump of a clock.
+        Recording on every call provides readings from before each clock jump.
         """
         self.clock_readings.append(
             WallClockReading(int(self._pick_member().wall_clock() * 1000), self._world.now_ms)
@@ -135,20 +145,20 @@ class HistoryWorkload:
         return self._pick_recent(self.clock_readings)
 
     def _pick_recent(self, items: list[T]) -> T:
+        """Pick a random item, with a bias towards the last ten."""
         return self._random.choice(self._random.choice((items, items[-10:])))
 
     def _pick_point_in_time(self, keys: KeySelector) -> QueriedPointInTime | WallClockReading:
         draw = self._random.random()
-        time = self._pick_clock_reading()
-        written = self._list_written_versions(
-            self._random.choice(list(filter(keys.covers, self._model.keys)) or [keys.name])
-        )
-        if draw < 0.25 and written:
-            return self._model.resolve_revision(self._pick_recent(written))
-        return self._pick_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else time
+        reading = self._pick_clock_reading()
+        candidate_keys = list(filter(keys.covers, self._model.keys)) or [keys.name]
+        versions = self._list_written_versions(self._random.choice(candidate_keys))
+        if draw < 0.25 and versions:
+            return self._model.resolve_revision(self._pick_recent(versions))
+        return self._pick_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else reading
 
     def _list_written_versions(self, key: bytes) -> list[ModelVersion]:
-        return [each for each in self._model.keys.get(key, [])[1:] if not each.is_restored]
+        return [version for version in self._model.keys.get(key, [])[1:] if not version.is_restored]
 
     def _pick_age(self) -> RelativeTime:
         return RelativeTime(self._random.choice((200, 2_000, 8_000)))
@@ -181,11 +191,11 @@ class HistoryWorkload:
     async def _watch(self) -> None:
         key = self._random.choice(SETTING_KEYS)
         server = self._pick_member()
-        if written := self._list_written_versions(key):
-            await self._clients.watch(server, key, self._pick_recent(written))
+        if versions := self._list_written_versions(key):
+            await self._clients.watch(server, key, self._pick_recent(versions))
 
     async def _roll_back(self) -> None:
-        """Rolls keys back. Most rollbacks follow a preview, which may come from another member."""
+        """Roll keys back. Most rollbacks follow a preview, which may come from a different member."""
         keys = self._pick_key_selector()
         draw = self._random.random()
         if draw < 0.3:
@@ -198,5 +208,6 @@ class HistoryWorkload:
         await self._clients.roll_back(self._pick_member(), keys, preview)
 
     async def _purge(self) -> None:
-        self.purged_keys.add(key := self._random.choice(SETTING_KEYS[:2]))
+        key = self._random.choice(SETTING_KEYS[:2])
+        self.purged_keys.add(key)
         await self._clients.purge(self._pick_member(), key)

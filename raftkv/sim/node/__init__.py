@@ -1,1 +1,1 @@
-"""A real node in a simulated process: its environment, disk and peers."""
+"""The simulated process in which a real node runs: its environment, disk, threads and peer connections."""

@@ -1,7 +1,8 @@
-"""A server's archive: a real file in a temporary directory, because SQLite does its own I/O.
+"""A simulated server's history archive, with fault injection.
 
-The archive syncs each transaction, and a call in a simulated thread is never interrupted. So a crash keeps
-exactly what was committed.
+The archive is a real file in a temporary directory, because SQLite does its own I/O. A crash preserves
+exactly the committed transactions, because a real archive syncs each transaction, and a call in a simulated
+thread is never interrupted.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ _JOURNAL_BYTES = 20_000
 
 
 class ArchiveContents(NamedTuple):
-    """What clients can read from an archive."""
+    """A summary of the history that clients can read from an archive."""
 
-    # The file has changes after this revision.
+    # The archive's history starts after this revision.
     after_revision: int
-    # These are the revisions and the keys of the changes that are in no gap.
+    # The (revision, key) of every change that isn't in a gap (a part of the history that was removed).
     changes: set[tuple[int, bytes]]
-    # This is the last revision of which a key was thinned out, or 0.
+    # The highest revision up to which the versions of an individual key were evicted, or 0.
     thinned_revision: int
     size_bytes: int
 
@@ -38,7 +39,7 @@ class ArchiveContents(NamedTuple):
 
 
 class _FaultyArchiveFile(ArchiveFile):
-    """The real file, with the errors that its disk has at the moment."""
+    """A real ``ArchiveFile`` that raises the errors currently injected into its ``ArchiveDisk``."""
 
     def __init__(self, path: Path, cluster_id: str, disk: ArchiveDisk) -> None:
         super().__init__(path, cluster_id, syncs=False)
@@ -59,64 +60,66 @@ class _FaultyArchiveFile(ArchiveFile):
 
 
 class ArchiveDisk:
-    """The directory of an archive, which is created when first needed. Call ``delete`` after the run."""
+    """An archive's lazily created directory, and its injected faults. Call ``delete`` after the run."""
 
     def __init__(self, files: SimFileSystem) -> None:
-        """``files`` is the server's disk. The archive takes none of its space, but fails if it is full."""
+        """``files`` is the server's disk. The archive uses no space on it, but can't commit if it is full."""
         self.files = files
         self._directory: TemporaryDirectory[str] | None = None
         self._file: ArchiveFile | None = None
 
-        # When the archive's thread is idle, it begins a call after this delay.
+        # Extra delay before the archive's thread wakes up from idle to run a call.
         self.slow_ms = 0.0
 
-        # Each use of the file raises this error.
+        # If set, every access to the file raises this error.
         self.error: type[Exception] | None = None
 
-        # The file was damaged at some time since its creation.
+        # Whether the file has been corrupted at any time since its creation.
         self.is_corrupt = False
 
     def open(self, cluster_id: str) -> ArchiveFile:
-        """Opens the file for a new process."""
+        """Open the file for a new process."""
         self._directory = self._directory or TemporaryDirectory(prefix="raftkv-simulated-")
         self._file = _FaultyArchiveFile(Path(self._directory.name, ARCHIVE_NAME), cluster_id, self)
         return self._file
 
     def close_file(self) -> None:
-        """Closes the file. A node that is still running opens it again, with an empty cache."""
+        """Close the file. A node that is still running reopens it, with an empty cache."""
         if self._file is not None:
             self._file.close()
 
     def read(self) -> bytes:
-        """Returns the bytes of the file, including what was in its journal, or b"" if there is no file."""
+        """Close the file and return its bytes, including the journal's data, or b"" if there is no file."""
         self.close_file()
         return self._file.path.read_bytes() if self._file is not None and self._file.path.exists() else b""
 
     def read_contents(self) -> ArchiveContents | None:
-        """Returns what the file has, or None if it can't be read."""
+        """Return a summary of the file's contents, or None if the file can't be read."""
         if self._file is None or not self.read():
             return None
         state = self._file.state
-        after = state.span.after
+        after_revision = state.span.after
         try:
-            with closing(apsw.Connection(str(self._file.path), flags=apsw.SQLITE_OPEN_READONLY)) as sql:
+            with closing(
+                apsw.Connection(str(self._file.path), flags=apsw.SQLITE_OPEN_READONLY)
+            ) as connection:
                 query = "SELECT revision, key FROM changes WHERE revision > ?"
-                rows: list[Any] = list(sql.execute(query, [after]))
-                gaps: list[Any] = list(sql.execute("SELECT key, revision, is_purged FROM gaps"))
+                rows: list[Any] = list(connection.execute(query, [after_revision]))
+                gaps: list[Any] = list(connection.execute("SELECT key, revision, is_purged FROM gaps"))
         except apsw.Error:
             return None
-        ends = {key: at for key, at, _ in gaps}
+        gap_ends = {key: revision for key, revision, _ in gaps}
         changes = {
-            (at, key)
-            for at, key in rows
-            if at > ends.get(key, 0)
-            and not any(gap.contains_key(key) and at <= gap.revision for gap in state.range_gaps)
+            (revision, key)
+            for revision, key in rows
+            if revision > gap_ends.get(key, 0)
+            and not any(gap.contains_key(key) and revision <= gap.revision for gap in state.range_gaps)
         }
-        thinned = max((at for _, at, is_purged in gaps if not is_purged), default=0)
-        return ArchiveContents(after, changes, thinned, self._file.size_bytes)
+        thinned_revision = max((revision for _, revision, is_purged in gaps if not is_purged), default=0)
+        return ArchiveContents(after_revision, changes, thinned_revision, self._file.size_bytes)
 
     def corrupt(self, data: bytes) -> None:
-        """Replaces the file by ``data``, a damaged copy of what ``read`` has just returned."""
+        """Overwrite the file with ``data``, a corrupted copy of the bytes that ``read`` just returned."""
         assert self._file is not None
         self._file.path.write_bytes(data)
         self.is_corrupt = True

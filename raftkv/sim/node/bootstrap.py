@@ -1,6 +1,7 @@
-"""The configuration of the simulated nodes, and the creation of their cluster. In most runs, it exists from
-the start. In some, the initial members create it (``server/bootstrap/initial_members.py``) while faults
-occur.
+"""Configuration of simulated nodes, and bootstrap of their cluster.
+
+In most runs, ``bootstrap_cluster`` writes the initial state directly to the disks. In the others, the initial
+members bootstrap the cluster themselves (``server/bootstrap/initial_members.py``) while faults occur.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
 DATA_DIRECTORY = Path("/data")
 
-# An entry has about this size.
+# Approximate size of a log entry.
 _ENTRY_BYTES = 60
 _UNLIMITED_BYTES = 1 << 50
 _UNLIMITED_ENTRIES = 1 << 50
@@ -36,28 +37,29 @@ def build_node_config(
     joins: bool = False,
     add_at: Address | None = None,
 ) -> Config:
-    """Returns a node's configuration. It listens for clients at ``host``. With ``joins``, the node starts as
-    a new member, even if it was an initial member. With ``add_at``, it adds itself, with that peer address.
+    """Return the configuration of a node that listens for clients at ``host``.
 
-    Some sizes are smaller than the configuration allows, so that short runs reach them.
+    With ``joins``, the node starts as a new member, even if it was an initial member. With ``add_at``, it
+    adds itself to the cluster (``--add-self``) under that peer address.
+
+    Some sizes are below the minimum that ``Config`` normally allows, so that short runs reach them.
     """
-    initial_members = {each: Address(each, 1) for each in plan.membership.voters}
+    initial_members = {member: Address(member, 1) for member in plan.membership.voters}
     is_initial_member = name in initial_members and not joins
+    peer_urls = tuple(f"http://{member}:2" for member in initial_members if member != name)
     config = Config(
         name,
         DATA_DIRECTORY,
         Address(host, 2),
         Address(name, 1),
         initial_members if is_initial_member else {},
-        join=()
-        if is_initial_member
-        else tuple(f"http://{each}:2" for each in initial_members if each != name),
+        join=() if is_initial_member else peer_urls,
         add_self=add_at is not None,
         advertise_peer=add_at,
         snapshot_bytes=plan.snapshots.log_bytes or _UNLIMITED_BYTES,
         snapshot_entries=plan.snapshots.log_entries or _UNLIMITED_ENTRIES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
-        # Most simulated clients bypass the quota, so it mustn't follow from the memory.
+        # Most simulated clients bypass the quota, so it must not be derived from the memory limit.
         quota_bytes=_UNLIMITED_BYTES if plan.memory_bytes else 0,
         history_changes=plan.features.keep,
         archive_bytes=plan.archives[plan.names.index(name)] if plan.archives else 0,
@@ -75,21 +77,22 @@ def build_node_config(
 def bootstrap_cluster(
     plan: SimulationPlan, disks: Mapping[NodeId, tuple[SimFileSystem, DurableState]]
 ) -> None:
-    """Creates the cluster on the disks of its initial members. The other disks get its contacts."""
+    """Write a new cluster's log to the initial members' disks. Spares get its contacts, but no entries."""
     identities = {
         name: load_or_create_identity(files, DATA_DIRECTORY, name) for name, (files, _) in disks.items()
     }
     voters = plan.membership.voters
     directories = [(name, identities[name].directory) for name in voters]
     initial_members = [
-        InitialMember(name, own, f"{name}:1", voters, "", FEATURE_LEVEL) for name, own in directories
+        InitialMember(name, directory, f"{name}:1", voters, "", FEATURE_LEVEL)
+        for name, directory in directories
     ]
-    beginning = build_new_cluster(initial_members, plan.cluster_id, plan.former_ids)
+    new_cluster = build_new_cluster(initial_members, plan.cluster_id, plan.former_ids)
     for name, (files, durable) in disks.items():
-        own = beginning if name in voters else replace(beginning, entries=())
-        initialize_log(files, DATA_DIRECTORY, identities[name], own)
+        initial_state = new_cluster if name in voters else replace(new_cluster, entries=())
+        initialize_log(files, DATA_DIRECTORY, identities[name], initial_state)
         durable.cluster_id = plan.cluster_id
-        if own.entries:
+        if initial_state.entries:
             durable.hard_state = HardState(Term(1), None)
-            entries = enumerate(own.entries, start=1)
-            durable.entries = [Entry(Index(at), Term(1), kind, 0, data) for at, (kind, data) in entries]
+            entries = enumerate(initial_state.entries, start=1)
+            durable.entries = [Entry(Index(index), Term(1), kind, 0, data) for index, (kind, data) in entries]

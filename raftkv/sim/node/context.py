@@ -1,4 +1,4 @@
-"""What the servers, the clients and the faults of one simulated cluster share."""
+"""The state shared by the servers, clients and faults of one simulated cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.sim.world.world import SimWorld
 
 @dataclass(slots=True)
 class ClusterContext:
-    """The shared parts of a cluster. Servers call the callbacks, so faults can strike at the worst moment."""
+    """A cluster's shared objects, and hooks that servers call so that faults can hit at the worst time."""
 
     world: SimWorld
     plan: SimulationPlan
@@ -25,20 +25,21 @@ class ClusterContext:
     time_checks: ClusterTimeChecker
     reference: ReferenceChecker
 
-    # This returns the host at which the next process of a node listens for clients.
+    # Returns the host at which a node's next process listens for clients.
     client_host: Callable[[NodeId], str]
 
-    # This is called when a process has ended.
+    # Called when a process has exited.
     on_server_exit: Callable[[NodeId], None]
 
-    # This is called when an initial member has begun its log.
+    # Called when an initial member has created its log.
     on_log_created: Callable[[], None]
 
-    # The second argument is True if the snapshot is sent or received, and False if it is taken.
+    # Called at each step of snapshot I/O. The second argument is True if the snapshot is being sent or
+    # received, and False if it is being taken.
     on_snapshot_step: Callable[[NodeId, bool], None]
 
-    # This is called when a node has applied a part of an entry.
+    # Called when a node has applied one slice of an entry, but not yet the whole entry.
     on_slice: Callable[[NodeId], None]
 
-    # This returns whether a fault explains that a node can't join.
+    # Returns whether an injected fault explains why a node can't join.
     may_be_rejected: Callable[[NodeId], bool]

@@ -1,5 +1,7 @@
-"""``server.bootstrap.discovery`` in virtual time: how a node that doesn't belong to a cluster yet asks the
-others, and answers them.
+"""The simulated counterpart of ``server.bootstrap.discovery``.
+
+A node that doesn't belong to a cluster yet uses discovery to query other nodes and to respond to their
+queries.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ TIMEOUT_S = 2.0
 
 
 class DiscoverableServer(SimHost, Protocol):
-    """A server, as it is seen by nodes that look for their cluster."""
+    """The subset of ``SimServer`` that discovery uses."""
 
     is_up: bool
     bootstrap: BootstrapPhase | None
@@ -32,12 +34,14 @@ class DiscoverableServer(SimHost, Protocol):
 
 
 class SimDiscovery:
+    """Sends and serves one server's discovery queries over the simulated network."""
+
     def __init__(self, server: DiscoverableServer) -> None:
         self._server = server
 
     @asynccontextmanager
     async def serve_while_waiting(self, bootstrap: BootstrapPhase) -> AsyncIterator[None]:
-        """Lets ``bootstrap`` answer the questions of other initial members during the block."""
+        """Let ``bootstrap`` handle the queries of other initial members for the duration of the block."""
         self._server.bootstrap = bootstrap
         try:
             yield
@@ -45,41 +49,43 @@ class SimDiscovery:
             self._server.bootstrap = None
 
     async def query_initial_member(self, address: str, request: bytes) -> bytes:
-        return await self._send_query(address, lambda asked: _handle_bootstrap_query(asked, request))
+        return await self._send_query(address, lambda peer: _handle_bootstrap_query(peer, request))
 
     async def fetch_cluster(self, url: str) -> bytes:
         return await self._send_query(url.removeprefix("http://"), _describe_cluster)
 
-    async def _send_query(
-        self, address: str, question: Callable[[DiscoverableServer], bytes | None]
-    ) -> bytes:
-        asked = self._server.servers[NodeId(address.partition(":")[0])]
+    async def _send_query(self, address: str, handler: Callable[[DiscoverableServer], bytes | None]) -> bytes:
+        """Run ``handler`` on the server at ``address``, and return its response.
 
-        def take(reply: ReplyCallback) -> None:
-            answer = question(asked)
-            reply(answer, ValueError("answered HTTP 503") if answer is None else None)
+        A handler returns None to simulate HTTP 503, which raises ``ValueError`` here.
+        """
+        peer = self._server.servers[NodeId(address.partition(":")[0])]
 
-        def arrive(reply: ReplyCallback) -> None:
-            if asked.is_up:
-                asked.loop.post_callback(take, reply)
+        def respond(reply: ReplyCallback) -> None:
+            body = handler(peer)
+            reply(body, ValueError("answered HTTP 503") if body is None else None)
+
+        def on_arrival(reply: ReplyCallback) -> None:
+            if peer.is_up:
+                peer.loop.post_callback(respond, reply)
             else:
                 reply(None, ConnectionRefusedError("connection refused"))
 
-        answer: bytes = await call_peer(self._server, asked.name, arrive, TIMEOUT_S)
-        return answer
+        response: bytes = await call_peer(self._server, peer.name, on_arrival, TIMEOUT_S)
+        return response
 
 
-def _handle_bootstrap_query(asked: DiscoverableServer, question: bytes) -> bytes | None:
-    """Returns the answer of ``asked`` to an initial member's question at the peer port, or None."""
-    if asked.bootstrap is not None:
-        return asked.bootstrap.handle_bootstrap_request(question)
-    return None if asked.peers is None else asked.peers.events.on_bootstrap_request(question)
+def _handle_bootstrap_query(server: DiscoverableServer, request: bytes) -> bytes | None:
+    """Return the response to an initial member's query at the peer port, or None if unavailable."""
+    if server.bootstrap is not None:
+        return server.bootstrap.handle_bootstrap_request(request)
+    return None if server.peers is None else server.peers.events.on_bootstrap_request(request)
 
 
-def _describe_cluster(asked: DiscoverableServer) -> bytes | None:
-    """Returns the part of ``GET /v1/cluster`` that joining nodes need."""
-    if asked.node is None:
+def _describe_cluster(server: DiscoverableServer) -> bytes | None:
+    """Return the part of the ``GET /v1/cluster`` response that joining nodes need."""
+    if server.node is None:
         return None
-    addresses = asked.node.replica.node.membership.addresses
+    addresses = server.node.replica.node.membership.addresses
     members = [{"node": node, "peer_address": address} for node, address in addresses]
-    return msgspec.json.encode({"cluster_id": asked.node.service.cluster_id, "members": members})
+    return msgspec.json.encode({"cluster_id": server.node.service.cluster_id, "members": members})

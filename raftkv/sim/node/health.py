@@ -1,4 +1,4 @@
-"""What full health means. Every member must return to it without an operator, once the faults have ended."""
+"""The health check that every member must pass after the faults end, without an operator's help."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ from collections.abc import Collection
 from raftkv.sim.node.server import SimServer
 
 
-def find_health_problems(server: SimServer, true_warnings: Collection[str] = ()) -> list[str]:
-    """Returns what keeps ``server`` from being a healthy member. The list is empty if nothing does.
+def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = ()) -> list[str]:
+    """Return the reasons why ``server`` isn't a healthy member, or an empty list if it is healthy.
 
-    ``true_warnings`` names the warnings of which the caller has verified that their cause persists.
+    ``allowed_warnings`` names warnings to ignore, because the caller has verified that their cause persists.
     """
     if server.node is None or not server.is_open:
         return ["it doesn't serve"]
     service = server.node.service
     node = server.node.replica.node
-    found = [text for name, text in service.summary()["warnings"].items() if name not in true_warnings]
+    problems = [text for name, text in service.summary()["warnings"].items() if name not in allowed_warnings]
 
-    # An operator may have added a learner that is to stay one.
+    # An operator may have added the node as a permanent learner.
     learner = node.membership.get_learner(node.node_id)
     if node.node_id not in node.membership.voters and (learner is None or learner.promote):
-        found.append("it is no voter")
+        problems.append("it is no voter")
     if node.is_paused:
-        found.append("it takes no entries")
+        problems.append("it takes no entries")
     if node.unhealthy_reason:
-        found.append(f"it can't lead, because {node.unhealthy_reason}")
+        problems.append(f"it can't lead, because {node.unhealthy_reason}")
     if node.node_id in node.membership.voters and not node.can_campaign:
-        found.append("it is a voter, but may not stand for election")
+        problems.append("it is a voter, but may not stand for election")
     if node.log.last_index > len(server.durable.entries):
-        found.append("its disk lacks entries")
+        problems.append("its disk lacks entries")
     if service.disk_full_reason:
-        found.append(service.disk_full_reason)
+        problems.append(service.disk_full_reason)
     if service.is_log_stuck:
-        found.append("it says that the log is stuck")
+        problems.append("it says that the log is stuck")
     if not server.node.database.disk_budget.may_grow:
-        found.append("it rejects writes for lack of space")
-    return found
+        problems.append("it rejects writes for lack of space")
+    return problems

@@ -1,4 +1,4 @@
-"""The machine under a simulated process: its files, its disk's speed, its event loop and its threads."""
+"""The interface to the machine that hosts a simulated process: files, disk latency, event loop, threads."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback, SimWorld
 
-# A thread takes this long to wake up.
+# The wakeup latency of a thread.
 THREAD_WAKEUP_MS = 0.02
 
 
 class FsyncGate:
-    """A disk that can hang: then calls of ``fsync`` don't return until it resumes."""
+    """Simulates a hung disk: between ``hang`` and ``resume``, calls to ``fsync`` don't complete."""
 
-    def __init__(self, world: SimWorld, name: str, in_thread: Callable[[float, Callback], None]) -> None:
+    def __init__(self, world: SimWorld, name: str, run_in_thread: Callable[[float, Callback], None]) -> None:
         self._world = world
         self._name = name
-        self._run_in_thread = in_thread
+        self._run_in_thread = run_in_thread
         self._waiting: list[Callback] = []
         self.is_hanging = False
 
@@ -40,19 +40,19 @@ class FsyncGate:
             self.clear()
 
     def call_when_unblocked(self, call: Callback) -> None:
-        """Runs ``call`` now, or when the disk resumes if it hangs."""
+        """Run ``call`` now or, if the disk is hung, when it resumes."""
         if self.is_hanging:
             self._waiting.append(call)
         else:
             call()
 
     def clear(self) -> None:
-        """Drops the waiting calls, for example because their process has ended."""
+        """Drop the blocked calls, for example because their process has exited."""
         self._waiting.clear()
 
 
 class SimHost(Protocol):
-    """What all parts of a process need of their server."""
+    """The subset of ``SimServer`` that all components of a simulated process use."""
 
     name: NodeId
     context: ClusterContext
@@ -62,11 +62,11 @@ class SimHost(Protocol):
     fsync_gate: FsyncGate
     snapshot_gate: FsyncGate
 
-    # This is the event loop of the current process.
+    # The event loop of the current process.
     loop: VirtualLoop
 
     def run_in_thread(self, delay_ms: float, call: Callback) -> None:
-        """Runs ``call`` beside the event loop after ``delay_ms``, unless the process has ended by then."""
+        """Run ``call`` outside the event loop after ``delay_ms``, unless the process has exited by then."""
 
     def draw_fsync_ms(self) -> float:
-        """Draws the time that an fsync takes."""
+        """Draw a random duration for one fsync."""

@@ -1,7 +1,8 @@
-"""``server.environment.IoThread`` in virtual time.
+"""The simulated implementation of ``server.environment.IoThread``.
 
-Calls in other threads are events outside the node's event loop. Each takes some time, and anything can happen
-in between, even the end of the process. ``storage/`` is the real code, over ``files.SimFileSystem``.
+A call in a simulated thread is an event outside the node's event loop. Each call takes virtual time, during
+which anything can happen, including the exit of the process. The calls run the real ``storage/`` code on a
+``SimFileSystem``.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ T = TypeVar("T")
 
 
 class SimIoThread:
-    """A thread that makes one call after the other. Each takes as long as its fsyncs."""
+    """A simulated worker thread that runs calls sequentially. Each call takes as long as its fsyncs."""
 
     def __init__(self, host: SimHost, name: str) -> None:
         self._host = host
@@ -47,29 +48,31 @@ class SimIoThread:
         self._queue.append((call, future))
         if not self._busy:
             self._busy = True
-            self._host.run_in_thread(
-                THREAD_WAKEUP_MS + self._uses_archive * self._host.archive.slow_ms, self._run_next_call
-            )
+            extra_delay_ms = self._host.archive.slow_ms if self._uses_archive else 0.0
+            self._host.run_in_thread(THREAD_WAKEUP_MS + extra_delay_ms, self._run_next_call)
 
     def _run_next_call(self) -> None:
         call, future = self._queue.popleft()
         host = self._host
-        syncs = self._host.files.sync_calls
+        syncs_before = self._host.files.sync_calls
         result = None
         error = None
         try:
             result = call()
-        except Exception as raised:
-            error = raised
-        done: Callback = partial(self._on_call_done, future, result, error)
-        took_ms = 0.0
-        # The archive isn't among the files, so each of its calls counts as one fsync.
-        if syncs := host.files.sync_calls - syncs + self._uses_archive:
-            took_ms = sum([host.draw_fsync_ms() for _ in range(syncs)])
-            done = partial(host.fsync_gate.call_when_unblocked, done)
+        except Exception as exception:
+            error = exception
+        on_done: Callback = partial(self._on_call_done, future, result, error)
+        duration_ms = 0.0
+        syncs = host.files.sync_calls - syncs_before
+        if self._uses_archive:
+            # The archive is outside the simulated file system, so each call counts as one fsync.
+            syncs += 1
+        if syncs:
+            duration_ms = sum([host.draw_fsync_ms() for _ in range(syncs)])
+            on_done = partial(host.fsync_gate.call_when_unblocked, on_done)
         if self._writes_snapshots:
-            done = partial(host.snapshot_gate.call_when_unblocked, done)
-        host.run_in_thread(THREAD_WAKEUP_MS + took_ms, done)
+            on_done = partial(host.snapshot_gate.call_when_unblocked, on_done)
+        host.run_in_thread(THREAD_WAKEUP_MS + duration_ms, on_done)
         if self._handles_snapshots:
             host.context.on_snapshot_step(host.name, self._reads_snapshots)
 

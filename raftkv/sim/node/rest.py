@@ -1,4 +1,4 @@
-"""The real REST API of a simulated node, and single requests to it over the simulated sockets."""
+"""The real REST API on a simulated node, and helpers that send it requests over simulated sockets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.sim.node.server import SimFrontEnd, SimServer
 from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.transport import SimulatedTransport
 
-# A node that can't answer in time says so at the deadline, so clients wait this much longer.
+# A node reports a timeout at the request's deadline, so clients wait this much longer for the response.
 _DEADLINE_GRACE_S = 0.2
 
 
@@ -42,7 +42,7 @@ class RestFrontEnd(SimFrontEnd):
 
 
 async def send_http_request(server: SimServer, request: Request, timeout_s: float) -> BufferedResponse:
-    """Sends a request once, and returns the response. The running loop must be a ``NetworkLoop``.
+    """Send a request without retries, and return the response. Must run on a ``NetworkLoop``.
 
     Raises ``NoQuorum`` if the server is down, and ``TimedOut`` if there is no complete response.
     """
@@ -54,30 +54,32 @@ async def send_http_request(server: SimServer, request: Request, timeout_s: floa
     return BufferedResponse(server.name, response.status, response.headers, body)
 
 
-async def read_http_stream(server: SimServer, request: Request, for_s: float) -> BufferedResponse:
-    """Returns the part of a stream that arrives within ``for_s``, or until its connection breaks.
+async def read_http_stream(server: SimServer, request: Request, duration_s: float) -> BufferedResponse:
+    """Read a streaming response for up to ``duration_s``, or until its connection breaks.
 
-    Raises the same errors as ``send_http_request`` if the stream doesn't begin.
+    Raises the same errors as ``send_http_request`` if the stream doesn't start.
     """
-    pieces = []
-    async with _open_response(server, request, 2 * for_s) as response:
+    chunks = []
+    async with _open_response(server, request, 2 * duration_s) as response:
         with suppress(NoResponse, TimeoutError):
-            async with asyncio.timeout(for_s):
-                async for piece in response.chunks:
-                    pieces.append(piece)
-    return BufferedResponse(server.name, response.status, response.headers, b"".join(pieces))
+            async with asyncio.timeout(duration_s):
+                async for chunk in response.chunks:
+                    chunks.append(chunk)
+    return BufferedResponse(server.name, response.status, response.headers, b"".join(chunks))
 
 
 @asynccontextmanager
 async def _open_response(
-    server: SimServer, request: Request, within_s: float
+    server: SimServer, request: Request, timeout_s: float
 ) -> AsyncIterator[StreamingResponse]:
-    """Sends a request on a connection of its own. The whole block must end ``within_s``."""
+    """Send a request on a new connection. ``timeout_s`` covers the entire ``async with`` block."""
     url = f"http://{server.context.client_host(server.name)}:2"
     try:
-        async with asyncio.timeout(within_s):
-            sent = request._replace(repeatable=False)
-            with closing(await SimulatedTransport().send(sent, url, None, SendProgress())) as response:
+        async with asyncio.timeout(timeout_s):
+            single_attempt = request._replace(repeatable=False)
+            with closing(
+                await SimulatedTransport().send(single_attempt, url, None, SendProgress())
+            ) as response:
                 yield response
     except RequestNotSent:
         raise NoQuorum(f"{server.name} is down") from None

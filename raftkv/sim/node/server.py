@@ -1,6 +1,6 @@
-"""A simulated server: a disk, and the successive processes of its node.
+"""A simulated server: a disk that survives restarts, and the successive processes of one node.
 
-Each process is the real node (``server/runtime.py``) on its own virtual event loop, in a
+Each process runs the real node (``server/runtime.py``) on its own virtual event loop, in a
 ``SimEnvironment``.
 """
 
@@ -58,15 +58,15 @@ from raftkv.transport.wire.control_frames import Hello
 
 POLL_S = 0.005
 
-# A correct wall clock shows this time when a run begins.
+# The Unix time on a correct wall clock at the start of a run.
 EPOCH_MS = 1_800_000_000_000
 
 ServiceCall = Callable[[NodeService, float], Awaitable[object]]
-"""A request to a node, which is called with the node's service and the deadline."""
+"""A function that makes a request to a node, given the node's service and a deadline."""
 
 
 class ProcessSetup(Protocol):
-    """How a cluster equips each new process. ``Simulation`` documents the methods."""
+    """Hooks with which a simulation customizes each new process. See ``Simulation`` for the methods."""
 
     node_class: type[CheckedNode]
     draw_consensus: Callable[[], str]
@@ -81,7 +81,7 @@ class ProcessSetup(Protocol):
 
 
 class SimServer:
-    """A server with its disk. It starts, pauses and ends the processes of its node."""
+    """A simulated machine with a disk, which starts, pauses and terminates the processes of its node."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class SimServer:
         servers: Mapping[NodeId, SimServer],
         durable: DurableState,
     ) -> None:
-        """``servers`` will have all servers of the cluster, once they are created."""
+        """``servers`` is shared, and contains all servers of the cluster once they have been created."""
         self.name = name
         self.context = context
         self.setup = setup
@@ -103,24 +103,24 @@ class SimServer:
         # The server's wall clock is ahead by this much.
         self.clock_skew_ms = 0.0
 
-        # This is the number of processes that were started.
+        # The number of processes started so far.
         self.process_number = 0
         self.is_up = False
 
-        # An open server accepts clients.
+        # Whether the front end is open to clients.
         self.is_open = False
 
-        # A server is stopping once it has got SIGTERM.
+        # Whether the process has received SIGTERM.
         self.is_stopping = False
         self.resumed_ms = 0.0
-        # Each fsync takes this much longer.
+        # Extra latency of each fsync.
         self.fsync_delay_ms = 0.0
         self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
 
-        # These are the calls that write snapshots. They can hang while the log is still written.
+        # A separate gate for snapshot writes, so that they can hang while log writes continue.
         self.snapshot_gate = FsyncGate(context.world, name, self.run_in_thread)
 
-        # This counts the snapshots from other nodes, over all processes.
+        # The number of snapshots installed from other nodes, across all processes.
         self.installed_snapshots = 0
         self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
         self.machine = CheckedMachine(self._on_batch_applied)
@@ -130,29 +130,29 @@ class SimServer:
         self.peers: SimPeerNetwork | None = None
         self.front_end: FrontEnd | None = None
 
-        # This is only set while the cluster is being created.
+        # Set only while the cluster is being bootstrapped.
         self.bootstrap: BootstrapPhase | None = None
 
-        # The disk was replaced by an empty disk or by an older copy.
+        # Whether the disk was replaced with an empty disk or an older copy.
         self.is_replaced = False
 
-        # A replaced disk is foreign if all members can detect the replacement. They must reject it.
+        # Whether all members can detect that the disk was replaced. They must reject such a "foreign" disk.
         self.is_foreign = False
 
-        # The node starts as a new member.
+        # Whether the node starts as a new member.
         self.joins = False
 
-        # If this is set, a new member starts with ``--add-self``, and has this peer address.
+        # If set, a new member starts with ``--add-self`` and this peer address.
         self.add_self_address: Address | None = None
         self._main_task: asyncio.Task[None] | None = None
 
-        # The state machine has applied this many batches.
+        # The number of batches that the state machine has applied.
         self._applied_batches = 0
 
     # -- the process ---------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Starts a process, unless one is running."""
+        """Start a process, unless one is already running."""
         if self.is_up:
             return
         plan = self.context.plan
@@ -161,13 +161,13 @@ class SimServer:
         self.is_up = True
         self.is_stopping = False
         self.is_open = False
-        # A third of the clocks run at the limits of the drift, where everything that depends on them is
-        # hardest.
+        # Clamping gives a third of the clocks the maximum drift, the worst case for code that relies on
+        # clocks.
         drift = plan.clock_drift * max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
         self.loop = self.setup.make_loop(self.name, 1 + drift, self._estimate_fsync_wait_s)
         self.loop.set_exception_handler(self._on_exception)
 
-        # A start writes to the disk, too, so it waits while the disk hangs.
+        # Startup writes to the disk too, so it blocks while the disk is hung.
         self.fsync_gate.call_when_unblocked(partial(self.loop.post_callback, self._start_main_task))
 
     def _start_main_task(self) -> None:
@@ -175,7 +175,7 @@ class SimServer:
         self._main_task.add_done_callback(self._on_main_task_done)
 
     async def _run(self) -> None:
-        """Does what ``server/process.py`` does."""
+        """Run the main task of the process, like ``server/process.py``."""
         plan = self.context.plan
         host = self.context.client_host(self.name)
         consensus = self.setup.draw_consensus()
@@ -187,7 +187,7 @@ class SimServer:
             self.node = self.consensus = self.peers = None
 
     async def _run_node(self, config: Config, lock: FileLock) -> bool:
-        """Runs the node, and returns whether it must find its cluster again."""
+        """Run the node until it stops, and return whether it must rejoin its cluster."""
         plan = self.context.plan
         try:
             identity = await join_or_bootstrap(config, self.files, nullcontext(SimDiscovery(self)))
@@ -198,10 +198,10 @@ class SimServer:
             self.context.checks.check_admission(self.name, identity, joins=self.joins)
             self.is_replaced = self.joins
             self.is_foreign = False
-        begin = self._recover_from_disk(config, identity)
+        startup = self._recover_from_disk(config, identity)
         self.node = self.setup.node_class(
             config,
-            begin,
+            startup,
             SimEnvironment(self, config, lock),
             limits=plan.limits,
             replica_limits=plan.replica_limits,
@@ -214,6 +214,7 @@ class SimServer:
         return self.node.must_rejoin
 
     def _check_admission_failure(self, error: FatalNodeError) -> None:
+        """Raise ``InvariantViolation`` unless a fault explains why the node couldn't join or bootstrap."""
         if error.exit_code in BAD_DISK_EXIT_CODES:
             self.context.world.probes["start failed on a bad disk"] += 1
         elif self.is_replaced or self.context.may_be_rejected(self.name):
@@ -222,102 +223,106 @@ class SimServer:
             raise InvariantViolation(f"identity: {self.name} is rejected: {error}")
 
     def _recover_from_disk(self, config: Config, identity: NodeIdentity) -> StartupState:
-        damage = self.files.list_corrupt_files()
-        names = self.files.list_directory(DATA_DIRECTORY)
-        can_start = self.durable.can_start(names, damage)
+        """Load the startup state from the disk, and check it against the data known to be durable."""
+        corrupt_files = self.files.list_corrupt_files()
+        file_names = self.files.list_directory(DATA_DIRECTORY)
+        can_start = self.durable.can_start(file_names, corrupt_files)
         self.machine = CheckedMachine(self._on_batch_applied)
         self.setup.prepare_machine(self.machine)
-        sizes = self.context.plan.features.slice_rows
-        self.machine.store.slice_rows = sizes[
-            (self.process_number + int.from_bytes(self.name.encode())) % len(sizes)
-        ]
+        slice_sizes = self.context.plan.features.slice_rows
+        size_index = (self.process_number + int.from_bytes(self.name.encode())) % len(slice_sizes)
+        self.machine.store.slice_rows = slice_sizes[size_index]
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
-        self.durable.is_being_repaired |= config.repair and not can_start
+        if config.repair and not can_start:
+            self.durable.is_being_repaired = True
         can_start = can_start and not self.durable.is_being_repaired
         try:
-            begin = load_startup_state(config, self.files, identity, self.machine)
+            startup = load_startup_state(config, self.files, identity, self.machine)
 
-            # The limit is set on the machine directly, because it may be less than the option allows.
+            # Set the limit directly on the machine, because it may be below the option's minimum.
             self.machine.work_limit = work_limit
         except PowerCut:
-            self.durable.record_interrupted_startup(self.files.list_directory(DATA_DIRECTORY), damage)
+            self.durable.record_interrupted_startup(self.files.list_directory(DATA_DIRECTORY), corrupt_files)
             raise
         except FatalNodeError as error:
-            is_damaged = error.exit_code == EXIT_CORRUPT
-            if error.exit_code not in BAD_DISK_EXIT_CODES and (can_start or not is_damaged):
+            is_corrupt = error.exit_code == EXIT_CORRUPT
+            if error.exit_code not in BAD_DISK_EXIT_CODES and (can_start or not is_corrupt):
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
-            self.context.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
+            self.context.world.probes["damage refused" if is_corrupt else "start failed on a bad disk"] += 1
             raise
-        if any(
-            name.endswith(".log") for name in (self.files.list_corrupt_files() if config.repair else damage)
-        ):
+        unrepaired_files = self.files.list_corrupt_files() if config.repair else corrupt_files
+        if any(name.endswith(".log") for name in unrepaired_files):
             raise AssertionError(f"{self.name} starts with a damaged log")
-        snapshot = begin.applied if begin.applied.index else None
+        snapshot = startup.applied if startup.applied.index else None
         if self.durable.is_being_repaired:
-            self.context.checks.check_repair(self.name, begin)
-        self.durable.check_startup_snapshot(self.files.list_directory(DATA_DIRECTORY), damage, snapshot)
-        self.context.checks.check_restart(self.name, begin, snapshot)
+            self.context.checks.check_repair(self.name, startup)
+        self.durable.check_startup_snapshot(
+            self.files.list_directory(DATA_DIRECTORY), corrupt_files, snapshot
+        )
+        self.context.checks.check_restart(self.name, startup, snapshot)
         self.context.time_checks.on_node_started(self.name)
-        self._applied_batches = self.context.checks.batch_counts[begin.applied.index]
+        self._applied_batches = self.context.checks.batch_counts[startup.applied.index]
         if snapshot is not None:
             self.context.world.probes["start from a snapshot"] += 1
-        elif any(name.endswith(".snap") for name in damage):
+        elif any(name.endswith(".snap") for name in corrupt_files):
             self.context.world.probes["log used without its snapshot"] += 1
         self.context.world.record_step(self.name, "starts", "running")
-        return begin
+        return startup
 
-    def _on_main_task_done(self, main: asyncio.Task[None]) -> None:
-        """Handles the end of a process that wasn't killed."""
-        error = None if main.cancelled() else main.exception()
+    def _on_main_task_done(self, task: asyncio.Task[None]) -> None:
+        """Handle the exit of a process that wasn't killed."""
+        error = None if task.cancelled() else task.exception()
         if isinstance(error, PowerCut):
-            end: Callback = self._lose_power
+            terminate: Callback = self._lose_power
         elif error is None:
-            end = partial(self._terminate_process, "stops", None)
+            terminate = partial(self._terminate_process, "stops", None)
         elif isinstance(error, FatalNodeError):
             if self.node is not None and error.exit_code in BAD_DISK_EXIT_CODES:
                 self.context.world.probes["disk failure stopped a node"] += 1
-            end = partial(self._terminate_process, f"stops: {error}", None)
+            terminate = partial(self._terminate_process, f"stops: {error}", None)
         else:
             self.context.world.fail(error)
             return
-        self.loop.run_in_background(0.0, end)
+        self.loop.run_in_background(0.0, terminate)
 
     def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Fails the run for an exception in a callback, which is a bug.
+        """Fail the run if an event loop callback raised an exception, which indicates a bug.
 
-        Other errors are ignored, because they depend on the garbage collector.
+        Other errors are ignored, because reporting them depends on the garbage collector.
         """
         if "handle" in context:
             self.context.world.fail(context["exception"])
 
-    def cut_power(self, tear: TornWriteMode) -> None:
-        self._terminate_process(f"loses power, {tear.value}", tear)
+    def cut_power(self, torn_writes: TornWriteMode) -> None:
+        self._terminate_process(f"loses power, {torn_writes.value}", torn_writes)
 
     def _lose_power(self) -> None:
         self.cut_power(self.context.world.random.choice(list(TornWriteMode)))
 
     def kill(self) -> None:
-        """Sends SIGKILL, if a process is running."""
+        """Simulate SIGKILL, if a process is running."""
         if self.is_up:
             self._terminate_process("is killed", None)
 
-    def _terminate_process(self, how: str, tear: TornWriteMode | None) -> None:
-        self.context.world.record_step(self.name, how, "down")
-        self.context.world.probes["initial member ended before it joined"] += self.durable.is_blank
+    def _terminate_process(self, description: str, torn_writes: TornWriteMode | None) -> None:
+        """Terminate the process. Unless ``torn_writes`` is None, the machine also loses power."""
+        self.context.world.record_step(self.name, description, "down")
+        if self.durable.is_blank:
+            self.context.world.probes["initial member ended before it joined"] += 1
         self.is_up = self.is_open = False
         self.loop.kill()
         self.fsync_gate.clear()
         self.snapshot_gate.clear()
         self.archive.close_file()
         self.node = self.consensus = self.peers = self.bootstrap = None
-        if tear is None:
+        if torn_writes is None:
             self.files.kill()
         else:
-            self.files.crash(tear)
+            self.files.crash(torn_writes)
         self.context.on_server_exit(self.name)
 
     def stop(self) -> None:
-        """Sends SIGTERM."""
+        """Simulate SIGTERM."""
         self.is_stopping = True
         self.context.world.record_step(self.name, "is told to stop")
         if self.node is not None:
@@ -338,7 +343,7 @@ class SimServer:
     # -- threads and the disk ------------------------------------------------------------------------------
 
     def run_in_thread(self, delay_ms: float, call: Callback) -> None:
-        """Runs ``call`` beside the event loop after ``delay_ms``, unless the process has ended by then."""
+        """Run ``call`` outside the event loop after ``delay_ms``, unless the process has exited by then."""
 
         def run() -> None:
             try:
@@ -349,7 +354,7 @@ class SimServer:
         self.loop.run_in_background(delay_ms / 1000, run)
 
     def _estimate_fsync_wait_s(self) -> float:
-        """Returns the approximate time that all fsyncs took together."""
+        """Return the approximate total duration of all fsyncs so far."""
         return self.files.sync_calls * self.context.plan.fsync_ms / 1000
 
     def draw_fsync_ms(self) -> float:
@@ -359,18 +364,18 @@ class SimServer:
         return DiskCopy(self.files.copy_durable_files(), self.durable.copy())
 
     def replace_disk(self, disk: DiskCopy | None, *, is_foreign: bool) -> None:
-        """Replaces the disk by ``disk``, or by an empty disk for None. The server must be down."""
+        """Replace the disk with ``disk``, or with an empty disk if None. The server must be down."""
         disk = disk or DiskCopy({}, DurableState(self.durable.committed))
         self.files.replace_all_files(disk.files)
         self.archive.delete()
-        lost = self.durable.entries if is_foreign else ()
-        self.durable.replace_with(disk.durable, lost=lost)
+        lost_entries = self.durable.entries if is_foreign else ()
+        self.durable.replace_with(disk.durable, lost=lost_entries)
         self.is_replaced = True
         self.is_foreign = is_foreign
 
-    def _on_directory_synced(self, names: set[str], new: set[str]) -> None:
-        """Records that the files ``names`` are durable, and checks that ``new`` snapshots match the log."""
-        for name in sorted(each for each in new if each.endswith(".snap")):
+    def _on_directory_synced(self, durable_names: set[str], new_names: set[str]) -> None:
+        """Record newly durable snapshots, and check that they match the log and that enough are retained."""
+        for name in sorted(name for name in new_names if name.endswith(".snap")):
             path = DATA_DIRECTORY / name
             with SnapshotReader(self.files.open_without_faults(path), path) as reader:
                 meta = reader.meta
@@ -378,12 +383,12 @@ class SimServer:
                 batches = self.context.checks.batch_counts[meta.index]
                 self.context.reference.check_snapshot(f"the snapshot of {self.name}", batches, list(reader))
             self.context.world.trace(f"{self.name} has a snapshot {meta.index}@{meta.term}")
-        if self.durable.is_blank and any(name.endswith(".log") for name in new):
+        if self.durable.is_blank and any(name.endswith(".log") for name in new_names):
             self.context.on_log_created()
-        # The files that a start finds are checked by ``_recover_from_disk`` instead.
+        # During startup, ``_recover_from_disk`` checks the files instead.
         if self.node is not None:
-            keeps_one = self.files.was_filled or self.context.plan.scrub_ms
-            self.durable.check_snapshots_retained(names, 1 if keeps_one else 2)
+            may_retain_only_one = self.files.was_filled or self.context.plan.scrub_ms
+            self.durable.check_snapshots_retained(durable_names, 1 if may_retain_only_one else 2)
 
     def receive(self, envelopes: Sequence[Envelope]) -> None:
         if self.peers is not None and self.peers.try_accept_peer(envelopes[0].sender):
@@ -425,10 +430,10 @@ class SimServer:
             lambda service, deadline: service.change_members(change, force=force, deadline=deadline),
         )
 
-    def _spawn_request(self, what: str, timeout_ms: float, call: ServiceCall) -> None:
-        """Sends a request.
+    def _spawn_request(self, probe_name: str, timeout_ms: float, call: ServiceCall) -> None:
+        """Start a request in the background, if the node is running.
 
-        Its outcome is only counted in a probe named after ``what``, unless that is empty.
+        The result is discarded. Unless ``probe_name`` is empty, a probe counts the success or failure.
         """
         if self.node is None:
             return
@@ -442,8 +447,8 @@ class SimServer:
                 outcome = "refused"
             else:
                 outcome = "answered"
-            if what:
-                probes[f"{what} {outcome}"] += 1
+            if probe_name:
+                probes[f"{probe_name} {outcome}"] += 1
 
         self.loop.spawn(request)
 
@@ -452,11 +457,11 @@ class SimServer:
         return self.loop.time() * 1000
 
     def wall_clock(self) -> float:
-        """Returns the time of the server's wall clock, in seconds since 1970."""
+        """Return the Unix time on the server's wall clock, in seconds."""
         return (EPOCH_MS + self.context.world.now_ms + self.clock_skew_ms) / 1000
 
     def to_world_ms(self, clock_ms: float) -> float:
-        """Returns the virtual time at which the clock of this process shows ``clock_ms``."""
+        """Return the virtual time at which this process's clock reads ``clock_ms``."""
         return self.loop.to_world_ms(clock_ms / 1000)
 
     @property
@@ -477,7 +482,7 @@ class SimServer:
 
     @property
     def has_lost_data(self) -> bool:
-        """Whether its disk lacks data that was synced."""
+        """Whether the disk has lost data that was synced."""
         return self.is_replaced or self.files.has_corruption or self.durable.is_repairing
 
     # -- the state machine ---------------------------------------------------------------------------------
@@ -485,19 +490,19 @@ class SimServer:
     def _on_batch_applied(self, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
         if applied is not None and applied.results is None:
             self.context.world.probes["duplicate batch dropped"] += 1
-        elif applied is not None and any(type(each) is PostponedResult for each in applied.results or ()):
+        elif applied is not None and any(type(result) is PostponedResult for result in applied.results or ()):
             self.context.world.probes["command postponed"] += 1
         self.context.reference.check_batch_results(self._applied_batches, time_ms, data, applied)
         self._applied_batches += 1
 
     def on_snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """Records that the node replaces its state machine by a snapshot in this turn."""
+        """Record that the node replaces its state machine with a snapshot in this turn."""
         self.installed_snapshots += 1
         self.context.world.probes["snapshot installed"] += 1
         self._applied_batches = self.context.checks.batch_counts[meta.index]
 
     def check_machine(self, *, whole: bool) -> None:
-        """Compares the state machine with the log: its revision and checksum, or the ``whole`` state."""
+        """Compare the state machine with the reference: its revision and checksum, or its ``whole`` state."""
         assert self.node is not None
         reference = self.context.reference
         batches = self.context.checks.batch_counts[self.node.replica.last_applied]
@@ -514,7 +519,7 @@ class SimServer:
 
 
 class SimFrontEnd:
-    """A front end without a protocol. It only tells simulated clients whether the server is open."""
+    """A stub front end that serves no protocol. It only maintains ``SimServer.is_open`` for the clients."""
 
     def __init__(self, server: SimServer) -> None:
         self._server = server
@@ -527,18 +532,18 @@ class SimFrontEnd:
 
     async def drain(self, within_s: float) -> None:
         loop = self._server.loop
-        until_s = loop.time() + within_s
-        while self._server.has_pending_requests and loop.time() < until_s:  # noqa: ASYNC110
+        deadline = loop.time() + within_s
+        while self._server.has_pending_requests and loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        how = "with pending requests" if self._server.has_pending_requests else "gracefully"
-        self._server.context.world.probes[f"stopped {how}"] += 1
+        outcome = "with pending requests" if self._server.has_pending_requests else "gracefully"
+        self._server.context.world.probes[f"stopped {outcome}"] += 1
 
     async def shutdown(self) -> None:
         pass
 
 
 class SimEnvironment:
-    """The environment of the current process of ``server``."""
+    """Implements ``server.environment.NodeEnvironment`` for the current process of ``server``."""
 
     def __init__(self, server: SimServer, config: Config, lock: FileLock) -> None:
         self._server = server

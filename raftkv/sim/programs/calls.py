@@ -1,6 +1,7 @@
-"""Observes what programs do with their clients: for the story, the history, and the timing of faults.
+"""Instrumentation of the client library, which records calls in the story and history, and triggers faults.
 
-The methods are wrapped in their classes, so that clients which a program creates itself are observed, too.
+Methods are patched on their classes, so that clients that a program creates itself are observed too. Each
+``_observe_...`` function receives the original function and its arguments, and is responsible for calling it.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ from raftkv.state_machine.store.slices import Sliced
 
 Method = Callable[..., Any]
 
+# The time within which a lock release normally reaches the cluster.
 _RELEASE_MS = 100.0
 
-# These calls aren't observed, because they aren't a single request about the store's data.
+# These methods aren't observed, because they aren't single requests for the store's data.
 _IGNORED_METHODS = {
     *("close", "partition_table", "status", "cluster", "ready", "transfer", "take_snapshot"),
     *("members", "add_member", "replace_member", "promote_member", "remove_member", "move_member"),
@@ -45,6 +47,7 @@ _signature = cache(inspect.signature)
 
 @contextmanager
 def observe_client_calls() -> Iterator[None]:
+    """Patch the observers into the client and the state machine for the duration of the block."""
     observers: list[tuple[object, str, Method]] = [
         (lifecycle, "_capture_error", _observe_worker_function),
         (BaseLock, "acquire", _observe_lock_acquire),
@@ -53,10 +56,10 @@ def observe_client_calls() -> Iterator[None]:
         (AsyncPartitions, "changed", _observe_partition_change),
         (RetryingCall, "run", _observe_attempts),
     ]
-    for calls in (AsyncClient, AsyncTxnBuilder):
-        methods = [name for name, each in vars(calls).items() if inspect.iscoroutinefunction(each)]
+    for cls in (AsyncClient, AsyncTxnBuilder):
+        methods = [name for name, member in vars(cls).items() if inspect.iscoroutinefunction(member)]
         observers += [
-            (calls, name, _observe_request)
+            (cls, name, _observe_request)
             for name in methods
             if name[0] != "_" and name not in _IGNORED_METHODS
         ]
@@ -78,24 +81,30 @@ def _stop_on_simulated_sigterm(_: object, stop: Callable[[], None]) -> AbstractC
 
 
 def _wrap_with_observer(method: Method, observer: Method) -> Method:
+    """Wrap ``method`` so that calls from simulated programs go through ``observer``.
+
+    Requests that the client library makes internally bypass ``_observe_request``.
+    """
+
     @wraps(method)
-    def call(*args: Any, **options: Any) -> Any:
+    def wrapper(*args: Any, **options: Any) -> Any:
         loop = running_loop()
-        is_inner = str(sys._getframe(1).f_globals.get("__name__")).startswith("raftkv.client.")
-        if not isinstance(loop, ProgramLoop) or (is_inner and observer is _observe_request):
+        is_internal_call = str(sys._getframe(1).f_globals.get("__name__")).startswith("raftkv.client.")
+        if not isinstance(loop, ProgramLoop) or (is_internal_call and observer is _observe_request):
             return method(*args, **options)
-        observing = observer(loop, method, *args, **options)
+        coroutine = observer(loop, method, *args, **options)
 
         # Python shows this name in its warning if the coroutine is never awaited.
-        observing.__qualname__ = method.__qualname__
-        return observing
+        coroutine.__qualname__ = method.__qualname__
+        return coroutine
 
-    return call
+    return wrapper
 
 
 async def _observe_request(
     loop: ProgramLoop, method: Method, client: Any, /, *args: Any, **options: Any
 ) -> Any:
+    """Record a request and its result, and allow a fault before it is sent and after it succeeds."""
     run = get_run(loop)
     name = method.__name__
 
@@ -106,37 +115,41 @@ async def _observe_request(
     request = method(client, *args, **options)
     arguments = _signature(method).bind(client, *args, **options).arguments
     if isinstance(client, AsyncTxnBuilder):
-        arguments["txn"], args = client.txn, (client.txn,)
-    text = format_call(name, args, options)
+        arguments["txn"] = client.txn
+        args = (client.txn,)
+    call_text = format_call(name, args, options)
     call = run.history.record_call(loop.name, name, arguments)
     run.faults.record_ttl(arguments.get("ttl"))
 
     # Only these methods write keys.
     if "idempotency_key" in _signature(method).parameters or name == "delete_prefix":
-        run.writes[call] = loop, text
+        run.writes[call] = loop, call_text
     try:
         result = await request
     except BaseException as error:
         run.history.record_result(call, error)
-        loop.record_step(f"calls {text}{format_error(error)}")
+        loop.record_step(f"calls {call_text}{format_error(error)}")
         raise
     finally:
         run.writes.pop(call, None)
     run.history.record_result(call, result)
-    loop.record_step(f"calls {text}{format_result(result)}")
+    loop.record_step(f"calls {call_text}{format_result(result)}")
     await run.faults.on_process_step(loop)
     return result
 
 
 async def _observe_attempts(loop: ProgramLoop, method: Method, call: RetryingCall[Any]) -> Any:
-    """Observes a call's attempts. Each error passes here, also that of a call on a WebSocket."""
+    """Record writes that the client reports as not applied.
+
+    Every error passes through ``RetryingCall.run``, including errors of calls over a WebSocket.
+    """
     try:
         return await method(call)
     except RaftkvError as error:
-        if error.outcome is Outcome.NOT_APPLIED and (
-            key := parse_numbered_key(call._request.idempotency_key or "")
-        ):
-            get_run(loop).outcomes.record_not_applied(key, loop.name, error)
+        if error.outcome is Outcome.NOT_APPLIED:
+            key = parse_numbered_key(call._request.idempotency_key or "")
+            if key:
+                get_run(loop).outcomes.record_not_applied(key, loop.name, error)
         raise
 
 
@@ -151,13 +164,13 @@ def _observe_idempotent_command(
 
 
 def _observe_idempotent_writes(
-    write: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any
+    execute: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any
 ) -> Any:
-    writes, same = tee(writes)
-    results = write(state, client, writes, *args)
-    for result, each in zip(results, same, strict=False):
+    writes, writes_copy = tee(writes)
+    results = execute(state, client, writes, *args)
+    for result, write in zip(results, writes_copy, strict=False):
         if not isinstance(result, RejectedResult):
-            _record_applied_write(NumberedKey(each.client, each.seq, each.low))
+            _record_applied_write(NumberedKey(write.client, write.seq, write.low))
     return results
 
 
@@ -167,47 +180,49 @@ def _record_applied_write(key: NumberedKey) -> None:
 
 
 async def _observe_worker_function(loop: ProgramLoop, method: Method, function: Method) -> Any:
-    """Runs a worker's function. A worker only logs its errors, but a failed assertion must fail the test."""
+    """Run a worker's function, and fail the test on a failed assertion, which the worker would only log."""
     error = await method(function)
     if isinstance(error, AssertionError):
         get_run(loop).report_exception(loop.name, error)
     return error
 
 
-async def _observe_lock_acquire(loop: ProgramLoop, method: Method, held: BaseLock, **options: Any) -> int:
+async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> int:
     loop.waiting_since_ms = get_run(loop).world.now_ms
     try:
-        token: int = await method(held, **options)
+        token: int = await method(lock, **options)
     except RaftkvError as error:
-        loop.record_step(f"doesn't get {held}{format_error(error)}")
+        loop.record_step(f"doesn't get {lock}{format_error(error)}")
         raise
     finally:
         loop.waiting_since_ms = float("inf")
     loop.held_locks += 1
-    get_run(loop).leases[held.lease] = loop.name, str(held)
-    loop.record_step(f"gets {held}, fencing token {token}")
+    get_run(loop).leases[lock.lease] = loop.name, str(lock)
+    loop.record_step(f"gets {lock}, fencing token {token}")
 
-    # NB: Don't await here. The task could be cancelled although it has got the lock.
+    # Don't await here, because the task could be cancelled after it has already acquired the lock.
     get_run(loop).faults.trigger("holding", loop)
     return token
 
 
-async def _observe_lock_release(loop: ProgramLoop, method: Method, held: BaseLock, **options: Any) -> None:
-    if held._fencing_token is None:
-        await method(held, **options)
+async def _observe_lock_release(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> None:
+    if lock._fencing_token is None:
+        await method(lock, **options)
         return
     run = get_run(loop)
-    lease = held.lease
-    is_lost = held.lost
+    lease = lock.lease
+    is_lost = lock.lost
     loop.held_locks -= 1
-    loop.record_step(f"notices that it has lost {held}" if is_lost else f"releases {held}")
+    loop.record_step(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
     if not is_lost and (holder := run.leases.pop(lease, None)):
-        # If the lease still exists by then, the release hasn't arrived, and the story must say when the lease
-        # ends.
-        run.world.call_later(
-            _RELEASE_MS, lambda: run.leases.update({lease: holder} if run.cluster.leases.get(lease) else {})
-        )
-    await method(held, **options)
+        # If the lease still exists after the delay, the release hasn't reached the cluster. In that case,
+        # track the lease again, so that the story shows when it ends.
+        def track_lease_if_alive() -> None:
+            if run.cluster.leases.get(lease):
+                run.leases[lease] = holder
+
+        run.world.call_later(_RELEASE_MS, track_lease_if_alive)
+    await method(lock, **options)
 
 
 async def _observe_lease_start(
@@ -220,8 +235,8 @@ async def _observe_lease_start(
 async def _observe_partition_change(loop: ProgramLoop, method: Method, /, *args: Any, **options: Any) -> Any:
     change = await method(*args, **options)
     if change is not None:
-        for verb, numbers in (("gets", change.gained), ("gives up", change.lost)):
-            if numbers:
-                loop.record_step(f"{verb} the partitions {short_repr(sorted(numbers))}")
+        for verb, partitions in (("gets", change.gained), ("gives up", change.lost)):
+            if partitions:
+                loop.record_step(f"{verb} the partitions {short_repr(sorted(partitions))}")
         get_run(loop).faults.trigger("holding", loop)
     return change

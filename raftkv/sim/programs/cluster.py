@@ -1,6 +1,7 @@
-"""The cluster that programs use: three nodes of the simulator, with the real REST API.
+"""The cluster that simulated programs use: three simulated nodes with the real REST API.
 
-The program is under test here, not raftkv. The simulator's checks are off: they take a quarter of the time.
+The program is under test here, not raftkv, so the simulator's invariant checks are disabled. They would take
+a quarter of the running time.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FeaturesPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.store.lease import LeaseTable
 
-# Nodes are idle most of the time. With their usual intervals, idling would take nearly all of a run.
+# The nodes are mostly idle. With the default intervals, their periodic work would dominate the running time.
 _PLAN = SimulationPlan(
     timing=RaftTiming(1_000.0, 1_500.0, 2_500.0),
     intervals=TaskIntervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
@@ -37,7 +38,7 @@ _PLAN = SimulationPlan(
 
 
 class _UncheckedNode(CheckedNode):
-    """A node that reports applied entries to its cluster, and isn't checked."""
+    """A node that skips the invariant checks, and reports applied entries to its ``SimCluster``."""
 
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
@@ -45,7 +46,9 @@ class _UncheckedNode(CheckedNode):
     def attach_checks(self, server: CheckedServer) -> None:
         assert isinstance(server, SimServer)
         assert isinstance(server.setup, SimCluster)
-        self._server, self._context, self.replica = server, server.context, self._replica
+        self._server = server
+        self._context = server.context
+        self.replica = self._replica
         self._report_applied: Callable[[CheckedServer, Entry], None] = server.setup.on_entry_applied
 
     def _on_turn(self, ready: Ready) -> None:
@@ -55,41 +58,45 @@ class _UncheckedNode(CheckedNode):
 
 
 class SimCluster(Simulation):
+    """A ``Simulation`` that serves the programs' requests, and injects no faults of its own."""
+
     node_class = _UncheckedNode
     is_checked = False
 
     def __init__(self, seed: int, run: HostContext, on_applied: Callable[[], None]) -> None:
-        """``on_applied`` is called when the first node has applied an entry."""
+        """``on_applied`` is called whenever a node is the first to apply an entry."""
         super().__init__(seed, world=run.world, plan=_PLAN)
         for server in self.servers.values():
             server.files.total_bytes = 1 << 40
-        # These are the leases of the node that is furthest ahead.
+        # The leases of the node that has applied the most entries.
         self.leases = LeaseTable()
-        # The nodes refuse all requests of these processes with these errors.
+        # Process name -> the error with which the nodes reject all requests from that process.
         self.rejected_processes: dict[str, type[RaftkvError]] = {}
         self._run = run
         self._on_applied = on_applied
 
-        # These identify the last entry that any node has applied.
+        # The index and term of the latest entry that any node has applied.
         self._index = self._term = 0
         self.network.is_traced = False
 
-        # Programs have faults of their own (``ProgramFaults``).
+        # ``ProgramFaults`` injects the faults instead.
         self.faults.stop()
         self.endpoints = [f"http://{name}:2" for name in self.servers]
 
     @property
     def leader(self) -> SimServer | None:
         return next(
-            (each for each in self.servers.values() if each.is_leader and each.accepts_requests), None
+            (server for server in self.servers.values() if server.is_leader and server.accepts_requests), None
         )
 
     def on_entry_applied(self, server: CheckedServer, entry: Entry) -> None:
-        """Called when ``server`` has applied ``entry``, before it responds to any client."""
+        """Record that ``server`` has applied ``entry``. Called before the server responds to any client."""
         if entry.index > self._index:
             if entry.term > self._term > 0:
                 self.world.record_step(server.name, "is the cluster's new leader")
-            self._index, self._term, self.leases = entry.index, entry.term, server.machine.leases
+            self._index = entry.index
+            self._term = entry.term
+            self.leases = server.machine.leases
             self._on_applied()
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
@@ -97,15 +104,14 @@ class SimCluster(Simulation):
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         rest = RestServer(database, build_api_limits(config))
-        admit = rest._dispatcher._authenticate
+        authenticate = rest._dispatcher._authenticate
 
-        async def admit_unless_refused(exchange: HttpExchange, route: Route | None) -> Database:
-            if (
-                error := self.rejected_processes.get(get_client_address(exchange.http.transport))
-            ) is not None:
-                raise error("an operator has locked this process out by mistake")
-            return await admit(exchange, route)
+        async def authenticate_unless_rejected(exchange: HttpExchange, route: Route | None) -> Database:
+            error_class = self.rejected_processes.get(get_client_address(exchange.http.transport))
+            if error_class is not None:
+                raise error_class("an operator has locked this process out by mistake")
+            return await authenticate(exchange, route)
 
-        rest._dispatcher._authenticate = admit_unless_refused  # type: ignore[method-assign]
+        rest._dispatcher._authenticate = authenticate_unless_rejected  # type: ignore[method-assign]
         self._run.sockets.listeners[server.name] = server.loop, rest
         return SimFrontEnd(server)

@@ -1,4 +1,4 @@
-"""The conditions of ``sim.always`` and ``sim.eventually``, and the variables that they look at."""
+"""Evaluation of the ``sim.always`` and ``sim.eventually`` conditions, and reporting of their variables."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _DATA_TYPES = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque,
 
 
 class FailableRun(Protocol):
-    """A run that can fail."""
+    """The subset of a run that ``ConditionChecker`` uses to report failures."""
 
     world: SimWorld
     failure: RunFailure | None
@@ -31,21 +31,23 @@ class FailableRun(Protocol):
 
 
 class ConditionChecker:
-    def __init__(self, run: FailableRun, *, shows_variables: bool) -> None:
-        """With ``shows_variables``, the story shows each change of the conditions' variables.
+    """Holds and evaluates the conditions of one run.
 
-        That is slow.
-        """
+    With ``shows_variables``, every change to a variable that a condition uses is recorded in the story, which
+    is slow.
+    """
+
+    def __init__(self, run: FailableRun, *, shows_variables: bool) -> None:
         self.always: list[ConditionFunction] = []
         self.eventually: list[ConditionFunction] = []
 
-        # This is true while the function of a check is called, but not while an async check is awaited.
+        # True while a condition function is being called, but not while an async condition is being awaited.
         self.is_checking = False
         self._run = run
         self._recorded_values: dict[str, str] | None = {} if shows_variables else None
 
     def record_variable_changes(self, process: str) -> None:
-        """Adds the variables that ``process`` has changed to the story."""
+        """Add a story step for each variable that has changed, and attribute it to ``process``."""
         if self._recorded_values is not None:
             for check in (*self.always, *self.eventually):
                 for name, text in _format_closure_variables(check):
@@ -54,7 +56,7 @@ class ConditionChecker:
                         self._run.world.record_step(process, f"changes {name} to {text}")
 
     def check_always(self, process: str) -> None:
-        """Checks the ``always`` conditions after a step of ``process``."""
+        """Check the ``always`` conditions after a step of ``process``."""
         if self._run.failure is not None:
             return
         self.record_variable_changes(process)
@@ -70,10 +72,12 @@ class ConditionChecker:
                 self._run.fail(_build_failure("always", check, error))
 
     async def check_eventually(self) -> RunFailure | None:
+        """Check the ``eventually`` conditions once, and return the first failure, if any."""
         for check in self.eventually:
             try:
                 result = self._call_check(check)
-                result = await result if inspect.isawaitable(result) else result
+                if inspect.isawaitable(result):
+                    result = await result
                 if not _has_check_passed(check, result):
                     return _build_failure("eventually", check, result)
             except KeyboardInterrupt:
@@ -91,7 +95,7 @@ class ConditionChecker:
 
 
 class RunFailure(Exception):
-    """Why a run fails. ``kind`` is equal for runs that fail in the same way."""
+    """The reason why a run failed. Runs that fail in the same way have the same ``kind``."""
 
     def __init__(self, kind: str, text: str, cause: BaseException | None = None) -> None:
         super().__init__(text)
@@ -100,7 +104,11 @@ class RunFailure(Exception):
 
 
 def _has_check_passed(check: ConditionFunction, result: object) -> bool:
-    """Whether a check has passed. A function without ``return`` uses ``assert``, so its None passes."""
+    """Return whether ``result`` means that the condition holds.
+
+    None passes unless the function can return other values, because a function without ``return`` is assumed
+    to use ``assert``.
+    """
     if result is not None:
         return bool(result)
     code = _get_code_object(check)
@@ -108,46 +116,55 @@ def _has_check_passed(check: ConditionFunction, result: object) -> bool:
 
 
 def _get_code_object(check: Any) -> CodeType | None:
+    """Return the code object of ``check``, if any, looking through ``partial`` and decorators."""
     return getattr(inspect.unwrap(getattr(check, "func", check)), "__code__", None)
 
 
 @cache
 def _returns_values(code: CodeType) -> bool:
-    for before, instruction in pairwise(dis.get_instructions(code)):
+    """Return whether the bytecode can return anything other than the constant None."""
+    for previous, instruction in pairwise(dis.get_instructions(code)):
         if instruction.opname == "RETURN_CONST" and instruction.argval is not None:
             return True
-        is_none = before.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT") and before.argval is None
+        is_none = previous.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT") and previous.argval is None
         if instruction.opname == "RETURN_VALUE" and not is_none:
             return True
     return False
 
 
-def _build_failure(when: str, check: ConditionFunction, result: object) -> RunFailure:
+def _build_failure(method_name: str, check: ConditionFunction, result: object) -> RunFailure:
+    """Describe a failed condition. ``result`` is its return value, or the exception that it raised."""
     error = result if isinstance(result, BaseException) else None
     code = _get_code_object(check)
-    what = f"sim.{when}({short_repr(check) if code is None else code.co_name})"
+    condition_text = f"sim.{method_name}({short_repr(check) if code is None else code.co_name})"
     if code is not None and code.co_name == "<lambda>":
-        what = linecache.getline(code.co_filename, code.co_firstlineno).partition("  # ")[0].strip() or what
-    values = ", ".join(f"{name} = {text}" for name, text in _format_closure_variables(check))
-    how = "returns None instead of True" if result is None else "is false"
+        source_line = linecache.getline(code.co_filename, code.co_firstlineno)
+        condition_text = source_line.partition("  # ")[0].strip() or condition_text
+    variables = ", ".join(f"{name} = {text}" for name, text in _format_closure_variables(check))
+    problem = "returns None instead of True" if result is None else "is false"
     if error:
-        how = f"raises {summarize_error(error)}"
-    return RunFailure(what, f"{what} {how}{' with ' if values else ''}{values}", error)
+        problem = f"raises {summarize_error(error)}"
+    return RunFailure(
+        condition_text, f"{condition_text} {problem}{' with ' if variables else ''}{variables}", error
+    )
 
 
 def summarize_error(error: BaseException) -> str:
-    """Returns the error's class, and the first line of its message."""
+    """Return the error's class name and the first line of its message."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return ": ".join([type(error).__name__, *str(error).splitlines()[:1]])
 
 
 def _format_closure_variables(check: ConditionFunction) -> Iterator[tuple[str, str]]:
-    """Yields the variables of enclosing functions that ``check`` uses, or their attributes, as text."""
+    """Yield (name, formatted value) for each closure variable of ``check`` that holds plain data.
+
+    For any other object, yield the plain-data attributes that ``check`` refers to.
+    """
     if not inspect.isfunction(check):
         return
     for name, cell in zip(check.__code__.co_freevars, check.__closure__ or (), strict=True):
-        # A variable that isn't set yet raises ValueError.
+        # Reading the cell of an unassigned variable raises ValueError.
         with suppress(ValueError):
             value = cell.cell_contents
             if isinstance(value, _DATA_TYPES):
@@ -155,5 +172,5 @@ def _format_closure_variables(check: ConditionFunction) -> Iterator[tuple[str, s
                 continue
             attributes = getattr(getattr(value, "__wrapped__", value), "__dict__", {})
             for attribute in check.__code__.co_names:
-                if isinstance(attributes.get(attribute, check), _DATA_TYPES):
+                if attribute in attributes and isinstance(attributes[attribute], _DATA_TYPES):
                     yield f"{name}.{attribute}", short_repr(attributes[attribute])

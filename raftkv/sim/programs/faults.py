@@ -1,8 +1,9 @@
-"""The faults of a seed, and when they strike.
+"""Fault scheduling and injection for simulated programs.
 
-A program may take milliseconds or minutes, and is vulnerable only for moments. So most faults aren't drawn
-for a time, but for an occasion, such as "the third step of a process that holds a lock". Early occasions are
-more likely, so that short programs get faults, too. Outages are measured in the TTLs that the program uses.
+A program may run for milliseconds or minutes, and is vulnerable only during short windows. Most faults are
+therefore scheduled not for a time, but for the nth occurrence of an event, called a *trigger*: for example,
+the third step of a process that holds a lock. Early occurrences are more likely, so that short programs get
+faults too. The duration of an outage is scaled to the TTLs that the program uses.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from raftkv.sim.world.world import Callback, SimWorld
 _PROCESS_FAULTS = ("pause", "pause", "kill", "isolate")
 _NODE_FAULTS = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_node", "outage")
 
-# These kinds of faults may strike on each kind of occasion.
+# The kinds of faults that each trigger can cause. Repeating a kind makes it more likely.
 _FAULTS_BY_TRIGGER = {
     "time": (*_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
     # A process takes a step when it makes a call or sleeps.
@@ -43,26 +44,28 @@ _FAULTS_BY_TRIGGER = {
     "request": ("lose_request", "lose_response", "delay_request"),
 }
 
-# The number of faults for each kind of occasion is drawn from these counts.
+# Choices for the number of faults per trigger.
 _FAULT_COUNTS = (0, 0, 1, 1, 2, 3)
 
-# Deployments happen on these occasions, and are drawn in addition to the other faults.
+# Triggers for deployments, which are drawn in addition to the other faults.
 _DEPLOY_TRIGGERS = ("time", "step")
-_PROXY_PROBABILITY = 1 / 3  # share of the seeds
+_PROXY_PROBABILITY = 1 / 3  # fraction of the seeds
 _BALANCER_PROBABILITY = _FOREIGN_SERVER_PROBABILITY = 1 / 5
 
-# Another server takes a node's address on one of these occasions, and answers with one of these statuses.
+# A foreign server is an unrelated HTTP server that takes over a node's address, and responds to every request
+# with the same status.
 _FOREIGN_SERVER_TRIGGERS = ("time", "step", "commit")
 _FOREIGN_STATUSES = ("200 OK", "302 Found", "403 Forbidden", "404 Not Found", "500 Internal Server Error")
 _REJECTION_PROBABILITY = 1 / 4
 _REJECTION_TRIGGERS = ("time", "step", "holding")
+# A fault is due at the nth occurrence of its trigger, where n is log-uniform up to one of these limits.
 _MAX_TRIGGER_COUNTS = (10, 100, 1000)
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
-# This is the clients' timeout.
+# The clients' request timeout.
 _TIMEOUT_MS = 10_000.0
 
-# A proxy ends a connection after it was idle for one of these times.
+# Choices for the time after which a proxy terminates an idle connection.
 _PROXY_IDLE_TIMEOUTS_S = (2, 4, 15, 30, 60)
 _PROXY_DESCRIPTIONS: dict[ProxyIdleAction, str] = {
     "closes": "closes",
@@ -72,7 +75,7 @@ _PROXY_DESCRIPTIONS: dict[ProxyIdleAction, str] = {
 
 
 class FaultTarget(Protocol):
-    """What faults need of the run that they strike."""
+    """The subset of a run that ``ProgramFaults`` uses."""
 
     seed: int
     duration_ms: float
@@ -84,7 +87,11 @@ class FaultTarget(Protocol):
 
 
 class ProgramFaults:
-    """Draws and injects the faults of one run. Only ``injected`` faults have a time: when they struck."""
+    """Draws and injects the faults of one run.
+
+    A fault's ``at_ms`` is meaningful only in ``injected``, where it is the time of the injection. If ``only``
+    is given, only the faults with those numbers are scheduled.
+    """
 
     def __init__(self, run: FaultTarget, only: frozenset[int] | None) -> None:
         self.injected: list[ScheduledFault] = []
@@ -95,46 +102,52 @@ class ProgramFaults:
         self._ttls_ms: list[float] = []
         self._trigger_counts: Counter[str] = Counter()
 
-        # Each fault is due at an occasion of some kind with some count.
+        # (trigger, n) -> the fault that is due at the nth occurrence of the trigger. For "time" and "start",
+        # n only makes the key unique.
         self._scheduled: dict[tuple[str, int], ScheduledFault] = {}
 
-        # These repairs are pending, with the times at which they are due.
+        # Pending repairs (callbacks that undo a fault) -> the time at which each is due.
         self._repairs: dict[Callback, float] = {}
 
-        # Once a fault strikes, ``_random`` is replaced by that fault's generator.
+        # Each injection replaces ``_random`` with a generator for that fault's own seed.
         self._random = random = Random(f"faults of {run.seed}")
-        drawn = {}
-        for occasion, kinds in _FAULTS_BY_TRIGGER.items():
+        faults = {}
+        for trigger, kinds in _FAULTS_BY_TRIGGER.items():
             for _ in range(random.choice(_FAULT_COUNTS)):
                 count = int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
-                drawn[occasion, count] = random.choice(kinds), random.getrandbits(32)
+                faults[trigger, count] = random.choice(kinds), random.getrandbits(32)
         if random.random() < _PROXY_PROBABILITY:
-            drawn["start", 1] = "proxy", random.getrandbits(32)
-        for occasion in _DEPLOY_TRIGGERS:
+            faults["start", 1] = "proxy", random.getrandbits(32)
+        for trigger in _DEPLOY_TRIGGERS:
             for _ in range(random.choice(_FAULT_COUNTS)):
                 count = int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
-                drawn.setdefault((occasion, count), ("deploy", random.getrandbits(32)))
+                faults.setdefault((trigger, count), ("deploy", random.getrandbits(32)))
         if random.random() < _BALANCER_PROBABILITY:
-            drawn["start", 2] = "balancer", random.getrandbits(32)
+            faults["start", 2] = "balancer", random.getrandbits(32)
         if random.random() < _FOREIGN_SERVER_PROBABILITY:
             count = int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
-            drawn.setdefault(
+            faults.setdefault(
                 (random.choice(_FOREIGN_SERVER_TRIGGERS), count), ("foreign_server", random.getrandbits(32))
             )
-        if (own := Random(f"refusal of {run.seed}")).random() < _REJECTION_PROBABILITY:
-            count = int(own.choice(_MAX_TRIGGER_COUNTS) ** own.random())
-            drawn.setdefault((own.choice(_REJECTION_TRIGGERS), count), ("refusal", own.getrandbits(32)))
-        for number, (when, fault) in enumerate(drawn.items(), 1):
+        rejection_random = Random(f"refusal of {run.seed}")
+        if rejection_random.random() < _REJECTION_PROBABILITY:
+            count = int(rejection_random.choice(_MAX_TRIGGER_COUNTS) ** rejection_random.random())
+            faults.setdefault(
+                (rejection_random.choice(_REJECTION_TRIGGERS), count),
+                ("refusal", rejection_random.getrandbits(32)),
+            )
+        for number, (occurrence, kind_and_seed) in enumerate(faults.items(), 1):
             if only is None or number in only:
-                self._scheduled[when] = ScheduledFault(number, 0.0, *fault)
+                self._scheduled[occurrence] = ScheduledFault(number, 0.0, *kind_and_seed)
 
     def start(self, duration_ms: float) -> None:
-        for (occasion, _), fault in self._scheduled.items():
-            if occasion == "time":
+        """Set timers for the faults that are due at the start, or at a random time within ``duration_ms``."""
+        for (trigger, _), fault in self._scheduled.items():
+            if trigger == "time":
                 self._world.call_later(
                     _seed_to_fraction(fault) * duration_ms, partial(self._inject_fault, fault, None)
                 )
-            elif occasion == "start":
+            elif trigger == "start":
                 self._world.call_later(0.0, partial(self._inject_fault, fault, None))
 
     @property
@@ -146,35 +159,40 @@ class ProgramFaults:
             self._run_repair(repair)
 
     def record_ttl(self, ttl: object, *, is_renewed: bool = False) -> None:
-        """Records a TTL that the program uses, as a unit for outages.
+        """Record a TTL that the program uses, as a unit for outage durations.
 
-        Long TTLs are ignored, because an outage of a day, for example, would take too long.
+        Long TTLs are ignored, because an outage of a day, for example, would take too long to simulate.
         """
         max_ms = max(self._run.duration_ms, _MAX_RENEWED_TTL_MS if is_renewed else 0)
 
         # The call may have no TTL, or one that the client will reject.
         with suppress(TypeError, ValueError):
-            if (ttl_ms := to_seconds(ttl) * 1000) not in self._ttls_ms and ttl_ms <= max_ms:
+            ttl_ms = to_seconds(ttl) * 1000
+            if ttl_ms not in self._ttls_ms and ttl_ms <= max_ms:
                 self._ttls_ms.append(ttl_ms)
 
-    # -- occasions -----------------------------------------------------------------------------------------
+    # -- triggers ------------------------------------------------------------------------------------------
 
     async def on_process_step(self, loop: ProgramLoop) -> None:
-        """Lets a fault strike before a process sends a request or uses a response."""
+        """Allow a fault to be injected before a process sends a request or uses a response."""
         if self.trigger_step(loop):
             await asyncio.sleep(0)
 
     def trigger_step(self, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
-        return self.trigger("step", loop, within_ms) | (
-            loop.held_locks > 0 and self.trigger("holding", loop, within_ms)
-        )
+        """Count a "step", and also a "holding" step if the process holds a lock. See ``trigger``."""
+        has_step_fault = self.trigger("step", loop, within_ms)
+        has_holding_fault = loop.held_locks > 0 and self.trigger("holding", loop, within_ms)
+        return has_step_fault or has_holding_fault
 
-    def trigger(self, occasion: str, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
-        """Counts an occasion, and returns whether a fault will strike within ``within_ms`` from now."""
-        fault = self._match_scheduled_fault(occasion, loop)
+    def trigger(self, trigger: str, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
+        """Count an occurrence of ``trigger``, and return whether a fault is due.
+
+        The fault is injected at a random time within the next ``within_ms``.
+        """
+        fault = self._match_scheduled_fault(trigger, loop)
         if fault is not None:
-            strike = partial(self._inject_fault, fault, self._run.processes[loop.name])
-            self._world.call_later(_seed_to_fraction(fault) * within_ms, strike)
+            inject = partial(self._inject_fault, fault, self._run.processes[loop.name])
+            self._world.call_later(_seed_to_fraction(fault) * within_ms, inject)
         return fault is not None
 
     def on_commit(self) -> None:
@@ -182,44 +200,53 @@ class ProgramFaults:
             self.trigger("commit", writers[0])
 
     def draw_request_fault(self, loop: ProgramLoop) -> tuple[str, float]:
-        """Returns the kind of fault for a request to a service, or "", and its delay in milliseconds."""
+        """Return the fault for a request to a service as (kind, delay in ms). The kind is "" for no fault."""
         fault = self._match_scheduled_fault("request", loop)
         kind = "" if fault is None else self._record_injection(fault)
         return kind, self._draw_outage_ms() if kind == "delay_request" else 0.0
 
-    def _match_scheduled_fault(self, occasion: str, loop: ProgramLoop) -> ScheduledFault | None:
+    def _match_scheduled_fault(self, trigger: str, loop: ProgramLoop) -> ScheduledFault | None:
+        """Count an occurrence of ``trigger``, and return the fault that is scheduled for it, if any."""
         if self.have_ended or loop.name not in self._run.processes:
             return None
-        self._trigger_counts[occasion] += 1
-        return self._scheduled.get((occasion, self._trigger_counts[occasion]))
+        self._trigger_counts[trigger] += 1
+        return self._scheduled.get((trigger, self._trigger_counts[trigger]))
 
     def _record_injection(self, fault: ScheduledFault) -> str:
+        """Add ``fault`` to ``injected``, switch to its random generator, and return its kind."""
         self.injected.append(replace(fault, at_ms=self._world.now_ms))
         self._random = Random(fault.seed)
         return fault.kind
 
     def _inject_fault(self, fault: ScheduledFault, process: SimProcess | None) -> None:
-        alive = [each for each in self._run.processes.values() if not each.has_finished]
+        """Inject ``fault`` by calling the method that is named after its kind.
+
+        If ``process`` is None, the target is a random unfinished process, preferably one that holds a lock.
+        """
+        alive = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
         if alive and not self.have_ended:
             kind = self._record_injection(fault)
-            holders = [each for each in alive if each.loop is not None and each.loop.held_locks]
-            getattr(self, f"_{kind}")(process or self._random.choice(holders or alive))
+            lock_holders = [
+                candidate for candidate in alive if candidate.loop is not None and candidate.loop.held_locks
+            ]
+            getattr(self, f"_{kind}")(process or self._random.choice(lock_holders or alive))
 
-    # -- their ends ----------------------------------------------------------------------------------------
+    # -- repairs -------------------------------------------------------------------------------------------
 
     def _draw_outage_ms(self) -> float:
-        """Draws the length of an outage, which is usually longer than a TTL, or than clients wait."""
+        """Draw the duration of an outage, which usually exceeds a TTL or the clients' timeout."""
         random = self._random
         ttls_ms = self._ttls_ms or [_TIMEOUT_MS]
         unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _TIMEOUT_MS))
-        return unit_ms * random.uniform(*random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0))))
+        min_factor, max_factor = random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0)))
+        return unit_ms * random.uniform(min_factor, max_factor)
 
     def _schedule_repair(self, repair: Callback, after_ms: float | None = None) -> None:
-        # The wrapper makes each repair a distinct key.
+        # Wrap the callback, so that scheduling it twice creates two distinct dictionary keys.
         repair = partial(repair)
-        self._repairs[repair] = self._world.now_ms + (
-            self._draw_outage_ms() if after_ms is None else after_ms
-        )
+        if after_ms is None:
+            after_ms = self._draw_outage_ms()
+        self._repairs[repair] = self._world.now_ms + after_ms
         self._world.call_at(self._repairs[repair], partial(self._run_repair, repair))
 
     def _run_repair(self, repair: Callback) -> None:
@@ -229,9 +256,9 @@ class ProgramFaults:
     # -- processes -----------------------------------------------------------------------------------------
 
     def _kill(self, process: SimProcess) -> None:
-        for loop, text in self._run.writes.values():
+        for loop, call_text in self._run.writes.values():
             if loop is process.loop:
-                self._world.record_step(process.name, f"has sent {text}, and waits for the response")
+                self._world.record_step(process.name, f"has sent {call_text}, and waits for the response")
         process.kill()
         self._schedule_repair(process.start, self._draw_outage_ms() * self._random.choice((0.01, 0.1, 1.0)))
 
@@ -240,7 +267,7 @@ class ProgramFaults:
 
     def _pause(self, process: SimProcess) -> None:
         loop = process.loop
-        for_ms = self._draw_outage_ms()
+        duration_ms = self._draw_outage_ms()
         if loop is None or loop.is_paused:
             return
 
@@ -249,33 +276,37 @@ class ProgramFaults:
                 self._world.record_step(process.name, "continues", "running")
                 loop.resume()
 
-        self._world.record_step(process.name, f"is paused for {for_ms / 1000:.1f} s", "paused")
+        self._world.record_step(process.name, f"is paused for {duration_ms / 1000:.1f} s", "paused")
         loop.pause()
-        self._schedule_repair(resume, for_ms)
+        self._schedule_repair(resume, duration_ms)
 
     def _refusal(self, process: SimProcess) -> None:
-        """Lets the nodes refuse a process for a while, as if its role were wrong or its token had expired."""
-        refused = self._run.cluster.rejected_processes
-        error = refused[process.name] = self._random.choice((PermissionDenied, Unauthenticated))
+        """Make the nodes temporarily reject a process, as if its role were wrong or its token had expired."""
+        rejected_processes = self._run.cluster.rejected_processes
+        error_class = rejected_processes[process.name] = self._random.choice(
+            (PermissionDenied, Unauthenticated)
+        )
 
         def accept() -> None:
-            refused.pop(process.name, None)
+            rejected_processes.pop(process.name, None)
             self._world.record_step(process.name, "is accepted again")
 
-        # Nodes also end the watches and waits that are no longer allowed.
+        # Real nodes also terminate the watches and waits that are no longer authorized.
         if process.loop is not None:
             self._run.sockets.reset_connections(process.loop)
-        self._world.record_step(process.name, f"is refused with {error.__name__}")
+        self._world.record_step(process.name, f"is refused with {error_class.__name__}")
         self._schedule_repair(accept)
 
     def _isolate(self, process: SimProcess) -> None:
         self._partition_host(process.name, "is cut off from the cluster", from_clients=True)
 
-    def _partition_host(self, host: str, what: str, *, from_clients: bool) -> None:
+    def _partition_host(self, host: str, description: str, *, from_clients: bool) -> None:
+        """Cut any peer links of ``host``, and with ``from_clients`` also its client connections."""
         sockets = self._run.sockets
         network = self._run.cluster.network
         links = network.cut_links(network.node_links(NodeId(host)))
-        sockets.cuts[host] += from_clients
+        if from_clients:
+            sockets.cuts[host] += 1
 
         def reconnect() -> None:
             network.heal_links(links)
@@ -283,12 +314,12 @@ class ProgramFaults:
                 sockets.reconnect(host)
             self._world.record_step(host, "is connected again")
 
-        self._world.record_step(host, what)
+        self._world.record_step(host, description)
         self._schedule_repair(reconnect)
 
     def _slow(self, host: SimProcess | SimServer) -> None:
         delays_ms = self._run.sockets.slow_ms
-        delays_ms[host.name] = 50 * 60 ** self._random.random()
+        delays_ms[host.name] = 50 * 60 ** self._random.random()  # log-uniform from 50 ms to 3 s
 
         def speed_up() -> None:
             delays_ms.pop(host.name, None)
@@ -298,53 +329,58 @@ class ProgramFaults:
         self._schedule_repair(speed_up)
 
     def _proxy(self, _: SimProcess) -> None:
-        """Puts a proxy between the processes and the nodes.
+        """Put a proxy with an idle timeout between the processes and the nodes.
 
-        It is no outage, and stays to the end of the run.
+        A proxy isn't an outage, so it stays until the end of the run.
         """
         random = self._random
         idle_s = random.choice(_PROXY_IDLE_TIMEOUTS_S)
-        manner = random.choice(tuple(_PROXY_DESCRIPTIONS))
+        idle_action = random.choice(tuple(_PROXY_DESCRIPTIONS))
 
-        # The proxy that answers is like nginx, which by default lets no WebSocket through.
-        passes_upgrade = manner != "answers"
-        self._run.sockets.proxy = IdleTimeoutProxy(self._run.processes, idle_s * 1000, manner, passes_upgrade)
+        # The proxy that responds with 504 imitates nginx, which doesn't forward WebSocket upgrades by
+        # default.
+        passes_upgrade = idle_action != "answers"
+        self._run.sockets.proxy = IdleTimeoutProxy(
+            self._run.processes, idle_s * 1000, idle_action, passes_upgrade
+        )
         self._world.record_step(
-            "", f"A proxy {_PROXY_DESCRIPTIONS[manner]} connections that are idle for {idle_s} s"
+            "", f"A proxy {_PROXY_DESCRIPTIONS[idle_action]} connections that are idle for {idle_s} s"
         )
 
     def _balancer(self, _: SimProcess) -> None:
-        """Puts a TCP load balancer between the processes and the nodes, to the end of the run."""
-        self._run.sockets.enable_load_balancer(self._run.processes, [each.name for each in self._servers])
+        """Put a TCP load balancer between the processes and the nodes until the end of the run."""
+        self._run.sockets.enable_load_balancer(self._run.processes, [server.name for server in self._servers])
         self._world.record_step("", "A TCP load balancer passes each connection on to any node")
 
     # -- nodes ---------------------------------------------------------------------------------------------
 
     def _pick_node(self) -> SimServer:
-        """Returns a random node, which is the leader more often than not."""
-        other = self._random.choice(self._servers)
-        return self._random.choice((self._run.cluster.leader or other, other))
+        """Return a random node, which is the leader more often than not."""
+        random_node = self._random.choice(self._servers)
+        return self._random.choice((self._run.cluster.leader or random_node, random_node))
 
-    def _kill_node(self, _: SimProcess, server: SimServer | None = None, for_ms: float | None = None) -> None:
+    def _kill_node(
+        self, _: SimProcess, server: SimServer | None = None, duration_ms: float | None = None
+    ) -> None:
         server = server or self._pick_node()
         if server.is_up:
             server.kill()
-            self._schedule_repair(server.start, for_ms)
+            self._schedule_repair(server.start, duration_ms)
 
     def _foreign_server(self, process: SimProcess) -> None:
-        """Kills a node, and lets another server answer in its place, also to the requests in progress."""
+        """Kill a node, and let an unrelated server respond in its place, even to requests in progress."""
         sockets = self._run.sockets
         server = self._pick_node()
-        for_ms = self._draw_outage_ms()
+        duration_ms = self._draw_outage_ms()
         status = sockets.foreign_statuses[server.name] = self._random.choice(_FOREIGN_STATUSES)
 
-        def leave() -> None:
+        def remove_foreign_server() -> None:
             sockets.foreign_statuses.pop(server.name, None)
 
         sockets.inject_foreign_responses(server.name, status)
-        self._kill_node(process, server, for_ms)
+        self._kill_node(process, server, duration_ms)
         self._world.record_step(server.name, f"is replaced by another server, which answers {status}")
-        self._schedule_repair(leave, for_ms)
+        self._schedule_repair(remove_foreign_server, duration_ms)
 
     def _pause_node(self, _: SimProcess, server: SimServer | None = None) -> None:
         server = server or self._pick_node()
@@ -372,16 +408,16 @@ class ProgramFaults:
         self._slow(self._pick_node())
 
     def _outage(self, process: SimProcess) -> None:
-        for_ms = self._draw_outage_ms()
+        duration_ms = self._draw_outage_ms()
         for server in self._servers:
-            self._kill_node(process, server, for_ms)
+            self._kill_node(process, server, duration_ms)
 
     def _restart_all(self, process: SimProcess) -> None:
         self._outage(process)
-        for each in self._run.processes.values():
-            self._kill(each)
+        for target in self._run.processes.values():
+            self._kill(target)
 
 
 def _seed_to_fraction(fault: ScheduledFault) -> float:
-    """Returns a number from 0 to 1 that depends only on the fault."""
+    """Return a number in [0, 1) that depends only on the fault's seed."""
     return fault.seed / 2**32

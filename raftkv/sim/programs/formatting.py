@@ -1,5 +1,6 @@
-"""Values, calls and results as short texts for stories. They are the same in every process: sets are sorted,
-and there are no addresses.
+"""Compact formatting of values, calls and results for the story of a run.
+
+The output is the same in every Python process, because sets are sorted and memory addresses are removed.
 """
 
 from __future__ import annotations
@@ -20,41 +21,45 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 def short_repr(value: Any, depth: int = 0) -> str:
-    """Returns a short ``repr`` of ``value``. It shows only the end of a long collection."""
+    """Return a short ``repr`` of ``value``. Only the last items of a long collection are shown."""
     if isinstance(value, dict | list | tuple | deque | set | frozenset):
         return _format_collection(value, depth + 1) if depth < _MAX_DEPTH else "…"
     if isinstance(value, Txn):
         return f"{'if … then ' if value.when else ''}{_format_collection(value.then, depth)[1:-1]}"
     if dataclasses.is_dataclass(value) and depth < _MAX_DEPTH:
-        parts = [(getattr(value, each.name, None), each.default) for each in dataclasses.fields(value)]
-        given = [part for part, default in parts if part is not default]
-        return f"{type(value).__name__}{_format_collection(tuple(given), depth + 1)}"
+        values_and_defaults = [
+            (getattr(value, field.name, None), field.default) for field in dataclasses.fields(value)
+        ]
+        non_defaults = [
+            field_value for field_value, default in values_and_defaults if field_value is not default
+        ]
+        return f"{type(value).__name__}{_format_collection(tuple(non_defaults), depth + 1)}"
     text = f"{value:.3f}" if isinstance(value, float) else _ADDRESS.sub("", repr(value))
     return text if len(text) <= _MAX_CHARACTERS else f"{text[:_MAX_CHARACTERS]}…"
 
 
 def _format_collection(value: Any, depth: int) -> str:
     if isinstance(value, dict):
-        last = list(value.items())[-_MAX_ITEMS:]
-        ends = "{}"
-        parts = [f"{short_repr(key, depth)}: {short_repr(each, depth)}" for key, each in last]
+        last_items = list(value.items())[-_MAX_ITEMS:]
+        brackets = "{}"
+        parts = [f"{short_repr(key, depth)}: {short_repr(item, depth)}" for key, item in last_items]
     elif isinstance(value, set | frozenset):
-        ends = "{}"
-        parts = sorted(short_repr(each, depth) for each in value)[-_MAX_ITEMS:]
+        brackets = "{}"
+        parts = sorted(short_repr(item, depth) for item in value)[-_MAX_ITEMS:]
     else:
-        ends = "()" if isinstance(value, tuple) else "[]"
-        parts = [short_repr(each, depth) for each in list(value)[-_MAX_ITEMS:]]
+        brackets = "()" if isinstance(value, tuple) else "[]"
+        parts = [short_repr(item, depth) for item in list(value)[-_MAX_ITEMS:]]
     omitted = [f"… {len(value) - len(parts)} more"] if len(value) > len(parts) else []
-    return f"{ends[0]}{', '.join([*omitted, *parts])}{ends[1]}"
+    return f"{brackets[0]}{', '.join([*omitted, *parts])}{brackets[1]}"
 
 
 def format_call(name: str, args: Sequence[Any], options: Mapping[str, Any]) -> str:
-    named = (f"{option}={short_repr(value)}" for option, value in options.items())
-    return f"{name}({', '.join([*map(short_repr, args), *named])})"
+    keyword_args = (f"{option}={short_repr(value)}" for option, value in options.items())
+    return f"{name}({', '.join([*map(short_repr, args), *keyword_args])})"
 
 
 def format_result(result: object) -> str:
-    """Returns the text for a result, which follows the text of the client's call."""
+    """Format a call's result as a suffix for the output of ``format_call``."""
     match result:
         case results.ReadResult():
             return format_result(result.item)

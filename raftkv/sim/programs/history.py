@@ -1,7 +1,7 @@
-"""The gets, puts and deletes of programs, as a history for ``raftkv verify``.
+"""Recording of the programs' gets, puts and deletes as an operation history for ``raftkv verify``.
 
-The checker needs all writes of a key. So keys are left out if they may also change in another way: by
-transactions, batches, range deletes or expiry. The store's revisions are left out for the same reason.
+The checker must see every write to a key, so a key is omitted if it may also change in another way: through a
+transaction, a batch, a range delete or expiry. The store's revisions are omitted for the same reason.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from raftkv.errors import ConditionFailed, Outcome, RaftkvError
 from raftkv.sim.world.world import SimWorld
 from raftkv.verify import history
 
+# (inclusive start, exclusive end). An end of None means that the range is unbounded.
 KeyRange = tuple[bytes, bytes | None]
 
 
 @dataclass(slots=True, eq=False)
 class ClientCall:
-    """A call of a method of ``AsyncClient``. ``result`` may be an exception."""
+    """A call to an ``AsyncClient`` method. ``result`` may be an exception."""
 
     process: str
     method: str
@@ -35,13 +36,15 @@ class ClientCall:
 
 
 class CallHistory:
+    """The observed client calls of a run, in the order in which they started."""
+
     def __init__(self, world: SimWorld) -> None:
         self._world = world
         self._calls: list[ClientCall] = []
 
     def record_call(self, process: str, method: str, arguments: Mapping[str, Any]) -> ClientCall:
         if isinstance(value := arguments.get("value"), dict | list):
-            # The program may change the document before the history is checked.
+            # Copy the value, because the program may mutate it before the history is checked.
             arguments = {**arguments, "value": deepcopy(value)}
         self._calls.append(ClientCall(process, method, arguments, self._world.now_ms / 1000))
         return self._calls[-1]
@@ -51,79 +54,84 @@ class CallHistory:
         call.result = result
 
     def to_operations(self) -> list[history.Operation]:
+        """Convert the calls to the checker's operations, omitting invalid calls and untracked keys."""
         calls = [call for call in self._calls if not isinstance(call.result, TypeError | ValueError)]
-        omitted = {each for call in calls for each in _find_untracked_ranges(call)}
+        untracked = {key_range for call in calls for key_range in _find_untracked_ranges(call)}
         return [
             _to_history_operation(call, action)
             for call in calls
             if (action := _to_history_action(call)) is not None
-            and not any(start <= action.key and (end is None or action.key < end) for start, end in omitted)
+            and not any(start <= action.key and (end is None or action.key < end) for start, end in untracked)
         ]
 
 
 def _find_untracked_ranges(call: ClientCall) -> Iterator[KeyRange]:
-    given = call.arguments
+    """Yield the key ranges that ``call`` may change in a way that the history can't represent."""
+    arguments = call.arguments
     match call.method:
-        case "put" | "delete" if not any(map(given.get, ("ttl", "lease", "idempotency_key"))):
+        case "put" | "delete" if not any(map(arguments.get, ("ttl", "lease", "idempotency_key"))):
             pass
         case "get" | "read" | "poll" | "grant":
             pass
         case "delete_range" | "delete_prefix":
-            prefix, start, end = map(given.get, ("prefix", "start", "end"))
+            prefix, start, end = map(arguments.get, ("prefix", "start", "end"))
             yield from _iter_written_ranges([operations.DeleteRange(prefix, start, end)])
         case "commit" | "batch":
-            yield from _iter_written_ranges(given.get("operations", [given.get("txn")]))
+            yield from _iter_written_ranges(arguments.get("operations", [arguments.get("txn")]))
         # Any other write changes its key in a way that the history doesn't show.
-        case _ if "key" in given:
-            yield from _iter_written_ranges([operations.Delete(given["key"])])
+        case _ if "key" in arguments:
+            yield from _iter_written_ranges([operations.Delete(arguments["key"])])
 
 
-def _iter_written_ranges(parts: Iterable[object]) -> Iterator[KeyRange]:
-    for part in parts:
-        match part:
+def _iter_written_ranges(ops: Iterable[object]) -> Iterator[KeyRange]:
+    for op in ops:
+        match op:
             case operations.Get():
                 pass
             case operations.DeleteRange(prefix=str() | bytes() as prefix):
                 yield encode_key(prefix), prefix_end(encode_key(prefix))
             case operations.DeleteRange():
-                yield encode_key(part.start or b""), None if part.end is None else encode_key(part.end)
+                yield encode_key(op.start or b""), None if op.end is None else encode_key(op.end)
             case operations.Txn():
-                yield from _iter_written_ranges((*part.then, *part.otherwise))
+                yield from _iter_written_ranges((*op.then, *op.otherwise))
             # Any other operation with a key writes that key.
             case object(key=key):
                 yield encode_key(key), encode_key(key) + b"\0"
 
 
 def _to_history_action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
-    given = call.arguments
+    arguments = call.arguments
     condition = None
-    if given.get("if_absent"):
+    if arguments.get("if_absent"):
         condition = history.Condition(history.ConditionKind.ABSENT)
-    elif given.get("if_revision") is not None:
-        condition = history.Condition(history.ConditionKind.REVISION_IN, (given["if_revision"],))
+    elif arguments.get("if_revision") is not None:
+        condition = history.Condition(history.ConditionKind.REVISION_IN, (arguments["if_revision"],))
     match call.method:
-        case "get" | "read" if set(given.get("freshness", {}).values()) <= {None, "linearizable"}:
-            return history.Get(encode_key(given["key"]))
+        case "get" | "read" if set(arguments.get("freshness", {}).values()) <= {None, "linearizable"}:
+            return history.Get(encode_key(arguments["key"]))
         case "put":
-            return history.Put(encode_key(given["key"]), encode_value(given["value"]), condition)
+            return history.Put(encode_key(arguments["key"]), encode_value(arguments["value"]), condition)
         case "delete":
-            return history.Delete(encode_key(given["key"]), condition)
+            return history.Delete(encode_key(arguments["key"]), condition)
         case _:
             return None
 
 
 def _to_history_operation(call: ClientCall, action: history.Action) -> history.Operation:
     result: history.Result
-    match found := call.result.item if isinstance(call.result, results.ReadResult) else call.result:
+    returned = call.result.item if isinstance(call.result, results.ReadResult) else call.result
+    match returned:
         case results.Item():
-            item = history.Item(found.value, found.create_revision, found.mod_revision, found.version)
+            item = history.Item(
+                returned.value, returned.create_revision, returned.mod_revision, returned.version
+            )
             result = history.ReadResult(item)
         case None if call.finished_s < inf:
             result = history.ReadResult(None)
         case results.PutResult():
-            result = history.WriteResult(version=found.version)
+            result = history.WriteResult(version=returned.version)
         case results.DeleteResult():
-            result = history.DeleteResult(found.deleted)
+            result = history.DeleteResult(returned.deleted)
         case ConditionFailed():
             result = history.ConditionNotMet()
         case RaftkvError(outcome=Outcome.NOT_APPLIED):

@@ -1,4 +1,8 @@
-"""The event loop of a simulated process: it has connections, and can be killed without any cleanup."""
+"""Event loops for the hosts in a simulation of a user's program.
+
+A host is a raftkv node, a process of the user's program, a fake service or the test function. Each host has
+its own event loop, which uses simulated sockets and can be killed without running any cleanup code.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +20,20 @@ from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.world import SimWorld
 
-# Stories use this name for the test function.
+# The test function's process name in stories.
 TEST_PROCESS = "test"
 USE_FAKE_HINT = "Replace it with an object in memory, and pass that to sim.service()"
 USE_TASKS_HINT = "Call the function directly, or use asyncio.create_task() or sim.process()"
 
 
 class NotSimulated(RuntimeError):
-    """Simulated code has used something real, such as a file, a socket or a thread."""
+    """Simulated code used a real resource, such as a file, a socket or a thread."""
 
 
 def is_expected_crash(error: BaseException) -> bool:
-    """Whether programs must expect ``error``.
+    """Return whether ``error`` is a ``RaftkvError``, which crashes a process without failing the test.
 
-    It may be a group, as a ``TaskGroup`` wraps its tasks' errors.
+    An exception group, as raised by a ``TaskGroup``, is expected if all of its exceptions are.
     """
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_expected_crash, error.exceptions))
@@ -37,7 +41,7 @@ def is_expected_crash(error: BaseException) -> bool:
 
 
 class HostContext(Protocol):
-    """What the hosts of one run share."""
+    """The parts of ``ProgramRun`` that event loops use."""
 
     world: SimWorld
     sockets: SocketNetwork
@@ -49,12 +53,13 @@ class HostContext(Protocol):
     def report_exception(self, name: str, error: BaseException) -> None: ...
 
 
-def _make_unsupported_method(call: str) -> Any:
-    return lambda loop, *args, **options: loop.raise_not_simulated(call, USE_FAKE_HINT)
+def _make_unsupported_method(operation: str) -> Any:
+    """Return an event loop method that raises ``NotSimulated``, naming ``operation`` in the message."""
+    return lambda loop, *args, **options: loop.raise_not_simulated(operation, USE_FAKE_HINT)
 
 
 class HostLoop(NetworkLoop):
-    """The event loop of a node, and the base of ``ProgramLoop``. All hosts have the same clock."""
+    """The event loop of a node, and the base class of ``ProgramLoop``. All hosts share one clock."""
 
     def __init__(self, run: HostContext, name: str) -> None:
         super().__init__(run.sockets, name)
@@ -63,7 +68,7 @@ class HostLoop(NetworkLoop):
         run.loops.append(self)
 
     def kill(self) -> None:
-        """Ends the process. Its coroutines aren't closed, because that would run their ``finally`` blocks."""
+        """Kill the process without closing its coroutines, so that their ``finally`` blocks don't run."""
         if not self._closed:
             self._closed = self._iteration_pending = True
             self.sockets.reset_connections(self)
@@ -75,20 +80,20 @@ class ProgramLoop(HostLoop):
     def __init__(self, run: HostContext, name: str) -> None:
         super().__init__(run, name)
 
-        # The process believes that it holds this many locks and leaderships.
+        # The number of locks and leaderships that the process believes it holds.
         self.held_locks = 0
 
-        # Since this time, the process has been waiting for a lock or a leadership.
+        # When the process started waiting for a lock or leadership; infinity if it isn't waiting.
         self.waiting_since_ms = float("inf")
         self.longest_sleep_ms = 0.0
         self.sigterm = SigtermDispatcher(self)
         self.failed_tasks: list[asyncio.Task[Any]] = []
         self.after_callback = lambda: run.conditions.check_always(name)
 
-    def record_step(self, what: str) -> None:
-        """Adds a step of this process to the story."""
+    def record_step(self, action: str) -> None:
+        """Add a step by this process to the story."""
         self.run.conditions.record_variable_changes(self.name)
-        self.run.world.record_step(self.name, what)
+        self.run.world.record_step(self.name, action)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, name=options.get("name"), context=options.get("context"))
@@ -98,15 +103,15 @@ class ProgramLoop(HostLoop):
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         if (error := get_unretrieved_error(task)) is not None:
             self.failed_tasks.append(task)
-            # NB: What pytest.fail() raises is no Exception.
+            # ``pytest.fail()`` raises a ``BaseException`` that isn't an ``Exception``.
             fails_test = isinstance(error, AssertionError) or not isinstance(error, Exception)
 
-            # The error is reported at once, because a kill may come before the task is awaited.
+            # Report the error immediately, because the process may be killed before it awaits the task.
             if fails_test and self.name != TEST_PROCESS:
                 self.run.report_exception(self.name, error)
 
     def collect_unretrieved_errors(self) -> list[BaseException]:
-        """Returns the exceptions of tasks that were never awaited."""
+        """Return the exceptions of failed tasks that were never awaited."""
         return [
             error for task in self.failed_tasks if get_unretrieved_error(task) and (error := task.exception())
         ]
@@ -119,7 +124,7 @@ class ProgramLoop(HostLoop):
         return self._exception_handler
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """Fails the run for an unexpected error of a callback, or of a future that was never awaited."""
+        """Fail the run on an unexpected error from a callback or from a future that was never awaited."""
         error = context.get("exception")
         if (
             error is not None
@@ -135,7 +140,7 @@ class ProgramLoop(HostLoop):
             self.default_exception_handler(context)
 
     def set_debug(self, enabled: bool) -> None:
-        """Does nothing, because debug mode would only report callbacks that are slow in real time."""
+        """Do nothing, because debug mode would only report callbacks that are slow in real time."""
 
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
@@ -148,7 +153,7 @@ class ProgramLoop(HostLoop):
         return await super().create_connection(protocol_factory, host, port)
 
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
-        """Sets the handler of SIGTERM, the only signal that a simulated process gets and can handle."""
+        """Set the SIGTERM handler. Other signals are ignored, because they are never delivered."""
         if sig == signal.SIGTERM:
             self.sigterm.handler = partial(callback, *args)
 
@@ -157,9 +162,9 @@ class ProgramLoop(HostLoop):
             self.sigterm.handler = None
         return True
 
-    def raise_not_simulated(self, call: str, advice: str) -> NoReturn:
-        """Raises ``NotSimulated``. The test fails even if the program catches it."""
-        error = NotSimulated(f"{call} can't be simulated. {advice}.")
+    def raise_not_simulated(self, operation: str, advice: str) -> NoReturn:
+        """Raise ``NotSimulated``, and fail the test even if the program catches the exception."""
+        error = NotSimulated(f"{operation} can't be simulated. {advice}.")
         self.run.report_exception(self.name, error)
         raise error
 

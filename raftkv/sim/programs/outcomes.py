@@ -1,7 +1,7 @@
-"""Checks that a write which a client has reported as ``not_applied`` is never applied, before or later.
+"""Checks that a write reported as ``not_applied`` is never applied, either before or after the report.
 
-A write is known by the idempotency key that its client has generated. Keys of programs are left out, because
-a program may use such a key again for another try.
+Writes are identified by their client-generated idempotency keys (numbered keys). Keys supplied by the user's
+program aren't tracked, because the program may reuse such a key for a retry.
 """
 
 from __future__ import annotations
@@ -12,20 +12,22 @@ from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
 
 
 class WriteOutcomeChecker:
+    """Fails the run if the same write is recorded as both applied and not applied."""
+
     def __init__(self, run: FailableRun) -> None:
         self._run = run
         self._applied: set[NumberedKey] = set()
 
-        # Each of these writes has the text that says who was told what.
+        # For each write, a description of the error and the process that received it.
         self._not_applied: dict[NumberedKey, str] = {}
 
     def record_applied(self, key: NumberedKey) -> None:
-        """Records that the write has changed the store."""
+        """Record that the write changed the store."""
         self._applied.add(key)
         self._check_outcome(key)
 
     def record_not_applied(self, key: NumberedKey, process: str, error: RaftkvError) -> None:
-        """Records that the write has raised ``error``, whose outcome is ``not_applied``."""
+        """Record that the write raised ``error``, whose outcome is ``not_applied``."""
         self._not_applied[key] = f"{process} got {summarize_error(error)}"
         self._check_outcome(key)
 

@@ -1,4 +1,4 @@
-"""A process of the user's program, with a supervisor that restarts it."""
+"""The lifecycle of a simulated user process: startup, crashes, redeployments and restarts."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from raftkv.client.async_client import AsyncClient
 from raftkv.sim.programs.host import ProgramLoop, is_expected_crash
 from raftkv.sim.world.world import SimWorld
 
-# A process that crashes this often after the faults have ended gets a warning.
+# Warn about a process that crashes this many times after fault injection has ended.
 _CRASH_LOOP_THRESHOLD = 10
 
-# A process first starts within this time.
+# Maximum random delay before a process first starts.
 _MAX_START_DELAY_MS = 10.0
 
-# After a crash or a deployment, a process restarts after a delay in this range.
+# Minimum and maximum delay before a restart after a crash or a redeployment.
 _RESTART_DELAY_MS = (500.0, 2_000.0)
 
-# A process is killed this long after SIGTERM, as in Kubernetes.
+# Time between SIGTERM and SIGKILL, as in Kubernetes.
 _GRACE_PERIOD_MS = 30_000.0
 
 
 class ProcessSupervisor(Protocol):
-    """What a process needs of its run."""
+    """The parts of ``ProgramRun`` that a ``SimProcess`` uses."""
 
     world: SimWorld
     duration_ms: float
@@ -44,18 +44,20 @@ class ProcessSupervisor(Protocol):
 
 
 class SimProcess:
+    """A process that runs the user's function ``main``, with a new event loop and client at every start."""
+
     def __init__(
         self, run: ProcessSupervisor, name: str, main: Callable[[AsyncClient], Awaitable[object]]
     ) -> None:
         self.name = name
 
-        # This is None while the process is down.
+        # None while the process is down.
         self.loop: ProgramLoop | None = None
         self.has_finished = False
 
-        # These crashes happened after the end of the faults.
+        # Error messages of the crashes that occurred after fault injection ended.
         self._late_crashes: list[str] = []
-        # This is true once the process has got SIGTERM.
+        # True from SIGTERM until the next start.
         self._is_redeploying = False
         self._run = run
         self._world = run.world
@@ -71,9 +73,9 @@ class SimProcess:
 
     @property
     def warning(self) -> str:
-        """A reason why the process may never have done its work, or "", for the end of a run.
+        """An end-of-run warning that the process may never have done its work, or "" if there is none.
 
-        No ``always`` condition notices a process that does nothing.
+        The warning is needed because ``always`` conditions can't detect a process that does nothing.
         """
         if len(self._late_crashes) >= _CRASH_LOOP_THRESHOLD and not self.has_finished:
             return f"{self.name} keeps crashing even without faults: {self._late_crashes[-1]}"
@@ -95,13 +97,13 @@ class SimProcess:
             self.loop = None
 
     def redeploy(self) -> None:
-        """Sends SIGTERM, and starts a new process when the current process has ended."""
+        """Send SIGTERM, and restart the process after it exits."""
         if (loop := self.loop) is None or self._is_redeploying:
             return
 
-        def terminate(why: str) -> None:
+        def terminate(description: str) -> None:
             if self.loop is loop:
-                self._world.record_step(self.name, why, "down")
+                self._world.record_step(self.name, description, "down")
                 loop.kill()
                 self.loop = None
                 self._schedule_restart()
@@ -117,12 +119,15 @@ class SimProcess:
         self._world.call_later(self._world.random.uniform(*_RESTART_DELAY_MS), self.start)
 
     async def _call_main(self) -> BaseException | None:
-        """Runs the process's function, and returns the error that it has crashed with, or None."""
+        """Run the process's function, and return the error if it crashes with an expected one.
+
+        Any other exception fails the run, except for a successful ``SystemExit``.
+        """
         try:
-            running = self._main(self._run.new_client())
-            if not inspect.isawaitable(running):
+            awaitable = self._main(self._run.new_client())
+            if not inspect.isawaitable(awaitable):
                 raise TypeError(f"the function of the process {self.name!r} must be defined by async def")
-            await running
+            await awaitable
         except KeyboardInterrupt:
             raise
         except BaseException as error:
@@ -132,20 +137,21 @@ class SimProcess:
                 self._run.report_exception(self.name, error)
         return None
 
-    def _on_main_task_done(self, loop: ProgramLoop, main: asyncio.Task[BaseException | None]) -> None:
-        """Cancels the other tasks of a process whose function has returned, as ``asyncio.run`` does."""
-        others = loop.running_tasks
-        for task in others:
+    def _on_main_task_done(self, loop: ProgramLoop, main_task: asyncio.Task[BaseException | None]) -> None:
+        """Cancel and await the remaining tasks, as ``asyncio.run`` does, and then exit the process."""
+        remaining_tasks = loop.running_tasks
+        for task in remaining_tasks:
             task.cancel()
 
-        async def end() -> None:
-            if others:
-                await asyncio.wait(others)
-            loop.run_in_background(0.0, partial(self._exit, loop, main.result()))
+        async def wait_and_exit() -> None:
+            if remaining_tasks:
+                await asyncio.wait(remaining_tasks)
+            loop.run_in_background(0.0, partial(self._exit, loop, main_task.result()))
 
-        loop.create_task(end())
+        loop.create_task(wait_and_exit())
 
     def _exit(self, loop: ProgramLoop, crash: BaseException | None) -> None:
+        """Tear down the process, and schedule a restart if it crashed or is being redeployed."""
         self._run.check_tasks(loop)
         loop.kill()
         self.loop = None

@@ -1,8 +1,8 @@
-"""Keeps the real world out of simulated code: clocks and random numbers come from the simulation, and I/O and
-threads are refused.
+"""Monkeypatches the standard library to keep simulated code deterministic.
 
-Every replacement looks at the running event loop first, so other threads of the process aren't affected. This
-is an aid for tests, not a security boundary.
+Clocks and random numbers come from the simulation, while real I/O and threads raise ``NotSimulated``. Every
+replacement first checks that a simulated event loop is running, so other threads are unaffected. The sandbox
+is a testing aid, not a security boundary.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from raftkv.sim.world.internals import LOOP_LOOKUP, running_loop
 _PACKAGE_PATH = f"{Path(raftkv.__file__).parent}{os.sep}"
 _STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
 
-# These audit events (PEP 578) are refused. The number is the position of the argument to show.
+# Forbidden audit events (PEP 578), each with the index of the argument to show in the error message.
 _IO_EVENTS = {
     **dict.fromkeys(
         ("open", "os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.listdir", "os.scandir"), 0
@@ -64,14 +64,14 @@ _TOOLING_PACKAGES = frozenset(
 
 @cache
 def is_user_file(path: str) -> bool:
-    """Whether a file is the user's: not part of raftkv, the standard library or an installed package."""
-    others = (_PACKAGE_PATH, *_STANDARD_LIBRARY)
-    return not path.startswith(others) and "-packages" + os.sep not in path
+    """Return whether a file is user code: outside raftkv, the standard library and installed packages."""
+    library_prefixes = (_PACKAGE_PATH, *_STANDARD_LIBRARY)
+    return not path.startswith(library_prefixes) and "-packages" + os.sep not in path
 
 
 @contextmanager
 def sandbox() -> Iterator[None]:
-    """Replaces the real functions in all modules, also where ``from time import ...`` has imported them."""
+    """Patch the real functions in all loaded modules, including names bound by ``from time import ...``."""
     _install_audit_hook()
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
@@ -80,14 +80,18 @@ def sandbox() -> Iterator[None]:
             (*LOOP_LOOKUP, _fake_get_loop),
         ):
             patch(stack, owner, name, partialmethod(method, getattr(owner, name)))
-        for module in [each for each in list(sys.modules.values()) if type(each) is ModuleType]:
-            names = vars(module)
-            if is_user_file(names.get("__file__") or _make_placeholder_path(names)):
+        modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
+        for module in modules:
+            namespace = vars(module)
+            if is_user_file(namespace.get("__file__") or _make_placeholder_path(namespace)):
                 _patch_user_namespace(stack, module, module.__name__)
-            elif names is not globals():
-                for name, value in [
-                    each for each in list(names.items()) if id(each[1]) in _GLOBAL_REPLACEMENTS
-                ]:
+            elif namespace is not globals():
+                real_functions = [
+                    (name, value)
+                    for name, value in list(namespace.items())
+                    if id(value) in _GLOBAL_REPLACEMENTS
+                ]
+                for name, value in real_functions:
                     # raftkv's modules keep the real ``perf_counter``, which they use only for metrics.
                     if name != "perf_counter" or not module.__name__.startswith("raftkv."):
                         patch(stack, module, name, _GLOBAL_REPLACEMENTS[id(value)])
@@ -95,27 +99,27 @@ def sandbox() -> Iterator[None]:
 
 
 def patch(stack: ExitStack, owner: object, name: str, value: object) -> None:
-    """Replaces an attribute until ``stack`` is closed."""
+    """Replace an attribute until ``stack`` is closed."""
     stack.callback(setattr, owner, name, getattr(owner, name))
     setattr(owner, name, value)
 
 
-def _patch_user_namespace(stack: ExitStack, owner: object, module: str) -> None:
-    """Replaces the real functions in a user's module or class, and in the defaults of its functions."""
+def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> None:
+    """Patch the real functions in a user's module or class, including default arguments and closures."""
     for name, value in list(vars(owner).items()):
         if (simulated := _get_replacement(value)) is not value:
             patch(stack, owner, name, simulated)
-        elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module:
-            _patch_user_namespace(stack, value, module)
-        elif type(value) is FunctionType and value.__module__ == module:
+        elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module_name:
+            _patch_user_namespace(stack, value, module_name)
+        elif type(value) is FunctionType and value.__module__ == module_name:
             if value.__defaults__:
                 patch(stack, value, "__defaults__", tuple(map(_get_replacement, value.__defaults__)))
-            if named := value.__kwdefaults__:
+            if keyword_defaults := value.__kwdefaults__:
                 patch(
                     stack,
                     value,
                     "__kwdefaults__",
-                    {key: _get_replacement(each) for key, each in named.items()},
+                    {key: _get_replacement(default) for key, default in keyword_defaults.items()},
                 )
             # Closures may hold real functions, too, such as the default_factory of a dataclass.
             for cell in value.__closure__ or ():
@@ -126,18 +130,19 @@ def _patch_user_namespace(stack: ExitStack, owner: object, module: str) -> None:
 
 
 def _get_replacement(value: object) -> object:
+    """Return the simulated replacement for ``value`` in user code, or ``value`` itself if there is none."""
     if type(value) is BuiltinMethodType and value.__self__ is datetime.datetime:
         return getattr(_SimulatedDatetime, value.__name__)
     return _USER_CODE_REPLACEMENTS.get(id(value), value)
 
 
-def _make_placeholder_path(names: dict[str, Any]) -> str:
-    """Returns a stand-in path for a module without a file: a notebook, or a built-in module."""
-    return "<notebook>" if names.get("__name__") == "__main__" else "<frozen>"
+def _make_placeholder_path(namespace: dict[str, Any]) -> str:
+    """Return a placeholder path for a module that has no file: a notebook or a built-in module."""
+    return "<notebook>" if namespace.get("__name__") == "__main__" else "<frozen>"
 
 
 class _SandboxedFunction:
-    """Calls ``simulated(loop, ...)`` on a simulated host, and otherwise the ``real`` function."""
+    """A wrapper that calls ``simulated(loop, ...)`` on a simulated host, and ``real(...)`` elsewhere."""
 
     def __init__(self, real: Callable[..., Any], simulated: Callable[..., Any]) -> None:
         update_wrapper(self, real)
@@ -157,7 +162,8 @@ _real_time_sleep = time.sleep
 
 
 def _get_caller_filename() -> str:
-    """Returns the source file that has called a replaced function."""
+    """Return the filename of the code that called a patched function."""
+    # Skip the frames of this function, the fake and ``_SandboxedFunction.__call__``.
     return sys._getframe(3).f_code.co_filename
 
 
@@ -174,7 +180,7 @@ def _guard_time_sleep(loop: ProgramLoop, seconds: float) -> None:
 
 
 def _guard_thread_start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -> None:
-    """Replaces ``ThreadExecutor.start`` to refuse threads. Python 3.11 has no audit event for starting one."""
+    """Reject ``threading.Thread.start`` in simulated code. Python 3.11 has no audit event for it."""
     loop = running_loop()
     if isinstance(loop, ProgramLoop) and not _is_called_by_tooling():
         if thread.name == "raftkv-client":
@@ -185,23 +191,26 @@ def _guard_thread_start(thread: threading.Thread, real: Callable[[threading.Thre
     real(thread)
 
 
-def _fake_get_loop(shared: object, real: Callable[[object], object]) -> object:
-    """Replaces asyncio's check that an ``Event`` or ``Queue`` is used by only one event loop, so that the
-    test and its simulated processes can share such objects.
+def _fake_get_loop(primitive: object, real: Callable[[object], object]) -> object:
+    """Bypass asyncio's check that an ``Event`` or ``Queue`` is used by only one event loop.
+
+    This lets the test and its simulated processes share such objects.
     """
     loop = running_loop()
-    return loop if isinstance(loop, HostLoop) else real(shared)
+    return loop if isinstance(loop, HostLoop) else real(primitive)
 
 
 def _fake_getpid(loop: HostLoop) -> int:
-    """Returns a simulated process id.
+    """Return a simulated process id to user code and raftkv.
 
-    Libraries get the real id, because they would conclude from a changed id that the process has forked.
-    So would the client's module ``forks``.
+    Other libraries and the client's ``forks`` module get the real id, because they would mistake a changed id
+    for a fork.
     """
-    caller = _get_caller_filename()
-    is_shown = caller != forks.__file__ and (is_user_file(caller) or caller.startswith(_PACKAGE_PATH))
-    return 100 + get_run(loop).loops.index(loop) if is_shown else _real_pid()
+    caller_file = _get_caller_filename()
+    use_simulated_pid = caller_file != forks.__file__ and (
+        is_user_file(caller_file) or caller_file.startswith(_PACKAGE_PATH)
+    )
+    return 100 + get_run(loop).loops.index(loop) if use_simulated_pid else _real_pid()
 
 
 def _read_unix_time_s(loop: HostLoop) -> float:
@@ -209,18 +218,21 @@ def _read_unix_time_s(loop: HostLoop) -> float:
 
 
 def _wrap_with_simulated_now(real: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function like ``time.gmtime`` so that its argument defaults to the simulated time."""
     return lambda loop, seconds=None: real(_read_unix_time_s(loop) if seconds is None else seconds)
 
 
 class _SimulatedDatetimeMeta(type):
+    """Makes ``isinstance(value, _SimulatedDatetime)`` true for ordinary datetimes."""
+
     def __instancecheck__(cls, instance: object) -> bool:
         return isinstance(instance, datetime.datetime)
 
 
 class _SimulatedDatetime(datetime.datetime, metaclass=_SimulatedDatetimeMeta):
-    """Replaces ``datetime.datetime`` in users' code, so that ``now`` reads the simulated clock.
+    """A replacement for ``datetime.datetime`` in user code, whose ``now`` reads the simulated clock.
 
-    The real class can't be patched. The instances that this class creates are ordinary datetimes.
+    A subclass is needed because the real class can't be patched. Calling it creates ordinary datetimes.
     """
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
@@ -237,6 +249,7 @@ class _SimulatedDatetime(datetime.datetime, metaclass=_SimulatedDatetimeMeta):
         return cls.now(datetime.UTC).replace(tzinfo=None)
 
 
+# Real function -> replacement. Each replacement takes the host's event loop as an extra first argument.
 _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     time.monotonic: lambda loop: get_run(loop).read_clock(loop),
     time.perf_counter: lambda loop: get_run(loop).read_clock(loop),
@@ -246,7 +259,9 @@ _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     time.time_ns: lambda loop: round(_read_unix_time_s(loop) * 1e9),
     time.gmtime: _wrap_with_simulated_now(time.gmtime),
     time.localtime: _wrap_with_simulated_now(time.localtime),
-    time.strftime: lambda loop, form, at=None, real=time.strftime: real(form, at or time.localtime()),
+    time.strftime: lambda loop, time_format, time_tuple=None, real=time.strftime: real(
+        time_format, time_tuple or time.localtime()
+    ),
     time.sleep: _guard_time_sleep,
     asyncio.sleep: _fake_asyncio_sleep,
     os.urandom: lambda loop, size: get_run(loop).entropy.randbytes(size),
@@ -256,15 +271,16 @@ _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     # were created since the last garbage collection.
     gc.collect: lambda loop, generation=2: 0,
 }
-# Windows has no such function.
+# Not available on Windows.
 if hasattr(time, "clock_gettime"):
     _SIMULATED_FUNCTIONS[time.clock_gettime] = lambda loop, clock: (
         _read_unix_time_s(loop) if clock == time.CLOCK_REALTIME else get_run(loop).read_clock(loop)
     )
 _DATETIME_MODULE = ModuleType("datetime")
 vars(_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
+# Both tables are keyed by the ``id`` of the real object. ``datetime`` is replaced only in user code.
 _GLOBAL_REPLACEMENTS: dict[int, object] = {
-    id(real): _SandboxedFunction(real, each) for real, each in _SIMULATED_FUNCTIONS.items()
+    id(real): _SandboxedFunction(real, simulated) for real, simulated in _SIMULATED_FUNCTIONS.items()
 }
 _USER_CODE_REPLACEMENTS = {
     **_GLOBAL_REPLACEMENTS,
@@ -275,7 +291,7 @@ _USER_CODE_REPLACEMENTS = {
 
 @cache
 def _install_audit_hook() -> None:
-    # NB: An audit hook can't be removed, so it is added only once.
+    # Audit hooks can't be removed, so ``@cache`` ensures that this one is added only once.
     sys.addaudithook(_on_audit_event)
 
 
@@ -287,22 +303,23 @@ def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
         return
     if event == "open" and _is_time_zone_read(*arguments[:2]):
         return
-    shown = repr(arguments[_IO_EVENTS[event]]) if arguments else ""
-    loop.raise_not_simulated(f"Real I/O by {event}({shown})", USE_FAKE_HINT)
+    argument_text = repr(arguments[_IO_EVENTS[event]]) if arguments else ""
+    loop.raise_not_simulated(f"Real I/O by {event}({argument_text})", USE_FAKE_HINT)
 
 
 def _is_time_zone_read(path: object, mode: object) -> bool:
-    """Whether an ``open`` reads a time zone's file, which is allowed because it is constant data.
+    """Return whether an ``open`` call reads a time zone file, which is constant data and thus allowed.
 
-    ``_is_called_by_tooling`` can't detect this case, because ``ZoneInfo`` opens the file in C, without a Python frame.
+    ``_is_called_by_tooling`` can't detect this case, because ``ZoneInfo`` opens the file in C, without a
+    Python frame.
     """
     if mode != "r" or not isinstance(path, str):
         return False
-    return any(Path(os.path.normpath(path)).is_relative_to(folder) for folder in zoneinfo.TZPATH)
+    return any(Path(os.path.normpath(path)).is_relative_to(directory) for directory in zoneinfo.TZPATH)
 
 
 def _is_called_by_tooling() -> bool:
-    """Whether the running callback of the event loop is within one of ``_TOOLING_PACKAGES``."""
+    """Return whether the current loop callback has a frame from ``_TOOLING_PACKAGES`` on its stack."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
         if module == "raftkv.sim.world.loop":

@@ -1,6 +1,6 @@
-"""The user's fakes of other services, behind the simulated network.
+"""Puts the user's fakes of external services, such as databases, behind the simulated network.
 
-A service has an event loop of its own. So a request that was sent is executed even if its process dies.
+Each service has its own event loop, so a request in transit is executed even if the calling process dies.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from raftkv.sim.world.story import StoryStep
 
 
 class ServiceError(RaftkvError, ConnectionError):
-    """A simulated service didn't respond. It may have executed the call. A process that doesn't catch this
-    crashes, and is restarted.
+    """A simulated service didn't respond.
+
+    It may have executed the call. If uncaught, this error crashes the process, which is then restarted.
     """
 
     code = "service_error"
@@ -30,54 +31,60 @@ class ServiceError(RaftkvError, ConnectionError):
 
 
 class ServiceProxy:
-    """A stand-in with the attributes of a fake. Calls of its methods use the network, and must be awaited."""
+    """A proxy for a fake service. Method calls go over the simulated network, and must be awaited."""
 
     def __init__(self, loop: ProgramLoop, path: str, fake: object) -> None:
-        """``path`` is the name in stories, such as ``db.users.insert``."""
+        """Wrap ``fake``. ``path`` is its dotted name in stories, such as ``db.users.insert``."""
+        # Bypass ``__setattr__``, which forwards to the fake.
         vars(self).update(_service_loop=loop, _service_path=path, __wrapped__=fake)
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self.__wrapped__, name, value)
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self.__wrapped__, name)
-        is_remote = inspect.isroutine(found) or _has_async_methods(found)
-        return ServiceProxy(self._service_loop, f"{self._service_path}.{name}", found) if is_remote else found
+        attribute = getattr(self.__wrapped__, name)
+        if inspect.isroutine(attribute) or _has_async_methods(attribute):
+            return ServiceProxy(self._service_loop, f"{self._service_path}.{name}", attribute)
+        return attribute
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         loop = self._service_loop
         path = self._service_path
         if get_run(loop).conditions.is_checking:
             return _resolve_synchronously(path, self.__wrapped__(*args, **options))
-        call: Any = _call_service(loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(options))
+        coroutine: Any = _call_service(
+            loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(options)
+        )
 
         # Python shows this name in its warning if the coroutine is never awaited.
-        call.__qualname__ = path
-        return call
+        coroutine.__qualname__ = path
+        return coroutine
 
     def __deepcopy__(self, memo: object) -> ServiceProxy:
         return self
 
 
 def _has_async_methods(value: object) -> bool:
-    """Whether ``value`` has async methods.
+    """Return whether ``value`` has async methods.
 
-    Then it is a part of the service, such as a table or a connection, and not data.
+    Such an object is treated as part of the service, like a table or a connection, rather than as data.
     """
     return any(
-        inspect.iscoroutinefunction(each) for kind in type(value).__mro__ for each in vars(kind).values()
+        inspect.iscoroutinefunction(attribute)
+        for cls in type(value).__mro__
+        for attribute in vars(cls).values()
     )
 
 
 def _copy_payload(value: Any) -> Any:
-    """Copies ``value``, as a network would.
+    """Copy ``value``, as sending it over a network would.
 
-    If processes shared one row object with their database, they could never lose updates.
+    Without the copy, processes would share row objects with their database, which would hide lost updates.
     """
     if type(value) in (tuple, list):
         return type(value)(map(_copy_payload, value))
     if type(value) is dict:
-        return {key: _copy_payload(each) for key, each in value.items()}
+        return {key: _copy_payload(item) for key, item in value.items()}
     if callable(value) or _has_async_methods(value):
         return value
     try:
@@ -88,73 +95,88 @@ def _copy_payload(value: Any) -> Any:
 
 
 def _resolve_synchronously(path: str, result: Any) -> Any:
-    """Returns the result of a call without waiting, for a check that can't await."""
+    """Return a call's result for a synchronous check. Raise TypeError if the call would suspend."""
     if not inspect.iscoroutine(result):
         return result
     try:
         result.send(None)
-    except StopIteration as returned:
-        return returned.value
+    except StopIteration as stop:
+        return stop.value
     result.close()
     raise TypeError(f"{path}() waits, but this check can't: read an attribute of the service instead")
 
 
 async def _call_service(
-    service: ProgramLoop,
+    service_loop: ProgramLoop,
     path: str,
     method: Callable[..., Any],
     args: tuple[Any, ...],
     options: dict[str, Any],
 ) -> Any:
-    run = get_run(service)
-    caller = asyncio.get_running_loop()
+    """Call ``method`` on the service's loop, with simulated delays and lost requests or responses."""
+    run = get_run(service_loop)
+    caller_loop = asyncio.get_running_loop()
     world = run.world
-    assert isinstance(caller, ProgramLoop)
-    await run.faults.on_process_step(caller)
-    text = format_call(path, args, options)
-    response = caller.create_future()
-    fault, late_ms = run.faults.draw_request_fault(caller)
-    lost = ServiceError(f"no response to {text}: it may have been executed", outcome=Outcome.UNKNOWN)
+    assert isinstance(caller_loop, ProgramLoop)
+    await run.faults.on_process_step(caller_loop)
+    call_text = format_call(path, args, options)
+    response = caller_loop.create_future()
+    fault, extra_delay_ms = run.faults.draw_request_fault(caller_loop)
+    no_response_error = ServiceError(
+        f"no response to {call_text}: it may have been executed", outcome=Outcome.UNKNOWN
+    )
 
     def respond(result: object, error: BaseException | None) -> None:
-        delay_ms = run.sockets.draw_delay_ms(service.name, caller.name)
-        world.call_later(delay_ms, partial(caller.post_callback, resolve_future, response, result, error))
+        delay_ms = run.sockets.draw_delay_ms(service_loop.name, caller_loop.name)
+        world.call_later(
+            delay_ms, partial(caller_loop.post_callback, resolve_future, response, result, error)
+        )
 
     async def execute() -> None:
         result = None
         error = None
         try:
             result = method(*args, **options)
-            result = await result if inspect.isawaitable(result) else result
+            if inspect.isawaitable(result):
+                result = await result
         except Exception as raised:
             error = raised
 
-            # A failed assertion fails the test even if the caller never learns of it.
+            # A failed assertion fails the test even if the caller never receives the error.
             if isinstance(error, AssertionError):
-                run.report_exception(service.name, error)
-        outcome = format_error(error) if error else "" if result is None else f" → {short_repr(result)}"
-        line = f"{caller.name} calls {text}{outcome}"
-        world.steps.append(StoryStep(round(world.now_ms), caller.name, line, others={service.name: None}))
+                run.report_exception(service_loop.name, error)
+        if error:
+            outcome = format_error(error)
+        elif result is None:
+            outcome = ""
+        else:
+            outcome = f" → {short_repr(result)}"
+        line = f"{caller_loop.name} calls {call_text}{outcome}"
+        world.steps.append(
+            StoryStep(round(world.now_ms), caller_loop.name, line, others={service_loop.name: None})
+        )
         if fault == "lose_response":
-            world.record_step(service.name, f"responds to {caller.name}, but the response is lost")
-            error = lost
+            world.record_step(service_loop.name, f"responds to {caller_loop.name}, but the response is lost")
+            error = no_response_error
         run.service_calls -= 1
         respond(
-            ServiceProxy(service, f"{path}()", result)
+            ServiceProxy(service_loop, f"{path}()", result)
             if _has_async_methods(result)
             else _copy_payload(result),
             error,
         )
 
     if fault == "lose_request":
-        world.record_step(caller.name, f"calls {text}, but the request is lost")
-        respond(None, lost)
+        world.record_step(caller_loop.name, f"calls {call_text}, but the request is lost")
+        respond(None, no_response_error)
     else:
-        if late_ms:
-            world.record_step(caller.name, f"sends {text}, which is delayed by {late_ms / 1000:.1f} s")
-        delay_ms = late_ms + run.sockets.draw_delay_ms(caller.name, service.name)
+        if extra_delay_ms:
+            world.record_step(
+                caller_loop.name, f"sends {call_text}, which is delayed by {extra_delay_ms / 1000:.1f} s"
+            )
+        delay_ms = extra_delay_ms + run.sockets.draw_delay_ms(caller_loop.name, service_loop.name)
         run.service_calls += 1
-        world.call_later(delay_ms, lambda: service.post_callback(service.create_task, execute()))
+        world.call_later(delay_ms, lambda: service_loop.post_callback(service_loop.create_task, execute()))
     result = await response
-    await run.faults.on_process_step(caller)
+    await run.faults.on_process_step(caller_loop)
     return result

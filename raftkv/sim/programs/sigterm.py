@@ -1,4 +1,8 @@
-"""What SIGTERM does to a simulated process. As in a real one, that depends on what handles it."""
+"""SIGTERM delivery to a simulated process.
+
+As in a real process, the program's own handler takes precedence. Without one, the client's running
+activities, such as workers, stop gracefully. If there are none, the process terminates immediately.
+"""
 
 from __future__ import annotations
 
@@ -10,23 +14,22 @@ from raftkv.client.runtime.sigterm import LINGER_S
 
 
 class SigtermDispatcher:
-    """The handling of SIGTERM in one process, from its start to its end."""
+    """The SIGTERM handlers of one process, from startup to exit."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # This is the program's own handler, if it has set one.
+        # The handler that the program installed, if any.
         self.handler: Callable[[], object] | None = None
         self._loop = loop
-        # Each function stops one running part, such as a worker.
+        # One callback per running activity, such as a worker.
         self._stop_callbacks: list[Callable[[], None]] = []
 
-        # ``_terminate`` is set once SIGTERM has told the running parts to stop. It ends the process when they
-        # have stopped.
+        # Set once SIGTERM has asked the activities to stop. Called ``LINGER_S`` after they have all stopped.
         self._terminate: Callable[[], None] | None = None
 
     def deliver(self, terminate: Callable[[], None]) -> None:
-        """Delivers SIGTERM. Must be called on the loop.
+        """Deliver SIGTERM. Must be called on the process's event loop.
 
-        ``terminate`` ends the process without any cleanup.
+        ``terminate`` kills the process without any cleanup.
         """
         if self.handler is not None:
             self.handler()
@@ -39,7 +42,7 @@ class SigtermDispatcher:
 
     @contextmanager
     def register_stop_callback(self, stop: Callable[[], None]) -> Iterator[None]:
-        """Replaces ``stop_on_sigterm`` of the clients."""
+        """Call ``stop`` on SIGTERM while the block runs. Replaces the client's ``stop_on_sigterm``."""
         self._stop_callbacks.append(stop)
         try:
             if self._terminate is not None:

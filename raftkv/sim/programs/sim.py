@@ -1,4 +1,4 @@
-"""``Sim``: what a simulated test can do."""
+"""``Sim``, the API with which a simulation test adds processes, fake services and conditions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.verify.history import Operation
 
 C = TypeVar("C", bound=ConditionFunction)
 
-# The client's timeout is longer than any simulated outage.
+# Longer than any simulated outage.
 _CLIENT_TIMEOUT_S = 600.0
 
 
@@ -26,7 +26,7 @@ class Sim:
 
     Attributes:
         seed: The number that determines everything that happens in this run.
-        rng: A generator of random numbers for the test, which also depends only on the seed.
+        rng: A random number generator for the test, which also depends only on the seed.
     """
 
     def __init__(self, run: ProgramRun) -> None:
@@ -41,8 +41,9 @@ class Sim:
 
     @property
     def history(self) -> list[Operation]:
-        """All gets, puts and deletes so far, for ``raftkv.verify.check``. Keys are left out if they may also
-        change in other ways, such as by transactions or expiry.
+        """All gets, puts and deletes so far, for ``raftkv.verify.check``.
+
+        Keys that may also change in other ways, such as by transactions or expiry, are omitted.
         """
         return self._run.history.to_operations()
 
@@ -51,7 +52,7 @@ class Sim:
     ) -> None:
         """Start a simulated process that runs ``await function(client, *args, **options)``.
 
-        The process may be paused, cut off or killed. After a kill or a ``RaftkvError``, it starts again from
+        The process may be paused, partitioned or killed. After a kill or a ``RaftkvError``, it restarts from
         the beginning. Any other exception fails the test.
 
         Args:
@@ -69,7 +70,7 @@ class Sim:
         self._run.add_process(SimProcess(self._run, name, lambda client: function(client, *args, **options)))
 
     def service(self, name: str, fake: object) -> Any:
-        """Put a fake of another service, such as a database in memory, behind the simulated network.
+        """Put a fake service, such as an in-memory database, behind the simulated network.
 
         Arguments and results are copied. Calls by processes may be delayed, and raise ``ServiceError`` if the
         request or the response is lost.
@@ -94,11 +95,10 @@ class Sim:
         return ServiceProxy(self._run.new_loop(name), name, fake)
 
     def client(self) -> AsyncClient:
-        """Create a client with which the test itself prepares and checks data.
+        """Create a client for the test itself, to prepare and check data.
 
         Returns:
-            A client whose calls wait up to 600 virtual seconds, so they outlast outages. You needn't close
-            it.
+            A client with a timeout of 600 virtual seconds, longer than any outage. You needn't close it.
         """
         return self._run.new_client(timeout=_CLIENT_TIMEOUT_S)
 
@@ -153,6 +153,6 @@ class Sim:
 SimTestFunction = Callable[[Sim], Awaitable[object]]
 
 
-def _require_function(given: object, example: str) -> None:
-    if not callable(given):
-        raise TypeError(f"expected a function, got a {type(given).__name__}: write {example}")
+def _require_function(value: object, example: str) -> None:
+    if not callable(value):
+        raise TypeError(f"expected a function, got a {type(value).__name__}: write {example}")

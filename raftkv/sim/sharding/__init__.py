@@ -1,1 +1,1 @@
-"""Simulates a store with several groups, between which shards move."""
+"""Simulation of a sharded store, in which shards move between several groups."""

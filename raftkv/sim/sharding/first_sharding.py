@@ -1,6 +1,8 @@
-"""A run in which one node of each group misses the first sharding, and serves lists while it catches up.
+"""Simulates list requests to nodes that don't yet know that the store has become sharded.
 
-The keys never change, so every successful list must contain all of them.
+One node in each group is partitioned while the second group is added and a shard moves to it. These lagging
+nodes then serve list requests while they catch up. The keys never change, so every successful list must
+contain all of them.
 """
 
 from __future__ import annotations
@@ -32,6 +34,8 @@ _FINISH_TIMEOUT_MS = 120_000.0
 
 
 class _ThreeNodeClusterRegistry(ClusterRegistry):
+    """Creates three-node groups without random faults."""
+
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
         return replace(super().draw_plan(random, number, backup), size=3, faults=())
 
@@ -51,7 +55,7 @@ class InitialShardingSimulation(ShardedSimulation):
         task.result()
 
     def _maybe_disrupt_move(self) -> None:
-        """Leave the mover alone: its group has no node to spare."""
+        """Never disrupt a move: with one node partitioned, the home cluster can't afford to lose another."""
 
     async def _shard_and_list(self) -> None:
         random = self.world.random
@@ -85,18 +89,18 @@ class InitialShardingSimulation(ShardedSimulation):
             raise InvariantViolation(f"{server.name} lists {keys} instead of {_KEYS}")
 
     async def _send_until_success(self, server: SimServer, method: str, path: str, value: str = "") -> Any:
-        """Retry a request until it succeeds, and return the response's document."""
+        """Retry a request until it succeeds, and return the decoded JSON response."""
         while True:
-            is_unaware = server.node is not None and server.node.database.sharding.shards is None
-            has_missed_sharding = is_unaware and self.groups[0].is_member
+            is_unsharded_locally = server.node is not None and server.node.database.sharding.shards is None
+            has_missed_sharding = is_unsharded_locally and self.groups[0].is_member
             with suppress(RaftkvError):
-                reply = await send_http_request(
+                response = await send_http_request(
                     server, Request(method, path, (), _JSON_HEADERS, value.encode()), _TIMEOUT_S
                 )
-                if reply.status < HTTPStatus.MULTIPLE_CHOICES:
+                if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     if has_missed_sharding:
                         self.world.probes["list at a node that missed the sharding"] += 1
-                    return msgspec.json.decode(reply.body)
-                if reply.status <= HTTPStatus.INTERNAL_SERVER_ERROR:
-                    raise InvariantViolation(f"{server.name} rejects {method} {path}: {reply.body!r}")
+                    return msgspec.json.decode(response.body)
+                if response.status <= HTTPStatus.INTERNAL_SERVER_ERROR:
+                    raise InvariantViolation(f"{server.name} rejects {method} {path}: {response.body!r}")
             await asyncio.sleep(self.world.random.expovariate(1 / _MEAN_PAUSE_S))

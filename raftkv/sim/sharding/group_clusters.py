@@ -1,9 +1,10 @@
-"""The clusters of a simulated sharded store: its groups, their former incarnations, and restored copies.
+"""The clusters of a simulated sharded store: live groups, their former incarnations, and restored clones.
 
-A restored cluster is created like any other, but its state machines begin with what ``raftkv restore`` makes
-of the backup. The files of a restore aren't simulated.
+A restored cluster is bootstrapped like any other, but its state machines start from the backup, converted as
+``raftkv restore`` would convert it. The files that a restore writes aren't simulated.
 
-Nodes serve the real REST API, and reach other groups with the real ``HttpGroupTransport``, over simulated sockets.
+Nodes serve the real REST API, and reach other groups through the real ``HttpGroupTransport``, over simulated
+sockets.
 """
 
 from __future__ import annotations
@@ -49,22 +50,26 @@ _FAULTS = (
 )
 _REQUEST_TIMEOUT_S = 2.0
 
-# A node may have this many connections to other groups, as it may with a low limit of open files.
+# Per-node limit on connections to other groups, as with a low file descriptor limit.
 _MAX_CONNECTIONS = 64
 
-# The revisions of restored clusters begin this far apart, which is more than any cluster reaches.
+# Spacing between the initial revisions of restored clusters. No simulated cluster uses this many revisions.
 _RESTORE_REVISION_GAP = 1_000_000
 
 
 class GroupBackup(NamedTuple):
+    """An in-memory backup of one group's state machine."""
+
     chunks: Sequence[bytes]
 
-    # These identify the cluster that the backup is from, and its ancestors.
+    # The ids of the backed-up cluster and of the clusters that it was restored from.
     cluster_ids: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class GroupPlan(SimulationPlan):
+    """A ``SimulationPlan`` whose cluster id and node names are unique within the run."""
+
     # The clusters of a run are numbered from 1.
     number: int = 1
 
@@ -79,30 +84,34 @@ class GroupPlan(SimulationPlan):
 
 
 def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
-    """Draws a group's plan, without small limits and damaged disks, which ``Simulation`` tests."""
-    drawn = draw_base_plan(random)
-    per_second = random.uniform(0.1, 1.5) / drawn.timing.election_timeout_max_ms * 1000
-    chosen = random.sample(_FAULTS, random.randint(1, 4))
+    """Draw a random group plan without tight limits or disk corruption, which ``Simulation`` covers."""
+    base_plan = draw_base_plan(random)
+    faults_per_second = random.uniform(0.1, 1.5) / base_plan.timing.election_timeout_max_ms * 1000
+    fault_kinds = random.sample(_FAULTS, random.randint(1, 4))
     plan = replace(
-        drawn,
+        base_plan,
         size=random.choice((1, 1, 3)),
         limits=RaftLimits(),
         replica_limits=ReplicaLimits(),
-        snapshots=replace(drawn.snapshots, log_bytes=random.choice((0, 100_000))),
-        network=replace(drawn.network, loss=min(drawn.network.loss, 0.01), max_frames=1000),
+        snapshots=replace(base_plan.snapshots, log_bytes=random.choice((0, 100_000))),
+        network=replace(base_plan.network, loss=min(base_plan.network.loss, 0.01), max_frames=1000),
         segment_bytes=1 << 20,
-        fsync_ms=min(drawn.fsync_ms, 1.0),
-        faults=tuple((kind, per_second / len(chosen)) for kind in chosen),
+        fsync_ms=min(base_plan.fsync_ms, 1.0),
+        faults=tuple((kind, faults_per_second / len(fault_kinds)) for kind in fault_kinds),
         duration_ms=random.uniform(1_500, 3_000),
         features=FeaturesPlan(0.0, (1000,), random.choice((200, 10_000)), 1000.0),
     )
     if backup is not None:
         plan = replace(plan, latest_start_ms=0.0, former_ids=backup.cluster_ids)
-    return GroupPlan(**{each.name: getattr(plan, each.name) for each in fields(plan)}, number=number)
+    return GroupPlan(**{field.name: getattr(plan, field.name) for field in fields(plan)}, number=number)
 
 
 class ReplicaAgreementChecker(ReferenceChecker):
-    """A reference without a model: the first node that applies a batch decides what the others must have."""
+    """Checks that replicas agree with each other, without using an independent model.
+
+    When the first node applies a batch, the checker applies it to its own state machine. Every node must then
+    produce the same results and state.
+    """
 
     def __init__(self, machine: KvMachine, on_change: Callable[[], None]) -> None:
         super().__init__()
@@ -111,11 +120,12 @@ class ReplicaAgreementChecker(ReferenceChecker):
         self.machine = machine
         self._on_change = on_change
 
-        # This list has the results of each batch of the log.
+        # The result of each batch, in log order.
         self._batch_results: list[ApplyResult | None] = []
 
-        # Item n is the state after n batches.
+        # ``_states[n]`` summarizes the state after n batches.
         self._states: list[tuple[Any, ...]] = [self._summarize_state(self.machine)]
+        # Batch count -> digest of the first snapshot seen at that count.
         self._snapshots: dict[int, bytes] = {}
 
     def _summarize_state(self, machine: KvMachine) -> tuple[Any, ...]:
@@ -146,16 +156,16 @@ class ReplicaAgreementChecker(ReferenceChecker):
 
 
 class SimGroup(Simulation):
-    """One incarnation of the group ``name``."""
+    """A simulated cluster that is one incarnation of the group ``name``."""
 
-    # The nodes know these root tokens. Without any, the store is open.
+    # The root tokens that the nodes accept. If empty, the store requires no authentication.
     root_tokens: Sequence[str] = ()
 
     def __init__(self, clusters: ClusterRegistry, name: str, backup: GroupBackup | None = None) -> None:
         number = len(clusters.all_groups) + 1
         self.name = name
 
-        # The site determines the addresses of the group's nodes (see ``ClusterRegistry.assign_addresses``).
+        # A number that determines the nodes' addresses (see ``ClusterRegistry.assign_addresses``).
         self.site = 0
         self._sockets = clusters.sockets
         self._chunks = (
@@ -176,7 +186,7 @@ class SimGroup(Simulation):
         )
 
     def new_machine(self) -> KvMachine:
-        """Returns the machine that applies each batch when the first node does."""
+        """Create the reference state machine, which applies each batch as soon as the first node does."""
         return KvMachine()
 
     @property
@@ -185,15 +195,17 @@ class SimGroup(Simulation):
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's id, which is empty until the cluster is created."""
+        """The cluster's id, or "" until the cluster is bootstrapped."""
         return max(server.durable.cluster_id for server in self.servers.values())
 
     @property
     def is_member(self) -> bool:
+        """Whether this cluster is part of a sharded store, according to its own state machine."""
         return self.machine.shards is not None and self.machine.shards.is_member
 
     @property
     def served_shards(self) -> bytes:
+        """One byte per shard: 1 if this group serves the shard, otherwise 0."""
         return bytes(SHARDS) if self.machine.shards is None else self.machine.shards.serving
 
     @property
@@ -204,6 +216,7 @@ class SimGroup(Simulation):
         return f"s{self.site}-{name[-1]}"
 
     def prepare_machine(self, machine: KvMachine) -> None:
+        """Load the backup into ``machine``, if this group was restored from one."""
         if self._chunks:
             restorer = machine.create_restorer()
             for chunk in self._chunks:
@@ -229,8 +242,13 @@ class SimGroup(Simulation):
             server.start()
         self.faults.start([fault for fault in self.schedule if fault.at_ms >= self.world.now_ms])
 
-    def send_admin_request(self, what: str, call: Callable[[ShardAdmin, float], Awaitable[object]]) -> None:
-        """Asks any running node for a change, as an operator would. ``call`` also gets the deadline."""
+    def send_admin_request(
+        self, description: str, operation: Callable[[ShardAdmin, float], Awaitable[object]]
+    ) -> None:
+        """Run ``operation(admin, deadline)`` on a random running node, as an operator would.
+
+        The result isn't awaited, and a rejection is only traced.
+        """
         servers = [server for server in self.servers.values() if server.accepts_requests]
         if not servers:
             return
@@ -238,27 +256,32 @@ class SimGroup(Simulation):
         assert server.node is not None
         admin = server.node.database.shard_admin
         deadline = server.loop.time() + _REQUEST_TIMEOUT_S
-        self.world.trace(f"{server.name} is asked to {what}")
+        self.world.trace(f"{server.name} is asked to {description}")
 
         async def request() -> None:
             try:
-                await call(admin, deadline)
+                await operation(admin, deadline)
             except RaftkvError as error:
-                self.world.trace(f"{what} refused: {error.detail}")
+                self.world.trace(f"{description} refused: {error.detail}")
 
         server.loop.spawn(request)
 
 
 class ClusterRegistry:
-    """All clusters of a run.
+    """All clusters of a run, and the world and sockets that they share.
 
-    ``live_groups`` has the groups that clients use, by name. ``running_groups`` also has copies and former incarnations.
+    ``live_groups`` maps group names to the clusters that clients use. ``running_groups`` also includes clones
+    and former incarnations that are still running, and ``all_groups`` even includes destroyed clusters.
     """
 
     def __init__(
         self, seed: int, only: frozenset[int] | None, consensus: str, on_change: Callable[[], None]
     ) -> None:
-        """``only`` is as in ``Simulation``. ``on_change`` is called after each change of a state machine."""
+        """Create an empty registry.
+
+        ``only`` selects faults, as in ``Simulation``. ``on_change`` is called after every state machine
+        change.
+        """
         self.seed = seed
         self.only = only
         self.consensus = consensus
@@ -273,35 +296,35 @@ class ClusterRegistry:
         self.live_groups: dict[str, SimGroup] = {}
         self._sites = 0
 
-    def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs ``work`` on the loop of the clients. If it raises an error, the run fails."""
+    def start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run ``coroutine`` on the clients' loop. An exception in it fails the run."""
 
-        def check(task: asyncio.Task[None]) -> None:
+        def fail_on_error(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
                 self.world.fail(error)
 
-        task = self.loop.create_task(work)
-        task.add_done_callback(check)
+        task = self.loop.create_task(coroutine)
+        task.add_done_callback(fail_on_error)
         return task
 
     @contextmanager
     def simulation_context(self) -> Iterator[None]:
-        """Keeps real clocks out of the run while the block runs, and then ends the clients."""
-        # The two patched functions depend on real clocks: one to share the processor, and one to choose a
-        # revision.
+        """Patch out real clocks for the duration of the block, and close the clients' loop on exit."""
+        # Two places depend on real clocks: large requests, to share CPU time, and restore confirmation, to
+        # choose a revision.
         with (
             patch.object(large_requests, "perf_counter", lambda: 0.0),
             patch.object(
                 restore_confirmation,
                 "choose_unused_revision",
-                lambda known, now_s: known + _RESTORE_REVISION_GAP,
+                lambda known_revision, now_s: known_revision + _RESTORE_REVISION_GAP,
             ),
             closing(self.loop),
         ):
             yield
 
     def create_group(self, name: str, backup: GroupBackup | None = None, site: int = 0) -> SimGroup:
-        """Returns a new cluster that isn't started yet. ``site`` is as in ``assign_addresses``."""
+        """Create and register a cluster without starting it. For ``site``, see ``assign_addresses``."""
         group = self.new_group(name, backup)
         self.all_groups.append(group)
         self.running_groups.append(group)
@@ -315,7 +338,10 @@ class ClusterRegistry:
         return _draw_plan(random, number, backup)
 
     def assign_addresses(self, group: SimGroup, site: int = 0) -> None:
-        """Makes the group's next processes listen at the addresses of ``site``, or at new addresses for 0."""
+        """Give the group the addresses of ``site``, or unused addresses if ``site`` is 0.
+
+        Nodes listen on these addresses from their next start.
+        """
         self._sites += 1
         group.site = site or self._sites
 

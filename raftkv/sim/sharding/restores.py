@@ -1,7 +1,7 @@
-"""Operators of a simulated sharded store who restore groups, start a copy, and move groups to new addresses.
+"""Simulated operators who restore groups, clone the sharded store, and relocate groups to new addresses.
 
-They are as careless as the commands allow: each group's backup is from another moment, old incarnations keep
-running, and the first confirmation of a copy may not name all of its groups.
+The operators are as careless as the commands allow: each group's backup is from a different point in time,
+old incarnations keep running, and the first attempt to confirm a clone may omit some of its groups.
 """
 
 from __future__ import annotations
@@ -15,50 +15,56 @@ from raftkv.state_machine.store.ring import SHARDS
 
 _CONFIRM_EVERY_MS = 500.0
 
-# On average, one of the groups is backed up this often.
+# Mean interval between backups. Each backup covers one random group.
 _BACKUP_EVERY_MS = 150.0
 _COPY_COMMANDS = 10
 _COPY_COMMAND_EVERY_MS = 150.0
 
 
 class RestoreWorkload:
-    def __init__(self, clusters: ClusterRegistry, on_lost: Callable[[bytes], None]) -> None:
-        """``on_lost`` is called with the shards that lose writes by a restore, as in ``GroupShardState.serving``."""
+    """Takes backups throughout a run, and performs restores, cloning and relocations at random times."""
+
+    def __init__(self, clusters: ClusterRegistry, on_writes_lost: Callable[[bytes], None]) -> None:
+        """Create the workload.
+
+        ``on_writes_lost`` is called with the shards whose writes a restore loses, as one byte per shard (like
+        ``GroupShardState.serving``).
+        """
         self._clusters = clusters
         self._world = clusters.world
-        self._on_writes_lost = on_lost
+        self._on_writes_lost = on_writes_lost
         self._backups: dict[str, GroupBackup] = {}
 
-        # These restored groups of the live store don't serve yet.
+        # Restored groups of the live store that aren't serving yet.
         self.unconfirmed: list[SimGroup] = []
         self.cloned_groups: dict[str, SimGroup] = {}
         self.is_stopped = False
 
     def start(self, duration_ms: float) -> None:
-        """Schedules the operators' actions. Half of the runs have none, so that no write may ever be lost."""
+        """Schedule the operators' actions. Half of the runs have none, and so must never lose a write."""
         random = self._world.random
-        kinds = [self._restore_groups, self._restore_groups, self._start_clone, self._relocate_group]
-        for kind in random.sample(kinds, random.choice((0, 0, 0, 1, 2, 3))):
+        actions = [self._restore_groups, self._restore_groups, self._start_clone, self._relocate_group]
+        for action in random.sample(actions, random.choice((0, 0, 0, 1, 2, 3))):
             self._world.call_at(
-                random.uniform(0.4, 1) * duration_ms, partial(self._call_unless_stopped, kind)
+                random.uniform(0.4, 1) * duration_ms, partial(self._call_unless_stopped, action)
             )
         self._back_up_random_group()
 
     def on_state_change(self) -> None:
-        """Notices restored groups that begin to serve. Called after each change of a state machine."""
+        """Detect restored groups that have started serving. Called after every state machine change."""
         for group in [group for group in self.unconfirmed if group.is_member]:
             self.unconfirmed.remove(group)
             self._world.probes["group replaced"] += 1
             self._on_writes_lost(group.served_shards)
 
-    def _call_unless_stopped(self, call: Callable[[], None]) -> None:
+    def _call_unless_stopped(self, action: Callable[[], None]) -> None:
         if not self.is_stopped:
-            call()
+            action()
 
     def _back_up_random_group(self) -> None:
-        """Backs up a random group, repeatedly.
+        """Back up a random group, and schedule the next backup.
 
-        A backup of the home cluster may be from before it was sharded.
+        The home cluster may be backed up even before it is sharded.
         """
         random = self._world.random
         group = random.choice(list(self._clusters.live_groups.values()))
@@ -70,47 +76,56 @@ class RestoreWorkload:
         )
 
     def _restore_groups(self) -> None:
-        """Restores some groups, at their old addresses or at new addresses."""
+        """Restore a random subset of the groups, each at its old addresses or at new ones."""
         random = self._world.random
         clusters = self._clusters
         table = clusters.live_groups[HOME_GROUP_NAME].shard_table
-        known = {} if table is None else table.groups
-        names = [name for name in self._backups if name in known and clusters.live_groups[name].is_member]
+        registered_groups = {} if table is None else table.groups
+        restorable_names = [
+            name
+            for name in self._backups
+            if name in registered_groups and clusters.live_groups[name].is_member
+        ]
         if (
             self.unconfirmed
-            or not names
-            or not any(clusters.live_groups[name].is_member for name in known if name != HOME_GROUP_NAME)
+            or not restorable_names
+            or not any(
+                clusters.live_groups[name].is_member for name in registered_groups if name != HOME_GROUP_NAME
+            )
         ):
             return
-        for name in random.sample(names, random.randint(1, len(names))):
-            old = clusters.live_groups[name]
-            how = random.choice(("in place", "elsewhere", "beside the old one"))
-            self._world.record_step("", f"{name} is restored {how}")
-            self._on_writes_lost(old.served_shards if old.is_member else bytes(SHARDS))
-            if how != "beside the old one":
-                clusters.destroy_group(old)
-            new = clusters.live_groups[name] = clusters.create_group(
-                name, self._backups[name], old.site * (how == "in place")
-            )
-            self.unconfirmed.append(new)
-            new.start()
+        for name in random.sample(restorable_names, random.randint(1, len(restorable_names))):
+            old_group = clusters.live_groups[name]
+            placement = random.choice(("in place", "elsewhere", "beside the old one"))
+            self._world.record_step("", f"{name} is restored {placement}")
+            self._on_writes_lost(old_group.served_shards if old_group.is_member else bytes(SHARDS))
+            if placement != "beside the old one":
+                clusters.destroy_group(old_group)
+            site = old_group.site if placement == "in place" else 0
+            new_group = clusters.create_group(name, self._backups[name], site)
+            clusters.live_groups[name] = new_group
+            self.unconfirmed.append(new_group)
+            new_group.start()
         self._confirm_replacement()
 
     def _confirm_replacement(self) -> None:
+        """Ask the home cluster to confirm the restore, and repeat until all restored groups are serving."""
         if self.unconfirmed:
-            live = self._clusters.live_groups
+            live_groups = self._clusters.live_groups
             random = self._world.random
-            joined = [group for group in live.values() if group.machine.shards is not None]
-            named = [group for group in joined if group in self.unconfirmed or random.random() < 0.7]
-            _confirm_restore(live[HOME_GROUP_NAME], {group.name: group for group in named}, replace=True)
+            joined = [group for group in live_groups.values() if group.machine.shards is not None]
+            listed_groups = [group for group in joined if group in self.unconfirmed or random.random() < 0.7]
+            _confirm_restore(
+                live_groups[HOME_GROUP_NAME], {group.name: group for group in listed_groups}, replace=True
+            )
             self._world.call_later(_CONFIRM_EVERY_MS, self._confirm_replacement)
 
     def _start_clone(self) -> None:
-        """Restores all groups as a copy, as for a drill."""
-        live = self._clusters.live_groups
-        if live[HOME_GROUP_NAME].is_member:
+        """Restore all groups as a separate clone of the store, as in a disaster recovery drill."""
+        live_groups = self._clusters.live_groups
+        if live_groups[HOME_GROUP_NAME].is_member:
             self._world.record_step("", "a copy is restored")
-            for name, group in live.items():
+            for name, group in live_groups.items():
                 if group.is_member:
                     self.cloned_groups[name] = self._clusters.create_group(name, group.take_backup())
                     self.cloned_groups[name].start()
@@ -126,12 +141,12 @@ class RestoreWorkload:
         else:
             _confirm_restore(
                 home,
-                {name: each for name, each in self.cloned_groups.items() if random.random() < 0.7},
+                {name: group for name, group in self.cloned_groups.items() if random.random() < 0.7},
                 replace=False,
             )
 
     def _relocate_group(self) -> None:
-        """Restarts all nodes of a group at new addresses."""
+        """Restart all nodes of a random group at new addresses."""
         members = [group for group in self._clusters.live_groups.values() if group.is_member]
         if self.unconfirmed or not members:
             return

@@ -1,1 +1,1 @@
-"""The simulated clients."""
+"""Simulated clients that send requests and check the responses."""

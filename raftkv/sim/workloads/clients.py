@@ -1,10 +1,11 @@
-"""Simulated clients that write, read and delete through random nodes. Each response is checked on arrival.
+"""Simulated clients that write, read, delete and watch through random nodes, and check every response.
 
 Every response has a revision, which gives a total order, so linearizability can be checked without a search:
 
-- The revision of a write is higher than every revision that was acknowledged before the write began.
-- The revision of a read is at least as high, and its value is the one at that revision.
-- A write that was reported as not applied never happened.
+- A write's revision is higher than every revision that was acknowledged before the write started.
+- A read's revision is at least as high as every revision that was acknowledged before the read started, and
+  the read returns the value at its revision.
+- A write that was reported as not applied never takes effect.
 """
 
 from __future__ import annotations
@@ -28,42 +29,44 @@ from raftkv.state_machine.commands.operations import Condition, ConditionKind, D
 from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult, PutResult
 from raftkv.state_machine.store.history import CompactedError
 
-# A response may come a turn after its timeout.
+# Tolerance for late responses, because a response may arrive one turn after its deadline.
 MAX_LATE_MS = 1.0
 
-# A read that is answered within this time has used the leader's lease: a round of heartbeats takes longer.
+# A read that completes this quickly must have used the leader lease, because a heartbeat round takes longer.
 IMMEDIATE_MS = 0.05
 
-# The client number for a single request, after which no further request follows.
+# The client number for a standalone request, which isn't followed by another.
 ONE_SHOT_CLIENT = -1
 
 
 @dataclass(slots=True)
 class ClientRequest:
+    """A request, with the state at its start that is needed to check the response."""
+
     number: int
     client: int
     key: bytes
     is_read: bool
 
-    # ``min_revision`` is the highest revision that was acknowledged when the request began.
+    # The highest acknowledged revision when the request started.
     min_revision: int
 
-    # This many entries were committed when the request began.
+    # The number of committed entries when the request started.
     commit_index: int
     server: SimServer
     started_ms: float
     timeout_at_ms: float  # by the server's clock
 
-    # This marks a read that accepts the leader's lease.
+    # Whether this is a read that may be served under the leader lease.
     by_lease: bool
 
-    # The value is None for a read or a delete.
+    # None for a read or a delete.
     value: bytes | None = None
 
-    # The command is only set for writes other than plain puts and deletes.
+    # Set only for writes other than plain puts and deletes.
     command: GeneratedCommand | None = None
 
-    # The outcome is "ok", "not_applied" or "unknown", and empty while the request is pending.
+    # "ok", "not_applied" or "unknown"; empty while the request is pending.
     outcome: str = ""
 
     def __str__(self) -> str:
@@ -76,7 +79,7 @@ class ClientRequest:
 
 
 class SimClients:
-    """The clients of one cluster, each with one request at a time."""
+    """The clients of one cluster. Each client has at most one request in flight."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
@@ -88,16 +91,16 @@ class SimClients:
         self._request_count = 0
         self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
 
-        # Each item is a time, and the highest acknowledged revision from then on.
+        # History of the highest acknowledged revision, as ascending (time in ms, revision) pairs.
         self._acknowledged = [(float("-inf"), 0)]
         self._not_applied: list[ClientRequest] = []
 
-        # This is the last known mod_revision of each key.
+        # The last observed ``mod_revision`` of each key.
         self._mod_revisions: dict[bytes, int] = {}
         self._commands = CommandGenerator(context.world, context.plan)
         self._responses = ResponseChecker(context.world, context.plan, context.reference, self._commands)
 
-        # The values of plain puts are padded by at most this many bytes.
+        # Maximum padding added to the values of plain puts.
         self.value_bytes = context.plan.value_bytes
         self._stopped = False
 
@@ -106,12 +109,12 @@ class SimClients:
             self._schedule_next_request(client)
 
     def stop(self) -> None:
-        """Stops sending new requests."""
+        """Stop sending new requests."""
         self._stopped = True
 
     def _schedule_next_request(self, client: int) -> None:
-        pause_ms = self._world.random.expovariate(1 / self._plan.think_ms)
-        self._world.call_later(pause_ms, partial(self._send_next_request, client))
+        think_ms = self._world.random.expovariate(1 / self._plan.think_ms)
+        self._world.call_later(think_ms, partial(self._send_next_request, client))
 
     def _send_next_request(self, client: int) -> None:
         if not self._stopped:
@@ -124,7 +127,10 @@ class SimClients:
     def send(
         self, client: int, server: SimServer, timeout_ms: float, *, is_read: bool | None = None
     ) -> ClientRequest:
-        """Sends a random request. The client continues after the response, except ``ONE_SHOT_CLIENT``."""
+        """Send a random request to ``server``.
+
+        When it finishes, the client's next request is scheduled, unless ``client`` is ``ONE_SHOT_CLIENT``.
+        """
         random = self._world.random
         plan = self._plan
         if is_read is None:
@@ -165,11 +171,11 @@ class SimClients:
         return request
 
     def _check_bounded_staleness(self, server: SimServer) -> None:
-        """Checks that the server has everything that was acknowledged before its last confirmed read."""
+        """Check that the server has every revision acknowledged before its last confirmed read."""
         assert server.replica is not None
         read_confirmed_ms = server.to_world_ms(server.replica.read_confirmed_ms)
-        place = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda each: each[0]) - 1
-        _, acknowledged = self._acknowledged[place]
+        position = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda ack: ack[0]) - 1
+        _, acknowledged = self._acknowledged[position]
         if server.machine.store.revision < acknowledged:
             raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {acknowledged}")
 
@@ -178,6 +184,7 @@ class SimClients:
             self._acknowledged.append((self._world.now_ms, revision))
 
     def _draw_write(self, request: ClientRequest) -> UserCommand | Once | OnceForClient:
+        """Return a random write command, and record in ``request`` what it writes."""
         random = self._world.random
         key = request.key
         if random.random() < self._plan.features.share:
@@ -192,14 +199,15 @@ class SimClients:
         if random.random() < 0.2:
             return Delete(key, condition)
         size = random.randint(0, self.value_bytes)
+        # The request number makes each value unique, which ``check_not_applied`` relies on.
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
         request.value = b"%d:" % request.number + padding
         return Put(key, request.value, None, condition)
 
     def _on_response(self, request: ClientRequest, response: asyncio.Future[object]) -> None:
         error = response.exception()
-        rejected = error.result if isinstance(error, RaftkvError) else None
-        self._handle_result(request, rejected or error or response.result())
+        rejection_result = error.result if isinstance(error, RaftkvError) else None
+        self._handle_result(request, rejection_result or error or response.result())
 
     def _handle_result(self, request: ClientRequest, result: object) -> None:
         server = request.server
@@ -210,12 +218,12 @@ class SimClients:
             if late_ms > MAX_LATE_MS and server.resumed_ms < request.started_ms:
                 raise InvariantViolation(f"answered {late_ms} ms after its timeout")
             outcome = self._check_result(request, result)
-        except InvariantViolation as broken:
-            raise InvariantViolation(f"{request} at {server.name}: {result}: {broken}") from None
+        except InvariantViolation as violation:
+            raise InvariantViolation(f"{request} at {server.name}: {result}: {violation}") from None
         self._finish_request(request, outcome)
 
     def on_server_exit(self, server: SimServer) -> None:
-        """Ends the requests that are pending at ``server``, with an unknown outcome."""
+        """Finish the requests that are pending on ``server`` with an unknown outcome."""
         for request in list(self.pending.values()):
             if request.server is server:
                 del self.pending[request.number]
@@ -233,8 +241,8 @@ class SimClients:
             self._schedule_next_request(request.client)
 
     def _check_result(self, request: ClientRequest, result: object) -> str:
-        """Checks a result, and returns the request's outcome."""
-        floor = request.min_revision
+        """Check a result, and return the request's outcome."""
+        min_revision = request.min_revision
         match result:
             case RaftkvError(outcome=Outcome.UNKNOWN):
                 self._world.probes["request unknown"] += 1
@@ -253,30 +261,32 @@ class SimClients:
                 self._mod_revisions[request.key] = revision
             case DeleteResult(deleted=1, revision=revision):
                 self._check_write(request, revision)
-            case DeleteResult(revision=revision) if revision >= floor:
+            case DeleteResult(revision=revision) if revision >= min_revision:
                 pass
-            case ConditionNotMet(mod_revision=modified, revision=revision):
+            case ConditionNotMet(mod_revision=mod_revision, revision=revision):
                 self._world.probes["condition refused"] += 1
                 if (
-                    revision < floor
-                    or self._reference.keys.version_at(request.key, revision).modified != modified
+                    revision < min_revision
+                    or self._reference.keys.version_at(request.key, revision).modified != mod_revision
                 ):
-                    raise InvariantViolation(f"the condition was checked in an older state than {floor}")
-                self._mod_revisions[request.key] = modified
+                    raise InvariantViolation(
+                        f"the condition was checked in an older state than {min_revision}"
+                    )
+                self._mod_revisions[request.key] = mod_revision
             case _:
-                raise InvariantViolation(f"not a result of this request after revision {floor}")
+                raise InvariantViolation(f"not a result of this request after revision {min_revision}")
         self._record_acknowledged_revision(revision)
         return "ok"
 
     def _check_write(self, request: ClientRequest, revision: int) -> None:
         if revision <= request.min_revision:
             raise InvariantViolation(f"real time: {request.min_revision} was acknowledged before the request")
-        changed = self._reference.changes_at(revision)
-        if changed != {request.key: request.value}:
-            raise InvariantViolation(f"revision {revision} is {changed!r}")
+        changes = self._reference.changes_at(revision)
+        if changes != {request.key: request.value}:
+            raise InvariantViolation(f"revision {revision} is {changes!r}")
 
     def _check_read(self, request: ClientRequest) -> int:
-        """Checks a read, and returns the revision that was read."""
+        """Check a read, and return the revision that was read."""
         server = request.server
         store = request.server.machine.store
         if store.revision < request.min_revision:
@@ -287,29 +297,29 @@ class SimClients:
         if server.replica.last_applied < request.commit_index:
             raise InvariantViolation(f"linearizable reads: entry {request.commit_index} isn't applied")
         item = store.get(request.key)
-        found = (0, None) if item is None else (item.mod_revision, item.value)
+        actual = (0, None) if item is None else (item.mod_revision, item.value)
         expected = self._reference.keys.version_at(request.key, store.revision)
-        if found != expected[:2]:
-            raise InvariantViolation(f"reads {found!r}, but expected is {expected!r}")
-        self._mod_revisions[request.key] = found[0]
+        if actual != expected[:2]:
+            raise InvariantViolation(f"reads {actual!r}, but expected is {expected!r}")
+        self._mod_revisions[request.key] = actual[0]
         self._responses.check_historical_read(server.machine)
-        took_ms = self._world.now_ms - request.started_ms
+        elapsed_ms = self._world.now_ms - request.started_ms
         if request.by_lease and server.is_leader and self._plan.size > 1:
-            self._world.probes["read under the lease"] += took_ms < IMMEDIATE_MS
+            self._world.probes["read under the lease"] += elapsed_ms < IMMEDIATE_MS
         elif request.by_lease:
             self._world.probes["lease read requested"] += 1
-        self._world.probes["read confirmed late"] += took_ms > self._plan.replica_limits.resend_ms
+        self._world.probes["read confirmed late"] += elapsed_ms > self._plan.replica_limits.resend_ms
         return store.revision
 
     def check_not_applied(self) -> None:
-        """Checks at the end of a run that writes which were reported as not applied never happened."""
+        """Check, at the end of a run, that no write reported as not applied took effect."""
         for request in self._not_applied:
             if request.value is not None and self._reference.model.has_written(request.value):
                 raise InvariantViolation(f"{request} was reported as not applied, but it was")
 
 
 class WatchClient:
-    """Watches all changes, resumes at other nodes, and must see each change once, and in order."""
+    """A watcher that switches between nodes, and checks that it sees every change once and in order."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
@@ -317,7 +327,7 @@ class WatchClient:
         self._world = context.world
         self._keys = context.reference.keys
 
-        # This is the last revision that the client has seen, or None before its first read.
+        # The last revision that the client has seen, or None before its first poll.
         self._last_revision: int | None = None
         self._last_server: SimServer | None = None
 
@@ -340,22 +350,25 @@ class WatchClient:
             self.poll_changes(server, random.choice((1, 3, 1000)))
 
     def poll_changes(self, server: SimServer, max_revisions: int) -> None:
-        """Reads and checks the next changes from ``server``, up to ``most`` revisions."""
+        """Read and check the next changes from ``server``, up to ``max_revisions`` revisions."""
         history = server.machine.store.history
         if self._last_revision is None:
             self._last_revision = history.compacted
         elif server is not self._last_server:
             self._world.probes["watch resumed elsewhere"] += 1
-        self._last_server, before = server, self._last_revision
+        self._last_server = server
+        since_revision = self._last_revision
         try:
-            found = list(history.changes_since(before))
-        except CompactedError as compacted:
+            new_changes = list(history.changes_since(since_revision))
+        except CompactedError as error:
             self._world.probes["watch compacted"] += 1
-            if not before < compacted.oldest == history.compacted:
-                raise InvariantViolation(f"watch: {server.name} has wrongly compacted {before}") from None
-            self._last_revision = compacted.oldest
+            if not since_revision < error.oldest == history.compacted:
+                raise InvariantViolation(
+                    f"watch: {server.name} has wrongly compacted {since_revision}"
+                ) from None
+            self._last_revision = error.oldest
             return
-        for number, (revision, changes) in enumerate(groupby(found, key=lambda change: change[0])):
+        for number, (revision, changes) in enumerate(groupby(new_changes, key=lambda change: change[0])):
             if number == max_revisions:
                 return
             events = [(key, decode_row(old), decode_row(new)) for _, key, old, new in changes]
@@ -366,12 +379,14 @@ class WatchClient:
                 f"watch: {server.name} doesn't send its changes after {self._last_revision}"
             )
 
-    def _check_events(self, server: SimServer, seen: int, revision: int, events: Sequence[object]) -> None:
-        """Checks that ``events`` are all changes of the first revision after ``seen`` that has any."""
-        if any(self._keys.changes[seen : revision - 1]):
-            raise InvariantViolation(f"watch: {server.name} omits changes between {seen} and {revision}")
+    def _check_events(
+        self, server: SimServer, last_seen: int, revision: int, events: Sequence[object]
+    ) -> None:
+        """Check that ``events`` match the first revision after ``last_seen`` that has changes."""
+        if any(self._keys.changes[last_seen : revision - 1]):
+            raise InvariantViolation(f"watch: {server.name} omits changes between {last_seen} and {revision}")
         expected = [change[1:] for change in self._keys.changes_between(revision - 1, revision)]
-        if revision <= seen or events != expected:
+        if revision <= last_seen or events != expected:
             raise InvariantViolation(
                 f"watch: {server.name} sends {events} at {revision}, expected {expected}"
             )

@@ -1,8 +1,7 @@
-"""A simulated client that waits until all members confirm that they have applied an entry, as a write with
-``?replicated=all`` does.
+"""A simulated client that checks the guarantee of ``?replicated=all``.
 
-It checks that from then on, each node has applied the entry whenever it would serve a stale read. The only
-exception is a removed node that hasn't learned of its removal.
+Once all members have confirmed that they applied an entry, no node may serve a stale read without that entry.
+The only exception is a removed node that hasn't learned of its removal.
 """
 
 from __future__ import annotations
@@ -21,6 +20,8 @@ _PAUSE_MS = 20.0
 
 
 class ReplicationAckClient:
+    """Requests confirmations through random nodes, and checks all nodes against the confirmed index."""
+
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
         self._servers = servers
@@ -43,6 +44,7 @@ class ReplicationAckClient:
         response.add_done_callback(partial(self._on_response, server.node.replica.last_applied))
 
     def _on_response(self, index: int, response: asyncio.Future[list[NodeId]]) -> None:
+        # The result lists the members that haven't confirmed.
         if response.result():
             self._world.probes["entry not confirmed by all"] += 1
             return
@@ -55,20 +57,20 @@ class ReplicationAckClient:
         for name, server in self._servers.items():
             replica = server.replica
 
-            # A node whose disk was replaced is not the member that has confirmed.
+            # A node whose disk was replaced is no longer the member that confirmed the entry.
             if replica is None or server.is_replaced or replica.last_applied >= index:
                 continue
             serves_stale_reads = max(replica.up_to_date_ms, replica.read_confirmed_ms) > -inf
             if serves_stale_reads and not self._has_unapplied_removal(name, replica.last_applied):
                 raise InvariantViolation(f"all members confirmed entry {index}, but {name} reads without it")
 
-    def _has_unapplied_removal(self, name: NodeId, applied: int) -> bool:
-        """Whether a committed entry after the index ``applied`` removes the node."""
+    def _has_unapplied_removal(self, name: NodeId, applied_index: int) -> bool:
+        """Return whether a committed entry after ``applied_index`` removes the node."""
         was_member = name in self._context.plan.membership.members
         for entry in self._context.checks.committed:
             if entry.kind is EntryKind.CONFIG:
                 is_member = name in decode_membership(entry.data).members
-                if was_member and not is_member and entry.index > applied:
+                if was_member and not is_member and entry.index > applied_index:
                     return True
                 was_member = is_member
         return False

@@ -1,7 +1,8 @@
-"""A client of a sharded store that writes over REST at any node, without idempotency keys or retries.
+"""A workload that checks that a write forwarded between groups is applied at most once.
 
-So most of its requests are forwarded to another group, and nothing detects a copy. Each request increments a
-new key. That key must never exceed 1, and must not exist if the response says that nothing was applied.
+The client writes over REST to random nodes, so most requests are forwarded to another group. It uses neither
+retries nor idempotency keys, so the store can't deduplicate a request. Each request increments a new key,
+which must never exceed 1, and must not exist if the response reports ``not_applied``.
 """
 
 from __future__ import annotations
@@ -28,26 +29,33 @@ _JSON_HEADERS = {"Accept": "application/json", "Content-Type": "application/json
 
 
 class ForwardedWriteWorkload:
-    def __init__(self, world: SimWorld, servers: Callable[[], Sequence[SimServer]], keys: int) -> None:
-        """``servers`` returns the servers to choose from. The client uses the shards of ``keys`` counters."""
+    """A single client that increments a new key with every request."""
+
+    def __init__(self, world: SimWorld, servers: Callable[[], Sequence[SimServer]], key_count: int) -> None:
+        """Create the workload.
+
+        ``servers`` returns the servers to choose from. ``key_count`` is the number of ``CounterWorkload``
+        keys, whose shards this client also writes to.
+        """
         self._world = world
         self._servers = servers
-        self._key_count = keys
+        self._key_count = key_count
 
-        # This maps each key to the largest value that it may have.
+        # The highest value that each key may have: 1, or 0 if its write was reported as not applied.
         self._max_values: dict[bytes, int] = {}
 
     async def run(self) -> None:
-        """Writes until it is cancelled."""
+        """Send writes until cancelled."""
         random = self._world.random
         while True:
             await asyncio.sleep(random.expovariate(1 / _MEAN_PAUSE_S))
             if servers := self._servers():
+                # For example, "{k2}/17". The tag puts the key in the same shard as the counter "k2".
                 key = f"{{k{random.randrange(self._key_count)}}}/{len(self._max_values)}"
                 await self._increment(random.choice(servers), key)
 
     def check_at_most_once(self, name: str, machine: KvMachine) -> None:
-        """Checks the keys in the state machine of the group ``name``. Raises ``InvariantViolation``."""
+        """Raise ``InvariantViolation`` if the state machine of group ``name`` applied a write too often."""
         for key, limit in self._max_values.items():
             row = machine.store.get_row(key)
             value = 0 if row is None else int(unpack_item(row).value)
@@ -60,15 +68,15 @@ class ForwardedWriteWorkload:
         self._max_values[key.encode()] = 1
         body = msgspec.json.encode({"then": [{"increment": {"key": key}}]})
         try:
-            reply = await send_http_request(
+            response = await send_http_request(
                 server, Request("POST", "/v1/txn", (), _JSON_HEADERS, body), _TIMEOUT_S
             )
         except RaftkvError:
             return
-        self._world.trace(f"{server.name} answers the write of {key} with {reply.status}")
-        if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise InvariantViolation(f"{server.name} fails at the write of {key}: {reply.body!r}")
-        if reply.status == HTTPStatus.OK:
-            self._world.probes["write forwarded"] += FORWARDED_HEADER.lower() in reply.headers
-        elif parse_error(reply).outcome is Outcome.NOT_APPLIED:
+        self._world.trace(f"{server.name} answers the write of {key} with {response.status}")
+        if response.status == HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise InvariantViolation(f"{server.name} fails at the write of {key}: {response.body!r}")
+        if response.status == HTTPStatus.OK:
+            self._world.probes["write forwarded"] += FORWARDED_HEADER.lower() in response.headers
+        elif parse_error(response).outcome is Outcome.NOT_APPLIED:
             self._max_values[key.encode()] = 0

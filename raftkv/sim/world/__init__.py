@@ -1,1 +1,1 @@
-"""Virtual time, and the network and files in it. This package knows no node."""
+"""The simulated environment: virtual time, event loops, networks and files. Independent of the nodes."""

@@ -1,5 +1,7 @@
-"""What each disk must contain, tracked independently of the files. The checks compare it with what nodes
-promise, and with what they recover.
+"""A model of what each node's disk must contain, tracked independently of the simulated files.
+
+The safety checks compare this model with what a node promises to its peers, and with what it recovers at
+startup. A write's *boundary* is the log position of a snapshot that was installed from another node.
 """
 
 from __future__ import annotations
@@ -25,81 +27,84 @@ from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
 
 @dataclass(slots=True)
 class DurableState:
-    """The durable state of a server's disk."""
+    """The expected durable state of one server's disk."""
 
-    # All disks share this list of the entries that any node has committed, from index 1.
+    # The entries that any node has committed, from index 1. All disks share this list.
     committed: list[Entry]
     hard_state: HardState = HardState(Term(0), None)
 
-    # The log begins at index 1 here, and includes the entries that are only in snapshots.
+    # The whole log from index 1, including entries that now exist only in snapshots.
     entries: list[Entry] = field(default_factory=list)
     incarnation: int = 0
     cluster_id: str = ""
 
-    # This is the id of the data directory, once a node has started from it.
+    # The data directory's id, set once a node has started from it.
     directory: str = ""
 
-    # This batch is being written.
+    # The batch that is being written, which may or may not survive a crash.
     unconfirmed: list[StorageWrite] = field(default_factory=list)
 
-    # These are the names of the snapshot files.
+    # The names of the snapshot files.
     snapshots: set[str] = field(default_factory=set)
 
     # The newest snapshot covers the log up to this index.
     snapshot_index: Index = Index(0)
 
-    # This is the index of the last installed snapshot. Older snapshots don't connect to the log.
+    # The index of the last installed snapshot. Older snapshots aren't contiguous with the log.
     installed_index: Index = Index(0)
 
     # Log segments up to this index may have been removed.
     dropped_index: Index = Index(0)
 
-    # The log and the snapshots up to this index were given up for lack of space.
+    # The log and snapshots up to this index were discarded for lack of disk space.
     discarded_index: Index = Index(0)
 
-    # No snapshot has replaced them yet, and no start has repaired that.
+    # True from such a discard until a new snapshot covers ``discarded_index``, or a startup repairs the gap.
     lacks_snapshot: bool = False
 
-    # The node has installed a snapshot from another node.
+    # Whether the node has installed a snapshot from another node.
     has_installed_snapshot: bool = False
 
-    # The disk was replaced, and some nodes may not know that.
+    # Whether the disk was replaced, which some nodes may not know.
     is_replaced: bool = False
 
-    # These entries are gone, but still count as durable (see ``replace_with`` and ``record_repair``).
+    # Entries that are gone but still count as durable (see ``replace_with`` and ``record_repair``).
     lost_entries: list[Entry] = field(default_factory=list)
 
-    # A start has found damage, and no start has succeeded since.
+    # True from a startup that detects corruption until a startup succeeds.
     is_being_repaired: bool = False
 
-    # The log ended here before the last repair, as far as the node knows.
+    # Where the log ended before the last repair, as far as the node knows.
     lost_end: LogEnd = NOTHING_LOST
 
     def copy(self) -> DurableState:
         return replace(self, entries=list(self.entries), snapshots=set(self.snapshots), unconfirmed=[])
 
     def replace_with(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
-        """Records that the disk is replaced by one with the state ``other``.
+        """Record that the disk was replaced by a disk with the state ``other``.
 
-        ``lost`` entries still count as durable, as the node must not be able to vote without them.
+        The ``lost`` entries still count as durable, because the node must be unable to vote without them.
         """
-        own = other.copy()
-        for each in fields(DurableState):
-            setattr(self, each.name, getattr(own, each.name))
-        self.is_replaced, self.lost_entries = True, list(lost)
+        replacement = other.copy()
+        for state_field in fields(DurableState):
+            setattr(self, state_field.name, getattr(replacement, state_field.name))
+        self.is_replaced = True
+        self.lost_entries = list(lost)
 
     def record_repair(self, hard_state: HardState, entries: list[Entry], lost_end: LogEnd) -> None:
-        """Records what a repair has left. The former entries still count as durable, as in ``replace_with``."""
+        """Record the state after a repair. Lost entries still count as durable, as in ``replace_with``."""
         self.lost_entries = max(
             self.lost_entries, self.entries, self.committed[: self.snapshot_index], key=get_log_end
         )
         self.hard_state = hard_state
         self.entries = entries
         self.lost_end = lost_end
-        self.unconfirmed, self.dropped_index = [], Index(0)
+        self.unconfirmed = []
+        self.dropped_index = Index(0)
 
     @property
     def is_repairing(self) -> bool:
+        """Whether a repair is in progress, or the node has yet to regain the data that it lost."""
         return self.is_being_repaired or self.lacks_snapshot or get_log_end(self.entries) < self.lost_end
 
     @property
@@ -113,18 +118,18 @@ class DurableState:
         return len(self.entries) >= index and self.entries[index - 1].term == term
 
     def get_durable_entries(self, last: Entry) -> Sequence[Entry]:
-        """Returns the entries that count as durable when ``last`` is committed."""
+        """Return the entries that count as durable on this disk when ``last`` is committed."""
         if self.snapshot_index >= last.index:
             return self.committed
         return self.entries if not self.lost_entries or self.has_entry(last) else self.lost_entries
 
     def confirm_writes(self, writes: list[StorageWrite]) -> bool:
-        """Records that ``writes`` are durable, and returns whether they replaced entries."""
-        was_cut = False
+        """Record that ``writes`` are durable, and return whether they overwrote existing entries."""
+        was_truncated = False
         for write in writes:
             self.hard_state = write.hard_state or self.hard_state
 
-            # A boundary stands for an installed snapshot. The log may continue after it.
+            # A boundary marks an installed snapshot. The existing log survives if it contains that entry.
             if write.boundary is not None:
                 if not self.has_entry(write.boundary):
                     self.entries = self.committed[: write.boundary.index]
@@ -133,21 +138,21 @@ class DurableState:
             if write.entries and self.lacks_snapshot:
                 raise InvariantViolation("durability: entries are written after a log that was discarded")
             if write.entries:
-                keep = write.entries[0].index - 1
-                was_cut = was_cut or keep < len(self.entries)
-                self.entries[keep:] = write.entries
-        return was_cut
+                retained_count = write.entries[0].index - 1
+                was_truncated = was_truncated or retained_count < len(self.entries)
+                self.entries[retained_count:] = write.entries
+        return was_truncated
 
     def with_unconfirmed_writes(self) -> DurableState:
-        """Returns the state that the disk has if the batch that was being written is complete."""
-        other = DurableState(
+        """Return the state that the disk would have if the in-flight batch had been written completely."""
+        state = DurableState(
             self.committed, self.hard_state, list(self.entries), installed_index=self.installed_index
         )
-        other.confirm_writes(self.unconfirmed)
-        return other
+        state.confirm_writes(self.unconfirmed)
+        return state
 
     def predict_recovery(self, snapshot: SnapshotMeta | None) -> tuple[HardState, list[Entry]]:
-        """Returns the hard state and the entries that a start with ``snapshot`` must recover."""
+        """Return the hard state and entries that a node must recover when it starts from ``snapshot``."""
         state = self.hard_state
         entries = self.entries
         if snapshot is not None:
@@ -160,86 +165,92 @@ class DurableState:
     def add_snapshot(self, meta: SnapshotMeta) -> None:
         self.snapshots.add(snapshot_name(meta))
         self.snapshot_index = max(self.snapshot_index, meta.index)
-        self.lacks_snapshot &= meta.index < self.discarded_index
+        if meta.index >= self.discarded_index:
+            self.lacks_snapshot = False
 
     def is_backed_by_snapshot(self, write: StorageWrite) -> bool:
-        """Whether the installed snapshot after which ``write`` begins the log is durable."""
+        """Return whether a durable snapshot covers the write's boundary, or the write has no boundary."""
         return write.boundary is None or write.boundary.index <= self.snapshot_index
 
-    def check_snapshots_retained(self, names: set[str], number: int = 2) -> None:
-        """Checks that the remaining files ``names`` include the newest ``number`` snapshots.
+    def check_snapshots_retained(self, names: set[str], count: int = 2) -> None:
+        """Check that the remaining files, ``names``, include the newest ``count`` snapshots.
 
-        A damaged snapshot may have been renamed.
+        A corrupt snapshot that was quarantined (renamed) still counts as retained.
         """
-        renamed = {name.removesuffix(QUARANTINE_SUFFIX) for name in names}
-        gone = {
+        original_names = {name.removesuffix(QUARANTINE_SUFFIX) for name in names}
+        missing = {
             name
-            for name in sorted(self.snapshots)[-number:]
+            for name in sorted(self.snapshots)[-count:]
             if parse_snapshot_index(name) > self.discarded_index
-        } - renamed
-        if gone:
-            raise InvariantViolation(f"durability: {sorted(gone)} removed, of the newest {number} snapshots")
+        } - original_names
+        if missing:
+            raise InvariantViolation(
+                f"durability: {sorted(missing)} removed, of the newest {count} snapshots"
+            )
         self.snapshots = {name for name in names if name.endswith(".snap")}
 
     def remove_log_before(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
-        """Checks that a start needs no entry up to ``index``, and records their removal.
+        """Check that recovery needs no entry up to ``index``, and record that these entries are removed.
 
-        Either of the newest two snapshots may be used, so the log after the older snapshot must stay, unless
-        that snapshot doesn't connect to the log. ``waiting`` are writes that may begin the log after an
-        installed snapshot.
+        Recovery may use either of the two newest snapshots, so the log after the older snapshot must be
+        retained, unless that snapshot isn't contiguous with the log. ``waiting`` holds the queued writes,
+        which may restart the log after an installed snapshot.
         """
         if any(
-            each.boundary and each.boundary.index == index and self.is_backed_by_snapshot(each)
-            for each in waiting
+            write.boundary and write.boundary.index == index and self.is_backed_by_snapshot(write)
+            for write in waiting
         ):
             self.installed_index = max(self.installed_index, index)
-        newest = [parse_snapshot_index(name) for name in sorted(self.snapshots)[-2:]]
-        needed = min((each for each in newest if each >= self.installed_index), default=Index(0))
-        if index > max(needed, self.discarded_index):
+        newest_indexes = [parse_snapshot_index(name) for name in sorted(self.snapshots)[-2:]]
+        needed_from = min(
+            (snapshot_index for snapshot_index in newest_indexes if snapshot_index >= self.installed_index),
+            default=Index(0),
+        )
+        if index > max(needed_from, self.discarded_index):
             raise InvariantViolation(
-                f"durability: the log is removed up to {index}, but needed from {needed}"
+                f"durability: the log is removed up to {index}, but needed from {needed_from}"
             )
         self.dropped_index = max(self.dropped_index, index)
 
     def discard_log_before(self, index: Index) -> None:
-        """Checks that the others have committed beyond this log, and records that it is given up."""
+        """Check that the other nodes have committed beyond this log, and record that it is discarded."""
         if len(self.committed) <= len(self.entries) and self.has_entry(self.committed[-1]):
             raise InvariantViolation("durability: a log is discarded, although the majority may count on it")
         self.discarded_index = index
         self.lacks_snapshot = True
-        self.installed_index, self.dropped_index = (
-            max(self.installed_index, index),
-            max(self.dropped_index, index),
-        )
+        self.installed_index = max(self.installed_index, index)
+        self.dropped_index = max(self.dropped_index, index)
 
-    def can_start(self, names: Sequence[str], damaged: Sequence[str]) -> bool:
-        """Whether a start must succeed with the files ``names``, of which some are ``damaged``."""
-        floor = max(
+    def can_start(self, names: Sequence[str], corrupt: Sequence[str]) -> bool:
+        """Return whether startup must succeed with the files ``names``, of which some are ``corrupt``."""
+        min_snapshot_index = max(
             [self.installed_index, *(write.boundary.index for write in self.unconfirmed if write.boundary)]
         )
-        intact = [
-            parse_snapshot_index(name) for name in names if name.endswith(".snap") and name not in damaged
+        intact_snapshot_indexes = [
+            parse_snapshot_index(name) for name in names if name.endswith(".snap") and name not in corrupt
         ]
-        log_is_intact = not any(name.endswith(".log") for name in damaged)
-        log_is_whole = not (floor or self.dropped_index)
-        return log_is_intact and (log_is_whole or any(index >= floor for index in intact))
+        log_is_intact = not any(name.endswith(".log") for name in corrupt)
+        log_is_complete = not (min_snapshot_index or self.dropped_index)
+        return log_is_intact and (
+            log_is_complete or any(index >= min_snapshot_index for index in intact_snapshot_indexes)
+        )
 
-    def record_interrupted_startup(self, names: Sequence[str], damaged: Sequence[str]) -> None:
-        """Records an interrupted start.
+    def record_interrupted_startup(self, names: Sequence[str], corrupt: Sequence[str]) -> None:
+        """Record the possible effects of an interrupted startup.
 
-        It may have renamed damaged snapshots, and begun the log after the newest snapshot.
+        It may have quarantined corrupt snapshots, and restarted the log after the newest snapshot.
         """
-        self.snapshots.difference_update(damaged)
+        self.snapshots.difference_update(corrupt)
         self.installed_index = max(
             [self.installed_index, *(parse_snapshot_index(name) for name in names if name.endswith(".snap"))]
         )
 
     def check_startup_snapshot(
-        self, names: Sequence[str], damaged: Sequence[str], used: SnapshotMeta | None
+        self, names: Sequence[str], corrupt: Sequence[str], used: SnapshotMeta | None
     ) -> None:
-        """Checks that a start has used the newest snapshot that isn't damaged."""
+        """Check that startup used the newest intact snapshot, and record that startup succeeded."""
         newest = max(
-            (parse_snapshot_index(name) for name in self.snapshots if name not in damaged), default=0
+            (parse_snapshot_index(name) for name in self.snapshots if name not in corrupt), default=0
         )
         if newest > max(used.index if used else 0, self.discarded_index):
             raise InvariantViolation(f"durability: a start uses snapshot {used}, one at {newest} was durable")
@@ -249,6 +260,8 @@ class DurableState:
 
 @dataclass(frozen=True, slots=True)
 class DiskCopy:
+    """A copy of a disk's files, together with the matching model state."""
+
     files: Mapping[Path, bytes]
     durable: DurableState
 
@@ -257,6 +270,6 @@ def get_log_end(entries: Sequence[Entry]) -> LogEnd:
     return LogEnd.from_entry(entries[-1]) if entries else NOTHING_LOST
 
 
-def parse_snapshot_index(snapshot: str) -> Index:
-    """Returns the index in the name of a snapshot file."""
-    return Index(int(snapshot.split("-")[1]))
+def parse_snapshot_index(filename: str) -> Index:
+    """Return the log index in a snapshot's filename."""
+    return Index(int(filename.split("-")[1]))

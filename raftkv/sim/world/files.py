@@ -1,12 +1,13 @@
-"""A file system in memory that fails, loses and tears data as real ones may, below the real storage code.
+"""An in-memory file system that injects I/O errors, data loss and torn writes under the real storage code.
 
-Appended bytes are only in the page cache until ``sync``, and names until ``sync_directory``.
+Appended data exists only in the page cache until ``sync``. Likewise, directory entries (called *names* here)
+aren't durable until ``sync_directory``.
 
-- ``kill`` ends the process: the page cache survives.
-- ``crash`` cuts the power: each 512-byte sector of unsynced data is there or reads as zeros, and the file may
-  end anywhere after its synced size. Zeros may follow if space was allocated in advance.
-- A failed ``sync`` marks its pages clean (ext4, XFS): they can be read until the power fails, but no later
-  sync writes them.
+- ``kill`` simulates process death, which the page cache survives.
+- ``crash`` simulates power loss. Each 512-byte sector of unsynced data either survives or reads as zeros, and
+  the file may end anywhere after its synced size. Preallocated space may add trailing zeros.
+- A failed ``sync`` marks the dirty pages as clean, as on ext4 and XFS. They stay readable until a power loss,
+  but no later sync writes them.
 """
 
 from __future__ import annotations
@@ -24,22 +25,22 @@ from raftkv.storage.files import DiskUsage, LockHeldError
 
 SECTOR_BYTES = 512
 
-# This is the size of a disk.
+# Default disk size.
 TOTAL_BYTES = 64 << 20
 
-# At most this much is allocated in advance, which is enough to have an effect.
+# Preallocation is capped at this size, which is enough to have an effect.
 MAX_PREALLOCATED_BYTES = 3 * SECTOR_BYTES + 100
 
 
 class PowerCut(BaseException):
-    """The power fails before the current call has any effect.
+    """A simulated power loss, raised before the current call has any effect.
 
-    This is no ``Exception``, so that the storage code can't handle it.
+    It derives from ``BaseException`` so that the storage code's error handlers don't catch it.
     """
 
 
 class TornWriteMode(Enum):
-    """What a power cut leaves of unsynced data."""
+    """How much unsynced data survives a power loss."""
 
     LOST = "lost"
     KEPT = "kept"
@@ -47,37 +48,39 @@ class TornWriteMode(Enum):
     # Some sectors survive, and the others are zeros.
     SECTORS = "sectors"
 
-    # The beginning survives, up to any byte.
+    # A prefix survives, which may end at any byte.
     CUT = "cut"
 
-    # Some sectors survive, and the file is cut, too.
+    # Some sectors survive, and the file is also truncated.
     BOTH = "both"
 
 
 @dataclass(eq=False, slots=True)
 class Inode:
-    # Reads return the cached data.
+    """The contents of one file, both in the page cache and on disk."""
+
+    # The page cache's contents, which reads return.
     cached: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
 
-    # The next sync writes these ranges.
+    # The [start, end) ranges that the next sync writes.
     dirty: list[tuple[int, int]] = field(default_factory=list)
     synced_bytes: int = 0
 
-    # This many zeros at the end were allocated in advance. They are invisible while the file is open.
+    # The number of preallocated zeros at the end. They become visible only when the process dies.
     preallocated_bytes: int = 0
 
-    # The file is at least this long, with zeros that need no space.
+    # Minimum file size. Shorter contents are padded with zeros that use no disk space.
     extended_bytes: int = 0
     durable_extended_bytes: int = 0
 
-    # The file's synced data was damaged.
+    # Whether a fault has corrupted synced data.
     is_corrupt: bool = False
 
-    # This much space is allocated without content.
+    # Disk space reserved by ``allocate``, which has no content.
     empty_bytes: int = 0
 
-    # This process has the file open.
+    # The ``process_number`` of the process that has the file open for writing.
     writer: int | None = None
 
     @property
@@ -93,44 +96,45 @@ class Inode:
             self.durable.extend(bytes(max(0, end - len(self.durable))))
             self.durable[start:end] = self.cached[start:end]
 
-    def crash(self, tear: TornWriteMode, random: Random) -> None:
-        before = len(self.durable)
+    def crash(self, mode: TornWriteMode, random: Random) -> None:
+        """Simulate a power loss: persist the dirty data that ``mode`` lets survive, and drop the rest."""
+        durable_size = len(self.durable)
         # The size of the file reaches the disk independently of its data.
-        if tear in (TornWriteMode.KEPT, TornWriteMode.CUT):
+        if mode in (TornWriteMode.KEPT, TornWriteMode.CUT):
             self.durable_extended_bytes = self.extended_bytes
         self.extended_bytes = self.durable_extended_bytes
-        if tear is TornWriteMode.KEPT:
+        if mode is TornWriteMode.KEPT:
             self.write_back(self.dirty)
-        elif tear is not TornWriteMode.LOST:
+        elif mode is not TornWriteMode.LOST:
             sectors = [sector for start, end in self.dirty for sector in split_into_sectors(start, end)]
-            if tear is not TornWriteMode.CUT:
+            if mode is not TornWriteMode.CUT:
                 sectors = [sector for sector in sectors if random.random() < 0.5]
             self.write_back(sectors)
-            if tear is TornWriteMode.SECTORS:
+            if mode is TornWriteMode.SECTORS:
                 self.durable.extend(bytes(max(0, len(self.cached) - len(self.durable))))
             else:
-                cut = random.randint(before, max(before, len(self.durable)))
+                new_size = random.randint(durable_size, max(durable_size, len(self.durable)))
                 if self.preallocated_bytes or self.extended_bytes:
-                    # The file's size was durable before, so no sector is cut.
-                    cut = max(before, cut - cut % SECTOR_BYTES)
-                del self.durable[cut:]
+                    # The file size was already durable, so data is lost only in whole sectors.
+                    new_size = max(durable_size, new_size - new_size % SECTOR_BYTES)
+                del self.durable[new_size:]
         self.cached = bytearray(self.durable)
         self.dirty = []
 
 
 def split_into_sectors(start: int, end: int) -> list[tuple[int, int]]:
-    """Returns the range [start, end), split at the file's sectors."""
+    """Split the range [start, end) at sector boundaries."""
     starts = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES)]
     return list(zip(starts, [*starts[1:], end], strict=True))
 
 
-def _raise_if_errno(error: int) -> None:
-    if error:
-        raise OSError(error, os.strerror(error))
+def _raise_if_errno(error_number: int) -> None:
+    if error_number:
+        raise OSError(error_number, os.strerror(error_number))
 
 
 class SimFile:
-    """Implements ``storage.files.AppendFile``. It can't be used after the end of its process."""
+    """Implements ``storage.files.AppendFile``. Unusable once the process that opened it has died."""
 
     def __init__(self, files: SimFileSystem, inode: Inode) -> None:
         self._files = files
@@ -142,32 +146,34 @@ class SimFile:
         self._begin_operation()
         files = self._files
         inode = self._inode
-        error = files.next_write_errno() or files.get_space_errno(len(data))
-        if error:
+        error_number = files.next_write_errno() or files.get_space_errno(len(data))
+        if error_number:
+            # A failed write may still write a prefix of the data.
             data = data[: files.random.randint(0, min(len(data), files.free_bytes))]
             inode.preallocated_bytes = 0
 
-            # Within a file's size, a write fails between two blocks.
+            # Within an already extended file, a partial write ends at a sector boundary.
             if inode.extended_bytes:
                 data = data[: max(0, len(data) - (len(inode.cached) + len(data)) % SECTOR_BYTES)]
         if data:
             inode.dirty.append((len(inode.cached), len(inode.cached) + len(data)))
             inode.cached += data
-        _raise_if_errno(error)
+        _raise_if_errno(error_number)
 
     def sync(self) -> None:
         self._begin_operation()
         self._files.sync_calls += 1
         inode = self._inode
 
-        # The pages are clean even if the sync fails.
+        # The pages are marked clean even if the sync fails.
         dirty, inode.dirty = inode.dirty, []
         _raise_if_errno(self._files.next_sync_errno())
         inode.write_back(dirty)
 
         # The file may have been shortened.
         del inode.durable[len(inode.cached) :]
-        inode.synced_bytes, inode.durable_extended_bytes = len(inode.durable), inode.extended_bytes
+        inode.synced_bytes = len(inode.durable)
+        inode.durable_extended_bytes = inode.extended_bytes
 
     def resize(self, file_bytes: int) -> None:
         self._begin_operation()
@@ -181,7 +187,7 @@ class SimFile:
         inode.dirty = [(start, min(end, size_bytes)) for start, end in inode.dirty if start < size_bytes]
 
     def close(self) -> None:
-        """Closes the file. Space that was allocated in advance is freed, but not durably."""
+        """Close the file. Preallocated space is released, but not durably."""
         self._closed = True
         self._inode.writer = None
 
@@ -224,51 +230,57 @@ class SimFileLock:
 class SimFileSystem:
     """Implements ``storage.files.FileSystem`` for one server."""
 
-    def __init__(self, random: Random, on_names: Callable[[set[str], set[str]], None] | None = None) -> None:
-        """``on_names`` is called after each ``sync_directory`` with all names, and those of new files."""
+    def __init__(
+        self, random: Random, on_directory_synced: Callable[[set[str], set[str]], None] | None = None
+    ) -> None:
+        """Create an empty file system.
+
+        After every ``sync_directory``, ``on_directory_synced`` is called with the names of all files and the
+        names of the newly durable files.
+        """
         self.random = random
-        self._on_directory_synced = on_names
+        self._on_directory_synced = on_directory_synced
         self.sync_calls = 0
 
-        # This is the number of processes that have ended.
+        # Identifies the current process. Incremented whenever a process dies.
         self.process_number = 0
 
-        # The power fails after this many further changes of files. -1 means that it never fails.
+        # The number of mutating calls that remain before ``PowerCut`` is raised, or -1 for never.
         self.calls_until_power_cut = -1
 
-        # This many of the next syncs, writes and reads fail.
+        # The numbers of upcoming syncs, writes and reads that fail with EIO.
         self.fail_syncs = 0
         self.fail_writes = 0
         self.fail_reads = 0
 
-        # The server's files may use this much space. Another program may use the rest.
+        # The space available to the server's files. Another program may be using the rest of the disk.
         self._limit_bytes = TOTAL_BYTES
         self.total_bytes = TOTAL_BYTES
         self.was_filled = False
         self._is_shrunk = False
 
-        # ``lose_last_segment`` has removed this segment.
+        # The segment that ``lose_last_segment`` removed.
         self._missing_segment: Path | None = None
 
-        # The directory has this file id.
+        # The value that ``file_id`` returns for the directory.
         self._directory_id = object()
 
-        # The current process has lost its directory or the segment that it has open.
+        # Whether the running process's directory or open segment was removed or replaced.
         self.has_lost_open_file = False
 
-        # This file was created again while it was open. A real file would mix the data of both writers.
+        # A file that was created again while still open. A real file would mix both writers' data.
         self.doubly_opened_path: Path | None = None
         self._locked: set[Path] = set()
         self._names: dict[Path, Inode] = {}
         self._durable_names: dict[Path, Inode] = {}
 
-        # For each change of names that isn't synced yet, ``_unsynced_names`` has all names after that change.
+        # The complete directory state after each unsynced directory change, oldest first.
         self._unsynced_names: list[dict[Path, Inode]] = []
 
     # -- faults --------------------------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """Ends the process. The page cache survives."""
+        """Simulate process death, which the page cache survives."""
         self.process_number += 1
         self.calls_until_power_cut = -1
         self._locked.clear()
@@ -277,110 +289,110 @@ class SimFileSystem:
             inode.cached.extend(bytes(inode.preallocated_bytes))
             inode.preallocated_bytes = 0
 
-    def crash(self, tear: TornWriteMode) -> None:
-        """Cuts the power. Any number of the unsynced changes of names survives."""
+    def crash(self, mode: TornWriteMode) -> None:
+        """Simulate a power loss. A random prefix of the unsynced directory changes survives."""
         self._names = dict(self.random.choice([self._durable_names, *self._unsynced_names]))
         self._durable_names = dict(self._names)
         self._unsynced_names = []
         for inode in self._names.values():
-            inode.crash(tear, self.random)
+            inode.crash(mode, self.random)
         self.kill()
 
     def _possible_directory_states(self) -> list[dict[Path, Inode]]:
-        """Returns the current names, and the names that a crash may restore."""
+        """Return the current directory state, and every state that a crash could revert to."""
         return [self._names, self._durable_names, *self._unsynced_names]
 
     def copy_durable_files(self) -> dict[Path, bytes]:
-        """Returns a backup of the disk, with what is durable now."""
+        """Return a copy of the disk's durable contents."""
         return {path: inode.durable_content for path, inode in self._durable_names.items()}
 
-    def replace_all_files(self, copy: Mapping[Path, bytes]) -> None:
-        """Replaces the disk by one with the content ``copy``. No process may be running."""
+    def replace_all_files(self, contents: Mapping[Path, bytes]) -> None:
+        """Replace the whole disk with ``contents``. No process may be running."""
         self._names = {}
         self._durable_names = {}
         self._unsynced_names = []
         self._missing_segment = None
-        for path, content in copy.items():
+        for path, content in contents.items():
             self.put_durable_file(path, content)
 
     def put_durable_file(self, path: Path, content: bytes) -> None:
-        """Replaces a file durably, without the faults of the disk."""
+        """Create or replace a file durably, bypassing fault injection."""
         inode = Inode(bytearray(content), bytearray(content), synced_bytes=len(content))
         for names in self._possible_directory_states():
             names[path] = inode
 
     def flip_bit(self, suffix: str | None = None) -> str:
-        """Flips a synced bit of a segment or a snapshot, and returns a description of the place.
+        """Flip a random synced bit in a log segment or snapshot, and return a description of its location.
 
-        It chooses a file with ``suffix`` if there is one.
+        A file with ``suffix`` is chosen if there is one.
         """
         suffix = suffix or self.random.choice((".log", ".snap"))
-        durable = [path for path, inode in self._durable_names.items() if inode.synced_bytes]
-        paths = sorted(path for path in durable if path.suffix == suffix)
+        synced_paths = [path for path, inode in self._durable_names.items() if inode.synced_bytes]
+        paths = sorted(path for path in synced_paths if path.suffix == suffix)
         if suffix == ".snap" and self.random.random() < 0.8:
             # The newest snapshot is preferred, because the others are rarely read.
             paths = paths[-1:]
-        path = self.random.choice(paths or [path for path in durable if path.suffix == ".log"])
-        at = self.random.randrange(self._durable_names[path].synced_bytes)
-        return self.flip_bit_at(path, at, self.random.randrange(8))
+        path = self.random.choice(paths or [path for path in synced_paths if path.suffix == ".log"])
+        offset = self.random.randrange(self._durable_names[path].synced_bytes)
+        return self.flip_bit_at(path, offset, self.random.randrange(8))
 
-    def flip_bit_at(self, path: Path, at: int, bit: int) -> str:
-        """Flips a bit of the synced byte ``at``, and returns a description of the place."""
+    def flip_bit_at(self, path: Path, offset: int, bit: int) -> str:
+        """Flip a bit in the synced byte at ``offset``, and return a description of its location."""
         inode = self._durable_names[path]
         inode.is_corrupt = True
-        inode.durable[at] ^= 1 << bit
-        inode.cached[at] ^= 1 << bit
-        return f"bit {bit} of byte {at} of {path.name}"
+        inode.durable[offset] ^= 1 << bit
+        inode.cached[offset] ^= 1 << bit
+        return f"bit {bit} of byte {offset} of {path.name}"
 
     @property
     def last_segment(self) -> tuple[Path, int]:
-        """The newest segment, and how many of its bytes are synced."""
+        """The path and synced size of the newest log segment."""
         segments = [path for path in self._durable_names if path.suffix == ".log"]
         assert segments, "a node has run, but no segment of its log is durable"
         path = max(segments)
         return path, self._durable_names[path].synced_bytes
 
-    def lose_file_tail(self, path: Path, at: int, *, leaves_zeros: bool = False) -> None:
-        """Loses a file's data from the synced byte ``at`` on. No process may be running."""
+    def lose_file_tail(self, path: Path, offset: int, *, leaves_zeros: bool = False) -> None:
+        """Truncate or zero a file from the synced byte at ``offset`` onward. No process may be running."""
         content = self._get_inode(path).content
-        self.put_durable_file(path, content[:at].ljust(len(content) if leaves_zeros else 0, b"\0"))
+        self.put_durable_file(path, content[:offset].ljust(len(content) if leaves_zeros else 0, b"\0"))
         self._get_inode(path).is_corrupt = True
 
     def lose_last_segment(self) -> None:
-        """Removes the newest segment."""
+        """Remove the newest log segment."""
         self._missing_segment, _ = self.last_segment
         for names in self._possible_directory_states():
             names.pop(self._missing_segment, None)
 
-    def lose_open_segment(self, copy: Mapping[Path, bytes] | None = None) -> None:
-        """Removes the newest segment while a process writes it, or replaces it by the one in ``copy``."""
+    def lose_open_segment(self, disk_copy: Mapping[Path, bytes] | None = None) -> None:
+        """Remove the segment that the process is writing, or replace it with its version in ``disk_copy``."""
         self.has_lost_open_file = True
         path, _ = self.last_segment
-        if copy is None:
+        if disk_copy is None:
             self.lose_last_segment()
         else:
-            self.put_durable_file(path, copy[path])
+            self.put_durable_file(path, disk_copy[path])
             self._get_inode(path).is_corrupt = True
 
     def move_to_new_directory(self) -> None:
-        """Replaces the directory of a running process by another one, which has the same files."""
+        """Swap a running process's directory for a different directory with the same files."""
         self.has_lost_open_file = True
         self._directory_id = object()
 
     @property
     def has_corruption(self) -> bool:
-        """Whether a file is damaged that exists, or may exist again after a crash."""
+        """Whether a corrupt file exists, or could reappear after a crash."""
         return any(map(self._find_corrupt_files, self._possible_directory_states()))
 
     def list_corrupt_files(self) -> list[str]:
-        """Returns the damaged segments and snapshots that a new process would find."""
+        """Return the names of the corrupt segments and snapshots that a new process would find."""
         return self._find_corrupt_files(self._names)
 
     def _find_corrupt_files(self, names: dict[Path, Inode]) -> list[str]:
-        """Returns the damaged segments and snapshots among ``names``.
+        """Return the corrupt segments and snapshots among ``names``.
 
-        Renamed files are no longer used, so they don't count. A missing segment counts until a repair has
-        created a later segment.
+        Quarantined (renamed) files don't count, because they are no longer used. A missing segment counts
+        until a repair has created a later segment.
         """
         paths = [path for path, inode in names.items() if inode.is_corrupt]
         if self._missing_segment and all(
@@ -390,13 +402,13 @@ class SimFileSystem:
         return sorted(path.name for path in paths if path.suffix in (".log", ".snap"))
 
     def clear_faults(self) -> None:
-        """Ends all faults."""
+        """Cancel pending I/O errors and power cuts, and restore the free space."""
         self.fail_syncs = self.fail_writes = self.fail_reads = 0
         self.calls_until_power_cut = -1
         self.restore_free_space()
 
     def count_down_to_power_cut(self) -> None:
-        """Raises ``PowerCut`` if the countdown has ended. Called before each change."""
+        """Raise ``PowerCut`` if the countdown has reached zero. Called before each mutation."""
         if self.calls_until_power_cut > 0:
             self.calls_until_power_cut -= 1
         elif self.calls_until_power_cut == 0:
@@ -409,12 +421,12 @@ class SimFileSystem:
             _raise_if_errno(errno.EIO)
 
     def fill_disk(self, free_bytes: int) -> None:
-        """Lets another program use all space except ``free_bytes``."""
+        """Simulate another program using all disk space except ``free_bytes``."""
         self._limit_bytes = self._used_bytes + free_bytes
         self.was_filled = True
 
     def shrink_disk(self, free_bytes: int) -> None:
-        """Makes the disk so small that it has ``free_bytes`` beside the server's data. It has no reserve."""
+        """Shrink the disk to the server's data plus ``free_bytes``, and remove the space reserve."""
         for names in self._possible_directory_states():
             for path in [path for path, inode in names.items() if inode.empty_bytes]:
                 del names[path]
@@ -438,27 +450,30 @@ class SimFileSystem:
         return sum(len(inode.cached) + inode.empty_bytes for inode in self._names.values())
 
     def get_space_errno(self, size_bytes: int) -> int:
+        """Return ENOSPC if ``size_bytes`` don't fit on the disk, otherwise 0."""
         return errno.ENOSPC if self.is_filled and size_bytes > self.free_bytes else 0
 
     def next_write_errno(self) -> int:
+        """Consume one injected write failure and return its errno, or return 0 if there is none."""
         if self.fail_writes:
             self.fail_writes -= 1
             return errno.EIO
         return 0
 
     def next_sync_errno(self) -> int:
+        """Consume one injected sync failure and return its errno, or return 0 if there is none."""
         if self.fail_syncs:
             self.fail_syncs -= 1
             return errno.EIO
         return 0
 
-    # -- storage.files.FileSystem -------------------------------------------------------------------------------
+    # -- storage.files.FileSystem --------------------------------------------------------------------------
 
     def make_directory(self, path: Path) -> None:
         pass
 
     def list_directory(self, directory: Path) -> list[str]:
-        # Parts are faster to compare than paths.
+        # Comparing ``parts`` is faster than comparing paths.
         parts = directory.parts
         return sorted(path.name for path in self._names if path.parts[:-1] == parts)
 
@@ -466,7 +481,7 @@ class SimFileSystem:
         if path in self._names:
             return self._names[path]
 
-        # Directories aren't stored. Of the names that are asked for, only theirs have no suffix.
+        # Directories aren't stored. Among the paths that callers pass, only directories lack a suffix.
         return None if path.suffix else self._directory_id
 
     def read(self, path: Path) -> bytes:
@@ -480,7 +495,7 @@ class SimFileSystem:
         pass
 
     def open_without_faults(self, path: Path) -> BytesIO:
-        """Opens a file for a check, without faults."""
+        """Open a file for an invariant check, bypassing fault injection."""
         return BytesIO(self._get_inode(path).cached)
 
     def create(self, path: Path, *, ahead_bytes: int = 0) -> SimFile:
@@ -519,15 +534,19 @@ class SimFileSystem:
 
     def unlink(self, path: Path) -> None:
         self.count_down_to_power_cut()
-        self._update_directory({p: inode for p, inode in self._names.items() if p != path})
+        self._update_directory(
+            {other_path: inode for other_path, inode in self._names.items() if other_path != path}
+        )
 
     def sync_directory(self, path: Path) -> None:
         self.count_down_to_power_cut()
         self.sync_calls += 1
-        before, self._durable_names, self._unsynced_names = self._durable_names, dict(self._names), []
+        previous = self._durable_names
+        self._durable_names = dict(self._names)
+        self._unsynced_names = []
         if self._on_directory_synced is not None:
-            new = {each.name for each, inode in self._names.items() if before.get(each) is not inode}
-            self._on_directory_synced({each.name for each in self._names}, new)
+            new_names = {file.name for file, inode in self._names.items() if previous.get(file) is not inode}
+            self._on_directory_synced({file.name for file in self._names}, new_names)
 
     def lock(self, path: Path) -> SimFileLock:
         if path in self._locked:

@@ -1,7 +1,7 @@
-"""Everything that the simulator needs of the internals of asyncio and CPython.
+"""The simulator's access to asyncio and CPython internals.
 
-This is the only module of raftkv that may use private names of another package. If a new release of Python
-breaks the simulator, look here first.
+This is the only raftkv module that may use another package's private names. If a new Python release breaks
+the simulator, look here first.
 """
 
 from __future__ import annotations
@@ -26,43 +26,44 @@ LOOP_LOOKUP = mixins._LoopBoundMixin, "_get_loop"
 
 _SUSPENDABLE_TYPES = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
 
-# This bit in the word before an object marks the object as finalized.
+# The bit in an object's GC header that marks the object as finalized.
 _FINALIZED_BIT = 1
 
 
 def abandon_task(task: asyncio.Task[Any]) -> None:
-    """Lets ``task`` be freed without a warning, although it is pending."""
+    """Suppress the warning that asyncio logs if ``task`` is destroyed while still pending."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]
 
 
 def get_unretrieved_error(task: asyncio.Task[Any]) -> BaseException | None:
-    """Returns the exception of ``task``, unless other code has retrieved it.
-
-    This call doesn't retrieve it.
-    """
+    """Return the task's exception if no code has retrieved it yet, without marking it as retrieved."""
     return task._exception if task._log_traceback else None
 
 
 def discard_coroutines() -> None:
-    """Let all coroutines and generators that were created since the last garbage collection be freed without
-    running them again. See decision 39.
+    """Prevent recently created coroutines and generators from running cleanup code when they are freed.
 
-    Python finalizes an object only once (PEP 442), so this marks them as finalized. On interpreters that
-    keep the mark elsewhere, the cleanup of killed processes runs after the end of the simulation.
+    This covers all that were created since the last garbage collection (decision 39). It marks them as
+    finalized, because Python finalizes an object only once (PEP 442). On interpreters that store the flag
+    elsewhere, it does nothing, and the cleanup code of killed processes runs after the simulation ends.
     """
     if _has_known_gc_layout():
-        for each in [each for each in gc.get_objects(0) if type(each) in _SUSPENDABLE_TYPES]:
-            _get_gc_header(each).value |= _FINALIZED_BIT
+        coroutines = [tracked for tracked in gc.get_objects(0) if type(tracked) in _SUSPENDABLE_TYPES]
+        for coroutine in coroutines:
+            _get_gc_header(coroutine).value |= _FINALIZED_BIT
 
 
 def _get_gc_header(tracked: object) -> ctypes.c_size_t:
-    """Returns the last word of the garbage collector's header, which precedes the object."""
+    """Return the last word of the GC header, which immediately precedes the object in memory."""
     return ctypes.c_size_t.from_address(id(tracked) - ctypes.sizeof(ctypes.c_size_t))
 
 
 @cache
 def _has_known_gc_layout() -> bool:
-    """Whether the mark is where we expect it. This only reads memory, so it is safe on future releases."""
+    """Return whether this interpreter stores the finalized flag at ``_FINALIZED_BIT``.
+
+    The check only reads memory, so it is safe on future Python releases.
+    """
     if sys.implementation.name != "cpython" or sysconfig.get_config_var("Py_GIL_DISABLED"):
         return False
     finalized: list[object] = []
@@ -75,8 +76,7 @@ def _has_known_gc_layout() -> bool:
             finalized.append(self)
 
     fresh = Probe()
+    # This instance is finalized immediately, and its ``__del__`` resurrects it into ``finalized``.
     Probe()
-    return [_get_gc_header(each).value & _FINALIZED_BIT for each in (fresh, *finalized)] == [
-        0,
-        _FINALIZED_BIT,
-    ]
+    flags = [_get_gc_header(probe).value & _FINALIZED_BIT for probe in (fresh, *finalized)]
+    return flags == [0, _FINALIZED_BIT]

@@ -1,14 +1,13 @@
-"""An asyncio event loop in virtual time, for one process of a simulation.
+"""An asyncio event loop that runs one simulated process in virtual time.
 
-Any asyncio code works on it, except for the loop's own I/O (sockets, signals): coroutines, tasks, timers,
-locks, timeouts and executors. Time passes only from event to event, so hours take seconds, and a program does
-the same each time.
+It supports coroutines, tasks, timers, locks, timeouts and executors, but not the loop's own I/O (sockets and
+signals). Time jumps from event to event, so hours take seconds, and execution is deterministic.
 
-- Loops share a ``SimWorld``, and each has its own clock, which may be fast or slow.
-- A pass of the loop takes ``ITERATION_MS``, so that time passes even for a program that only yields.
-- ``pause`` and ``resume`` correspond to SIGSTOP and SIGCONT, and ``kill`` to SIGKILL: nothing that was
-  scheduled happens any more, and coroutines are closed where they wait.
-- Exceptions in callbacks go to the exception handler. Without one, they end the simulation.
+- Loops share a ``SimWorld``, but each has its own clock, which may run fast or slow.
+- Each loop iteration takes ``ITERATION_MS``, so that time advances even if a program only yields.
+- ``pause`` and ``resume`` correspond to SIGSTOP and SIGCONT. ``kill`` corresponds to SIGKILL: scheduled
+  callbacks never run, and suspended coroutines are closed.
+- Exceptions in callbacks go to the exception handler. If none is set, they end the simulation.
 """
 
 from __future__ import annotations
@@ -65,15 +64,17 @@ def _noop() -> None:
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
+    """An event loop whose iterations and timers are events of a ``SimWorld``."""
+
     task_class: type[asyncio.Task[Any]] = asyncio.Task
 
     def __init__(
         self, world: SimWorld, name: str = "", rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
     ) -> None:
-        """The loop's clock starts at 0, and runs ``rate`` times as fast as virtual time.
+        """Create a loop whose clock starts at 0 and runs ``rate`` times as fast as virtual time.
 
-        ``waited_s`` returns the total time that the process would have waited for its disk. A call in an
-        executor takes as long as that total grows during the call.
+        ``waited_s`` returns the process's cumulative simulated disk wait time. The amount by which it grows
+        during an executor call becomes the duration of that call.
         """
         self.name = name
         self.after_callback: Callable[[], None] | None = None
@@ -83,32 +84,33 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._started_ms = world.now_ms
         self._ready: deque[CallbackHandle] = deque()
 
-        # This is true while a pass is scheduled or running.
+        # True while an iteration is scheduled or running. Stays true after a kill, so that none is scheduled.
         self._iteration_pending = False
 
-        # This is the time of the latest timer that was due. Rounding must not make the clock show less.
+        # The deadline of the latest timer that fired. Rounding must not make ``time`` return less.
         self._not_before_s = 0.0
         self._paused = False
+        # Events that came due while the loop was paused.
         self._deferred: list[Callable[[], None]] = []
         self._closed = False
         self._tasks: list[asyncio.Task[Any]] = []
 
-        # When the list has this many tasks, the finished tasks are removed.
+        # Finished tasks are pruned when ``_tasks`` reaches this length.
         self._max_tasks = 64
         self._exception_handler: ExceptionHandler | None = None
 
     def time(self) -> float:
-        """Returns the seconds since the loop was created, by its own clock."""
+        """Return the seconds since the loop was created, by its own clock."""
         time_s = (self._world.now_ms - self._started_ms) * self._rate / 1000
 
         # max() would take twice as long.
         return time_s if time_s > self._not_before_s else self._not_before_s
 
     def to_world_ms(self, time_s: float) -> float:
-        """Returns the virtual time at which ``time`` returns ``time_s``."""
+        """Convert a time on this loop's clock to the world's virtual time."""
         return self._started_ms + time_s * 1000 / self._rate
 
-    # -- calls. The types of arguments aren't checked against those of the callback --------------------
+    # -- scheduling (arguments aren't type-checked against the callback) -----------------------------------
 
     def call_soon(self, callback: Callback, *args: Any, context: Context | None = None) -> CallbackHandle:  # type: ignore[override]
         handle = CallbackHandle(callback, args, context)
@@ -125,8 +127,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         handle = CallbackHandle(callback, args, context, when)
         at_ms = self.to_world_ms(when)
 
-        # A timer that is due waits for one pass. Otherwise, a timer that is early by a rounding error would
-        # loop forever.
+        # Delay an already due timer by one iteration. Otherwise, a timer that fires early because of a
+        # rounding error would be rescheduled forever without time advancing.
         if when <= self.time():
             at_ms = self._world.now_ms + ITERATION_MS
         self._world.call_at(at_ms, partial(self._on_timer_due, handle))
@@ -138,16 +140,16 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def post_callback(self, callback: Callback, *args: Any) -> None:
-        """Calls ``callback`` from outside the loop, such as for a message. An idle loop calls it at once."""
+        """Submit a callback for an external event, such as a message. An idle loop runs it immediately."""
         if not self._closed:
             self._enqueue_and_wake(CallbackHandle(callback, args, None))
 
     def spawn(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Runs ``function`` as a task, from outside the loop as with ``post_callback``."""
+        """Start ``function`` as a task from outside the loop, like ``post_callback``."""
         self.post_callback(lambda: self.create_task(function()))
 
-    def run_in_background(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Runs ``call`` in another thread of this process after ``delay_s``."""
+    def run_in_background(self, delay_s: float, callback: Callable[[], None]) -> None:
+        """Run ``callback`` after ``delay_s``, as if in another thread of this process."""
 
         def run() -> None:
             if self._closed:
@@ -155,22 +157,26 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             if self._paused:
                 self._deferred.append(run)
             else:
-                call()
+                callback()
 
         self._world.call_at(self._world.now_ms + delay_s * 1000 / self._rate, run)
 
     def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        """Runs ``func`` in a simulated thread. ``executor`` is ignored."""
+        """Run ``func`` in a simulated thread. ``executor`` is ignored."""
         future = self.create_future()
 
         def run() -> None:
-            result, error, before_s = None, None, self._waited_s()
+            result = None
+            error = None
+            waited_before_s = self._waited_s()
             try:
                 result = func(*args)
             except BaseException as raised:
                 error = raised
-            took_s = self._waited_s() - before_s
-            self.run_in_background(took_s, lambda: self.post_callback(resolve_future, future, result, error))
+            elapsed_s = self._waited_s() - waited_before_s
+            self.run_in_background(
+                elapsed_s, lambda: self.post_callback(resolve_future, future, result, error)
+            )
 
         self.run_in_background(ITERATION_MS / 1000, run)
         return future
@@ -200,9 +206,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             return
         ready = self._ready
 
-        # Calls from within this pass must not start another pass.
+        # Prevent callbacks in this iteration from starting another iteration.
         self._iteration_pending = True
-        before = running_loop()
+        previous_loop = running_loop()
         set_running_loop(self)
         try:
             for _ in range(len(ready)):
@@ -215,13 +221,13 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 if self.after_callback is not None:
                     self.after_callback()
         finally:
-            set_running_loop(before)
+            set_running_loop(previous_loop)
         if ready:
             self._schedule_iteration()
         else:
             self._iteration_pending = False
 
-    # -- the process ---------------------------------------------------------------------------------------
+    # -- process control -----------------------------------------------------------------------------------
 
     @property
     def is_paused(self) -> bool:
@@ -234,11 +240,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if self._paused:
             self._paused = False
             deferred, self._deferred = self._deferred, []
-            for call in deferred:
-                self._world.call_at(self._world.now_ms, call)
+            for callback in deferred:
+                self._world.call_at(self._world.now_ms, callback)
 
     def kill(self) -> None:
-        """Ends the process, and closes its coroutines. What they do when they are closed has no effect.
+        """Kill the process and close its coroutines. Nothing that their cleanup code schedules will run.
 
         Must not be called from a callback.
         """
@@ -246,14 +252,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             return
         self._closed = self._iteration_pending = True
         self._deferred.clear()
-        before = running_loop()
+        previous_loop = running_loop()
         set_running_loop(self)
         for task in self._tasks:
             if not task.done():
                 abandon_task(task)
                 with suppress(BaseException):
                     task.get_coro().close()
-        set_running_loop(before)
+        set_running_loop(previous_loop)
         self._tasks.clear()
         self._ready.clear()
 
@@ -266,7 +272,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def is_running(self) -> bool:
         return running_loop() is self
 
-    # -- what asyncio needs --------------------------------------------------------------------------------
+    # -- other methods that asyncio requires ---------------------------------------------------------------
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
@@ -279,13 +285,13 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             raise RuntimeError("the event loop is closed")
         task = self.task_class(coro, loop=self, name=name, context=context)
         if len(self._tasks) >= self._max_tasks:
-            self._tasks = [each for each in self._tasks if not each.done()]
+            self._tasks = [existing for existing in self._tasks if not existing.done()]
             self._max_tasks = 64 + 2 * len(self._tasks)
         self._tasks.append(task)
         return task
 
     def get_task_factory(self) -> None:
-        """There is none. anyio's task groups ask for it."""
+        """Return None, as there is no task factory. anyio's task groups call this method."""
 
     def get_debug(self) -> bool:
         return False
@@ -303,7 +309,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
 
 def resolve_future(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-    """Sets the future's ``error``, or else its ``result``, unless the future was cancelled."""
+    """Complete ``future`` with ``error`` if there is one, or with ``result``. Skip a cancelled future."""
     if future.done():
         return
     if error is None:

@@ -1,11 +1,12 @@
-"""The simulated network. Links lose, duplicate, delay and reorder messages, fill up, and break.
+"""The simulated network between peers, with message loss, duplication, delay, reordering and partitions.
 
-A frame is what one node sends another at once. An ordered link delivers whole frames in order, like a
-connection; others deliver each message separately. A link can be cut several times, and works again when all
-cuts are healed.
+A *link* is one direction between two nodes, and a *frame* is a batch of messages sent over it together. An
+ordered link delivers whole frames in order, like TCP, while an unordered link delivers each message
+separately. A full link drops frames. Cuts can overlap: a link works again only when all of its cuts are
+healed.
 
-The bandwidth of a link can be limited. Then large messages have a separate connection, as in
-``transport/link.py``, and each of the two keeps its order.
+If a link's bandwidth is limited, bulk messages use a separate connection, as in ``transport/link.py``. Each
+of the two connections preserves order.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ from raftkv.sim.world.trace import format_envelope, to_story_step
 from raftkv.sim.world.world import SimWorld
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
-# Streams break this many times less often than frames are lost.
+# Stream chunks are lost at the frame loss rate divided by this number.
 STREAM_LOSS_DIVISOR = 10
-# This share of the frames is really encoded and decoded.
+# The fraction of frames that make a round trip through the real codec.
 ENCODE_PROBABILITY = 0.02
 
-# This is the size of a message without data. It is less than in reality, as the links are narrower, too.
+# The size of a message without its payload. Unrealistically small, because simulated bandwidths are too.
 MESSAGE_BYTES = 5
 _PERIODIC_MESSAGES = (Heartbeat, HeartbeatReply, LeaseGrant)
 
@@ -49,25 +50,27 @@ Link = tuple[NodeId, NodeId]
 
 @dataclass(slots=True)
 class LinkState:
+    """The active faults and in-flight traffic of one link."""
+
+    # The number of active cuts. The link works only while this is 0.
     cuts: int = 0
 
-    # This numbers the link's connections. A broken connection loses what is in flight.
+    # The current connection's number. Incremented on disconnect, which drops all in-flight frames.
     connection: int = 0
 
-    # This many frames are in flight.
     frames_in_flight: int = 0
     clogged_until_ms: float = 0.0
     last_arrival_ms: float = 0.0
 
-    # This is the bandwidth of each of the link's two connections. 0 means no limit.
+    # The bandwidth of each of the link's two connections, or 0 for unlimited.
     bytes_per_ms: float = 0.0
 
-    # Each connection has sent everything at this time. The key is ``Envelope.bulk``.
+    # When each connection finishes sending its backlog, keyed by ``Envelope.bulk``.
     busy_until_ms: dict[bool, float] = field(default_factory=dict)
 
 
 def estimate_wire_bytes(envelope: Envelope) -> int:
-    """Returns the approximate number of bytes that ``envelope`` has on the wire."""
+    """Return the approximate size of ``envelope`` on the wire."""
     match envelope.message:
         case AppendEntries(entries=entries) | Promise(entries=entries):
             return MESSAGE_BYTES + sum([len(entry.data) for entry in entries])
@@ -79,26 +82,33 @@ def estimate_wire_bytes(envelope: Envelope) -> int:
 
 @dataclass(slots=True)
 class SimNetwork:
+    """The links between all nodes of one cluster."""
+
     world: SimWorld
     plan: NetworkPlan
     nodes: Sequence[NodeId]
     deliver: Callable[[NodeId, Sequence[Envelope]], None]
     on_peer_lost: Callable[[NodeId, NodeId], None]
-    """This is called with the node that notices a loss, and with the lost peer."""
+    """Called with the node that detects a disconnect, and the peer that it lost."""
     is_traced: bool = True
 
-    # A reliable network doesn't lose or duplicate frames at random.
+    # Disables random frame loss and duplication.
     is_reliable: bool = False
 
-    # This counts how often each follower has refused entries.
+    # The number of ``AppendEntries`` rejections sent by each follower.
     append_rejections: Counter[NodeId] = field(default_factory=Counter)
 
-    # This is true if any link has a limited bandwidth.
+    # Whether any link has a bandwidth limit.
     _is_bandwidth_limited: bool = False
     links: dict[Link, LinkState] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.links = {(a, b): LinkState() for a in self.nodes for b in self.nodes if a != b}
+        self.links = {
+            (sender, receiver): LinkState()
+            for sender in self.nodes
+            for receiver in self.nodes
+            if sender != receiver
+        }
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         frames: dict[tuple[NodeId, bool], list[Envelope]] = {}
@@ -125,6 +135,7 @@ class SimNetwork:
         return decoded
 
     def _send_frame(self, link: Link, frame: list[Envelope], is_bulk: bool) -> None:
+        """Drop, transmit or duplicate a frame, depending on the link's state and the plan."""
         state = self.links[link]
         random = self.world.random
         world = self.world
@@ -141,23 +152,23 @@ class SimNetwork:
         self._transmit(link, frame, is_bulk)
         if not self.is_reliable and random.random() < self.plan.duplication:
             world.probes["frame duplicated"] += 1
-            # Some copies arrive much later, after elections and restarts.
+            # Some duplicates arrive much later, after elections and restarts.
             very_late = not self.plan.keeps_order and random.random() < 0.1
             late_ms = random.expovariate(1 / self.plan.replay_ms) if very_late else 0.0
             self._transmit(link, frame, is_bulk, late_ms)
 
     def _transmit(self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0) -> None:
+        """Compute a frame's arrival time, and schedule its delivery."""
         state = self.links[link]
         world = self.world
         plan = self.plan
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
         arrival_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
         if state.bytes_per_ms:
-            took_ms = sum(map(estimate_wire_bytes, frame)) / state.bytes_per_ms
-            free_ms = state.busy_until_ms[is_bulk] = (
-                max(world.now_ms, state.busy_until_ms.get(is_bulk, 0.0)) + took_ms
-            )
-            arrival_ms = max(free_ms + plan.min_delay_ms, state.clogged_until_ms)
+            transmit_ms = sum(map(estimate_wire_bytes, frame)) / state.bytes_per_ms
+            sent_ms = max(world.now_ms, state.busy_until_ms.get(is_bulk, 0.0)) + transmit_ms
+            state.busy_until_ms[is_bulk] = sent_ms
+            arrival_ms = max(sent_ms + plan.min_delay_ms, state.clogged_until_ms)
         elif plan.keeps_order:
             arrival_ms = max(arrival_ms, state.last_arrival_ms)
         elif arrival_ms < state.last_arrival_ms:
@@ -173,31 +184,31 @@ class SimNetwork:
             self.deliver(link[1], frame)
 
     def send_stream_chunk(
-        self, link: Link, connection: int, slow_ms: float, then: Callable[[], None]
+        self, link: Link, connection: int, extra_delay_ms: float, on_arrival: Callable[[], None]
     ) -> None:
-        """Sends a piece of a stream, beside the frames.
+        """Send one chunk of a stream, independently of the link's frames.
 
-        ``then`` is called at its arrival, unless connection number ``connection`` has broken. The sender
-        isn't notified of a loss.
+        ``on_arrival`` is called unless the chunk is lost or connection number ``connection`` has broken. The
+        sender isn't notified of a loss.
         """
         state = self.links[link]
         world = self.world
         plan = self.plan
-        breaks = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS_DIVISOR
-        if breaks or state.cuts:
+        is_lost = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS_DIVISOR
+        if is_lost or state.cuts:
             return
-        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + slow_ms
+        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
 
         def arrive() -> None:
             if state.connection == connection and not state.cuts:
-                then()
+                on_arrival()
 
         world.call_at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
 
     def _trace_message(self, envelope: Envelope) -> None:
         self.world.trace(format_envelope(envelope))
 
-        # Most messages are periodic, so they skip the rest.
+        # Fast path: most messages are periodic, and need no story step or probe.
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.has_details:
@@ -227,7 +238,7 @@ class SimNetwork:
         return [link for link in self.links if link[1] == node]
 
     def cut_links(self, links: Iterable[Link]) -> list[Link]:
-        """Cuts ``links`` without notice, and returns them for ``heal_links``."""
+        """Cut ``links`` without notifying the nodes, and return them for ``heal_links``."""
         cut = list(links)
         for link in cut:
             self.links[link].cuts += 1
@@ -244,21 +255,24 @@ class SimNetwork:
         self.limit_bandwidth(self.links, 0.0)
 
     def limit_bandwidth(self, links: Iterable[Link], bytes_per_ms: float) -> None:
-        """Limits the bandwidth of each connection of ``links``. 0 means no limit."""
+        """Limit the bandwidth of each connection of ``links``. 0 means unlimited."""
         for link in links:
             self.links[link].bytes_per_ms = bytes_per_ms
         self._is_bandwidth_limited = any(state.bytes_per_ms for state in self.links.values())
 
     def clog_links(self, links: Iterable[Link], until_ms: float) -> None:
+        """Delay the arrival of everything sent on ``links`` until at least ``until_ms``."""
         for link in links:
             self.links[link].clogged_until_ms = until_ms
 
-    def disconnect(self, one: NodeId, other: NodeId, notified: Iterable[NodeId]) -> None:
-        """Breaks the connections between two nodes. The ``notified`` nodes notice it a little later."""
-        for link in ((one, other), (other, one)):
+    def disconnect(self, node_a: NodeId, node_b: NodeId, notified: Iterable[NodeId]) -> None:
+        """Break the connections between two nodes. The ``notified`` nodes detect it after a short delay."""
+        for link in ((node_a, node_b), (node_b, node_a)):
             self.links[link].connection += 1
             self.links[link].last_arrival_ms = 0.0
             self.links[link].busy_until_ms.clear()
         for node in notified:
-            lost = other if node == one else one
-            self.world.call_later(self.world.random.uniform(0, 10), partial(self.on_peer_lost, node, lost))
+            lost_peer = node_b if node == node_a else node_a
+            self.world.call_later(
+                self.world.random.uniform(0, 10), partial(self.on_peer_lost, node, lost_peer)
+            )

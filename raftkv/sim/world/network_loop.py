@@ -1,4 +1,4 @@
-"""The event loop of a simulated process that has connections."""
+"""A virtual-time event loop that can open simulated TCP connections."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from raftkv.sim.world.transport import SimulatedTransport
 
 
 class _DeterministicTask(asyncio.Task[Any]):
-    """A task with a fixed hash, so that sets of tasks have the same order in every run.
+    """A task with a deterministic hash, so that sets of tasks iterate in the same order in every run.
 
     ``asyncio.wait`` and ``TaskGroup`` use such sets.
     """
 
     def __init__(self, coro: Any, *, loop: NetworkLoop, **options: Any) -> None:
-        self._number = loop.created_tasks = loop.created_tasks + 1
+        loop.created_tasks += 1
+        self._number = loop.created_tasks
         options["name"] = options["name"] or f"Task-{self._number}"
         super().__init__(coro, loop=loop, **options)
 
@@ -27,7 +28,7 @@ class _DeterministicTask(asyncio.Task[Any]):
 
 
 class NetworkLoop(VirtualLoop):
-    """A loop that connects through ``sockets``. So do the real HTTP clients that run on it."""
+    """A loop whose connections, including those of real HTTP clients, go through a ``SocketNetwork``."""
 
     task_class = _DeterministicTask
 
@@ -45,14 +46,14 @@ class NetworkLoop(VirtualLoop):
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """Connects to ``host``. Each host has only one port, so ``port`` is ignored."""
+        """Connect to ``host``. Each host has only one port, so ``port`` is ignored."""
         return await self.sockets.connect(self, host, protocol_factory())
 
     def client_transport(self) -> SimulatedTransport:
-        """Returns the transport for an HTTP client on this loop (see ``transport.VirtualNetworkLoop``)."""
+        """Return the transport for an HTTP client on this loop (see ``transport.VirtualNetworkLoop``)."""
         return SimulatedTransport()
 
     def kill(self) -> None:
-        # The connections end first, so that coroutines can't send anything when they are closed.
+        # Reset the connections first, so that coroutines can't send anything while they are being closed.
         self.sockets.reset_connections(self)
         super().kill()

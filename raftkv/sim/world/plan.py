@@ -1,6 +1,7 @@
-"""The plan of a run: the cluster, its limits, the faults and the clients. ``swarm.py`` draws it from a seed.
+"""The configuration (*plan*) of a simulation run: cluster size, limits, faults and clients.
 
-The trace begins with the plan, so renaming a field or a kind of fault changes the hash of every run.
+``faults/swarm.py`` draws a random plan from the seed. The trace starts with the plan, so renaming a field or
+a fault kind changes the hash of every run.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from raftkv.state_machine.commands.cost import MAX_WORK
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
 FAULTS = (
-    # A node loses power, and any part of what wasn't synced.
+    # A node loses power, and with it an arbitrary part of its unsynced data.
     "power_cut",
-    # A node loses power between two calls of the file system.
+    # A node loses power between two file system calls.
     "power_cut_in_write",
     # A node gets SIGKILL. The page cache survives.
     "kill",
-    # Several nodes, or all, lose power at once.
+    # Several or all nodes lose power simultaneously.
     "mass_power_cut",
     # For a while, every leader fails soon after its election.
     "leader_churn",
@@ -35,11 +36,11 @@ FAULTS = (
     "transfer",
     # A node gets SIGSTOP.
     "pause",
-    # All nodes get SIGSTOP at once.
+    # All nodes get SIGSTOP simultaneously.
     "pause_all",
     # A leader is disconnected until it is replaced, and then elected again.
     "reelect_leader",
-    # The next six faults strike a node's disk.
+    # Faults of one node's disk.
     "slow_disk",
     "fsync_error",
     "write_error",
@@ -69,24 +70,26 @@ FAULTS = (
     "lose_connection",
     # A link holds back its messages for a while.
     "clog",
-    # Half of the nodes are clogged one by one, and unclogged in another order.
+    # Half of the nodes are clogged one by one, and unclogged in a different order.
     "swizzle",
 )
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkPlan:
+    """The latency and reliability of the links between nodes."""
+
     min_delay_ms: float = 0.2
 
     # A frame's delay is ``min_delay_ms`` plus an exponentially distributed time with this mean.
     mean_delay_ms: float = 0.3
-    loss: float = 0.0  # share of frames
+    loss: float = 0.0  # fraction of frames
     duplication: float = 0.0
 
-    # Links keep the order of frames, like TCP connections.
+    # Whether links deliver frames in order, like TCP connections.
     keeps_order: bool = True
 
-    # This is the mean delay of a very late copy.
+    # Mean delay of a very late duplicate.
     replay_ms: float = 0.0
 
     # A link drops frames while this many are in flight.
@@ -95,48 +98,50 @@ class NetworkPlan:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPlan:
+    """Settings for taking and transferring snapshots."""
+
     # A snapshot is taken after this many bytes of log. 0 disables this trigger.
     log_bytes: int = 0
 
     # A small store takes a snapshot after this many entries. 0 disables this trigger.
     log_entries: int = 0
 
-    # About this many entries are kept in memory for slow followers.
+    # Approximate number of entries retained in memory for slow followers.
     margin: int = 0
 
-    # This is the mean additional delay of a chunk that is sent.
+    # Mean extra delay per transferred chunk.
     stream_ms: float = 0.1
 
-    # A transfer without progress times out after this time.
+    # Timeout for a transfer that makes no progress.
     timeout_ms: float = 5_000.0
 
 
 @dataclass(frozen=True, slots=True)
 class FeaturesPlan:
-    """The plan for requests other than plain puts and deletes."""
+    """Settings for requests other than plain puts and deletes."""
 
-    # This share of all writes uses these features.
+    # The fraction of all writes that use these features.
     share: float
 
-    # Leases get one of these TTLs.
+    # The lease TTLs to choose from.
     ttl_ms: tuple[int, ...]
 
-    # The history keeps about this many changes.
+    # Approximate number of changes that the history retains.
     keep: int
 
-    # This is the mean pause of the watching client.
+    # Mean polling interval of the watch client.
     watch_ms: float
 
-    # Each process draws one of these work limits for commands.
+    # Work budgets for commands. Each process picks one at random.
     work_limits: tuple[int, ...] = (MAX_WORK,)
 
-    # Each process uses one of these sizes of slices. With few rows, most commands have several slices.
+    # Slice sizes, of which each process uses one. With a small size, most commands take several slices.
     slice_rows: tuple[int, ...] = (SLICE_ROWS,)
 
 
 @dataclass(frozen=True, slots=True)
 class SimulationPlan:
-    """The plan of a run. The default is a healthy cluster without clients."""
+    """The configuration of a run. The defaults describe a healthy cluster without clients."""
 
     size: int = 3
     timing: RaftTiming = RaftTiming()
@@ -150,65 +155,66 @@ class SimulationPlan:
     # Clocks run at rates from 1 - clock_drift to 1 + clock_drift.
     clock_drift: float = 0.0
 
-    # Each item is a kind of fault, and its mean number per virtual second.
+    # (fault kind, mean occurrences per virtual second) pairs.
     faults: tuple[tuple[str, float], ...] = ()
 
-    # This is the mean length of an outage, a partition or a pause.
+    # Mean duration of an outage, a partition or a pause.
     outage_ms: float = 1000.0
 
-    # The phase with faults lasts this long.
+    # Duration of the fault injection phase.
     duration_ms: float = 0.0
     clients: int = 0
     keys: int = 0
 
-    # This is the mean pause of a client between requests.
+    # Mean delay between a client's requests.
     think_ms: float = 0.0
 
-    # Requests time out after this time.
+    # Request timeout.
     timeout_ms: float = 0.0
 
-    # These are the shares of requests that are reads, of reads that accept the leader's lease, and of plain
-    # writes that have a condition.
+    # The fraction of requests that are reads.
     reads: float = 0.0
+    # The fraction of reads that may be served under the leader lease.
     lease_reads: float = 0.0
+    # The fraction of plain writes that are conditional.
     conditions: float = 0.0
     value_bytes: int = 0  # maximum
 
-    # A further client waits until all members confirm entries, as writes with ``replicated=all`` do.
+    # Whether an extra client waits for all members to confirm entries, as with ``replicated=all``.
     confirms: bool = False
 
-    # This many servers can be added. Random membership changes only happen if there are any.
+    # The number of spare servers that can be added. 0 disables random membership changes.
     spares: int = 0
     features: FeaturesPlan = FeaturesPlan(0.0, (1000,), 1000, 1000.0)
 
-    # An operator replaces members whose disks were lost.
+    # Whether an operator replaces members that have lost their disks.
     replaces_members: bool = False
 
-    # The initial members start within this time, and create the cluster themselves. With 0, the cluster
-    # already exists.
+    # The initial members start within this time, and bootstrap the cluster. With 0, the cluster already
+    # exists.
     latest_start_ms: float = 0.0
 
-    # The run ends with this gray failure, if there is one.
+    # The gray failure to test at the end of the run, or "" for none.
     trial: str = ""
     intervals: TaskIntervals = TaskIntervals()
 
-    # These are the ids of the clusters that this cluster was restored from.
+    # The ids of the clusters that this cluster was restored from.
     former_ids: tuple[str, ...] = ()
 
-    # Nodes repair damage when they start.
+    # Whether nodes repair corruption at startup.
     repairs: bool = False
 
-    # Each node has this much memory, which limits its log and its history. 0 means no limit.
+    # Memory per node, which limits its log and history. 0 means unlimited.
     memory_bytes: int = 0
 
-    # This is the pause between checks of the files. 0 means no checks.
+    # Interval between scrubs (file integrity checks). 0 disables scrubbing.
     scrub_ms: float = 0.0
 
-    # These are the size limits of the servers' archives, in the order of ``names``. 0 means no archive. If
-    # the tuple is empty, there are no wall clocks.
+    # Each server's archive size limit, in the order of ``names``. 0 means no archive. An empty tuple also
+    # disables wall clocks.
     archives: tuple[int, ...] = ()
 
-    # Archives keep changes for this long.
+    # How long archives retain changes.
     archive_ms: float = 86_400_000.0
 
     @property
@@ -228,7 +234,7 @@ class SimulationPlan:
 
 @dataclass(frozen=True, slots=True)
 class ScheduledFault:
-    # Faults are numbered from 1, in the order of their times.
+    # Faults are numbered chronologically, starting at 1.
     number: int
     at_ms: float
     kind: str
@@ -241,11 +247,12 @@ class ScheduledFault:
 
 
 def draw_fault_schedule(random: Random, plan: SimulationPlan) -> list[ScheduledFault]:
-    drawn: list[tuple[float, str]] = []
+    """Draw each fault kind's times from a Poisson process, and return all faults in chronological order."""
+    occurrences: list[tuple[float, str]] = []
     for kind, per_second in plan.faults:
         at_ms = random.expovariate(per_second / 1000)
         while at_ms < plan.duration_ms:
-            drawn.append((at_ms, kind))
+            occurrences.append((at_ms, kind))
             at_ms += random.expovariate(per_second / 1000)
-    numbered = enumerate(sorted(drawn), start=1)
+    numbered = enumerate(sorted(occurrences), start=1)
     return [ScheduledFault(number, at_ms, kind, random.getrandbits(32)) for number, (at_ms, kind) in numbered]

@@ -1,10 +1,12 @@
-"""TCP connections in virtual time: all HTTP of a simulation uses them, from clients and between groups.
+"""Simulated TCP connections, which carry all HTTP traffic from clients and between groups.
 
-Data arrives in order. While a host is cut off, its data waits, as if it were retransmitted. When a process
-ends, the other ends see their connections close. A writer must wait once ``SocketNetwork.window_bytes`` of its data
-are unread. A ``IdleTimeoutProxy`` and a TCP load balancer may stand between the processes and the nodes, and another
-server may have a node's address. With ``SocketFaults``, data is also delayed, lost, and delivered after its
-sender has given up.
+- Data arrives in order. While a host is partitioned, its data is held back, as if TCP were retransmitting it.
+- When a process dies, its peers see their connections close.
+- A writer must wait once ``SocketNetwork.window_bytes`` of its data are unread.
+- An ``IdleTimeoutProxy`` and a TCP load balancer may sit between the processes and the nodes. A *foreign*
+  server (one that isn't a raftkv node) may take over a node's address.
+- With ``SocketFaults``, data may also be delayed, lost, or delivered after the sender's connection has
+  broken.
 """
 
 from __future__ import annotations
@@ -29,35 +31,39 @@ _HIGH_WATER_BYTES = 64 << 10  # asyncio's default
 _UPGRADE_HEADER = b"Upgrade: websocket\r\n"
 _UPGRADE_STATUS_LINE = b"HTTP/1.1 101 "
 
-# Late data arrives within this time. Its receiver sees the end of the connection this much later again.
+# Maximum delay of late data (``SocketFaults.late``). The receiver sees EOF this long after the data.
 MAX_LATE_DELIVERY_MS = 1_000.0
 
 
 @dataclass(frozen=True, slots=True)
 class SocketFaults:
-    """The shares of all writes that meet each fault."""
+    """The probability of each fault, per socket write."""
 
     # The connection breaks, and the data never arrives.
     lost: float = 0.0
 
-    # The connection breaks for the sender, but the data still arrives later, as if a proxy had held it. If
-    # the sender has repeated a request meanwhile, the receiver gets an old copy.
+    # The connection breaks for the sender, but the data still arrives later, as if a proxy had buffered it.
+    # If the sender has retried the request in the meantime, the receiver gets a stale duplicate.
     late: float = 0.0
 
-    # The data takes longer, by ``mean_delay_ms`` on average. What follows on its connection waits for it.
+    # The data is delayed by ``mean_delay_ms`` on average, and holds up later data on its connection.
     delayed: float = 0.0
     mean_delay_ms: float = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class IdleTimeoutProxy:
-    """A proxy that ends the connections of ``hosts`` that were idle for ``idle_ms``.
+    """A proxy that terminates connections from ``hosts`` once they have been idle for ``idle_ms``.
 
-    It "closes" them, or "drops" them without telling either end, as a firewall does. One that "resets" them
-    only tells the client when that sends again. Or it "answers" as nginx does: with 504 if a request waits
-    for its response, and with 502 if the node is down.
+    ``idle_action`` selects how:
 
-    Unless it ``passes_upgrade``, it removes the header that asks for a WebSocket.
+    - "closes": both ends see the connection close.
+    - "drops": neither end is notified, as with a firewall.
+    - "resets": the server sees the connection close, but the client finds out only when it next sends.
+    - "answers": like nginx, the proxy responds with 504 to a pending request, and with 502 if the node is
+      down.
+
+    If ``passes_upgrade`` is false, the proxy strips the WebSocket ``Upgrade`` header.
     """
 
     hosts: Container[str]
@@ -67,69 +73,70 @@ class IdleTimeoutProxy:
 
 
 class SocketNetwork:
-    """All connections of a simulation."""
+    """All listeners and TCP connections of a simulation, and the faults that affect them."""
 
     def __init__(self, world: SimWorld) -> None:
         self.world = world
-        # The kernels of both ends buffer this much in each direction of a new connection.
+        # Combined kernel buffer size of both ends, per direction. Applies to new connections.
         self.window_bytes = sys.maxsize
 
-        # The next three fields are indexed by host.
+        # Host -> (event loop, protocol factory).
         self.listeners: dict[str, tuple[VirtualLoop, Callable[[], asyncio.Protocol]]] = {}
+        # The number of active partitions of each host.
         self.cuts: Counter[str] = Counter()
-        self.slow_ms: dict[str, float] = {}  # additional delay
+        self.slow_ms: dict[str, float] = {}  # extra delay per host
         self.open_sockets: dict[_SimSocket, None] = {}
 
-        # The data in these pipes waits for the end of a cut.
+        # Pipes whose data is held back until a partition heals. The dict serves as an ordered set.
         self.blocked_pipes: dict[_OneWayPipe, None] = {}
 
         # The proxy only applies to new connections.
         self.proxy: IdleTimeoutProxy | None = None
 
-        # While one of these hosts is down, another server answers its requests with this status line.
+        # Host -> the HTTP status with which a foreign server responds while that host is down.
         self.foreign_statuses: dict[str, str] = {}
 
-        # A TCP load balancer passes the connections of these clients on to these hosts.
+        # The clients and backend hosts of the TCP load balancer.
         self._balanced_clients: Container[str] = ()
         self._backends: Sequence[str] = ()
 
         # The faults apply to all connections.
         self.faults: SocketFaults | None = None
 
-    def draw_delay_ms(self, one: str, other: str) -> float:
-        slow_ms = self.slow_ms.get(one, 0.0) + self.slow_ms.get(other, 0.0)
+    def draw_delay_ms(self, sender: str, receiver: str) -> float:
+        slow_ms = self.slow_ms.get(sender, 0.0) + self.slow_ms.get(receiver, 0.0)
         return _MIN_DELAY_MS + self.world.random.expovariate(1 / _MEAN_DELAY_MS) + slow_ms
 
     def draw_fault(self, kind: Literal["lost", "late", "delayed"]) -> bool:
-        """Draws whether a write meets the fault ``kind``."""
+        """Decide randomly whether the fault ``kind`` affects a write."""
         if self.faults is None or self.world.random.random() >= getattr(self.faults, kind):
             return False
         self.world.probes[f"data {kind} on a socket"] += 1
         return True
 
     def draw_extra_delay_ms(self) -> float:
-        """Draws the time by which a fault delays a write. It is usually 0."""
+        """Return the extra delay that a "delayed" fault adds to a write, which is usually 0."""
         if self.faults is None or not self.draw_fault("delayed"):
             return 0.0
         return self.world.random.expovariate(1 / self.faults.mean_delay_ms)
 
     def reconnect(self, host: str) -> None:
-        """Ends one of the ``cuts`` of ``host``."""
+        """Heal one partition of ``host``, and retry delivery on all blocked pipes."""
         self.cuts[host] -= 1
-        waiting, self.blocked_pipes = self.blocked_pipes, {}
-        for pipe in waiting:
+        blocked, self.blocked_pipes = self.blocked_pipes, {}
+        for pipe in blocked:
             self.world.call_later(self.draw_delay_ms(*pipe.hosts), pipe.deliver)
 
     def enable_load_balancer(self, clients: Container[str], backends: Sequence[str]) -> None:
-        """Passes each new connection of ``clients`` on to any of the ``backends`` at which something listens.
+        """Route each new connection from ``clients`` to a random backend that is listening.
 
-        If there is none, the load balancer accepts the connection and closes it.
+        If no backend is listening, the load balancer accepts the connection and then closes it.
         """
         self._balanced_clients = clients
         self._backends = backends
 
     def inject_foreign_responses(self, host: str, status: str) -> None:
-        """Answers the clients that wait for ``host``, as a proxy does that has turned to another server."""
+        """Respond with ``status`` to clients waiting on ``host``, like a proxy that has switched servers."""
         for socket in list(self.open_sockets):
             if socket.peer is not None and socket.peer.loop.name == host and socket.is_awaiting_response:
                 socket.peer.peer = None
@@ -140,56 +147,65 @@ class SocketNetwork:
         return host in self.listeners and not self.listeners[host][0].is_closed()
 
     def reset_connections(self, loop: VirtualLoop) -> None:
-        """Closes the connections of a process."""
-        for socket in [each for each in self.open_sockets if each.loop is loop]:
+        """Abort all connections of the process that runs on ``loop``."""
+        loop_sockets = [socket for socket in self.open_sockets if socket.loop is loop]
+        for socket in loop_sockets:
             socket.abort()
 
     async def connect(
         self, loop: VirtualLoop, host: str, protocol: asyncio.Protocol
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """Connects to ``host``, as ``create_connection`` does. Raises ``ConnectionRefusedError``."""
+        """Connect to ``host`` like ``loop.create_connection``, or raise ``ConnectionRefusedError``."""
         is_balanced = loop.name in self._balanced_clients
         if is_balanced:
-            alive = [
-                each for each in self._backends if self._is_listening(each) or each in self.foreign_statuses
+            live_backends = [
+                backend
+                for backend in self._backends
+                if self._is_listening(backend) or backend in self.foreign_statuses
             ]
-            host = self.world.random.choice(alive or self._backends)
-        there = _OneWayPipe(self, loop.name, host)
-        back = _OneWayPipe(self, host, loop.name)
-        own = _SimSocket(self, loop, there)
+            host = self.world.random.choice(live_backends or self._backends)
+        to_server = _OneWayPipe(self, loop.name, host)
+        to_client = _OneWayPipe(self, host, loop.name)
+        client_socket = _SimSocket(self, loop, to_server)
         accepted = loop.create_future()
         proxy = self.proxy if self.proxy is not None and loop.name in self.proxy.hosts else None
 
-        def arrive() -> None:
-            server, make_protocol = self.listeners.get(host, (None, asyncio.Protocol))
+        def accept_or_refuse() -> None:
+            server_loop, make_protocol = self.listeners.get(host, (None, asyncio.Protocol))
             error = None
 
-            # A connection is accepted even if the process is paused, as a kernel would do.
-            if server is not None and not server.is_closed():
-                other = own.peer = _SimSocket(self, server, back)
-                other.peer = own
-                server.post_callback(lambda: other.attach_protocol(make_protocol()))
+            # Like a kernel, accept the connection even if the server process is paused.
+            if server_loop is not None and not server_loop.is_closed():
+                server_socket = client_socket.peer = _SimSocket(self, server_loop, to_client)
+                server_socket.peer = client_socket
+                server_loop.post_callback(lambda: server_socket.attach_protocol(make_protocol()))
             elif host in self.foreign_statuses:
-                back.send(partial(own.feed_data_and_eof, _build_error_response(self.foreign_statuses[host])))
+                to_client.send(
+                    partial(
+                        client_socket.feed_data_and_eof, _build_error_response(self.foreign_statuses[host])
+                    )
+                )
             elif proxy is not None and proxy.idle_action == "answers":
-                back.send(partial(own.feed_data_and_eof, _build_error_response("502 Bad Gateway")))
+                to_client.send(
+                    partial(client_socket.feed_data_and_eof, _build_error_response("502 Bad Gateway"))
+                )
             elif is_balanced:
-                back.send(partial(own.feed_data_and_eof, b""))
+                to_client.send(partial(client_socket.feed_data_and_eof, b""))
             else:
                 error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-            back.send(partial(loop.post_callback, resolve_future, accepted, None, error))
+            to_client.send(partial(loop.post_callback, resolve_future, accepted, None, error))
 
-        there.send(arrive)
-        own.may_upgrade = proxy is None or proxy.passes_upgrade
-        own.attach_protocol(protocol)
+        to_server.send(accept_or_refuse)
+        client_socket.may_upgrade = proxy is None or proxy.passes_upgrade
+        client_socket.attach_protocol(protocol)
         try:
             await accepted
         except BaseException:
-            own.abort()
+            client_socket.abort()
             raise
         if proxy is not None:
-            own.close_when_idle(proxy)
-        return own, protocol
+            client_socket.close_when_idle(proxy)
+        return client_socket, protocol
 
 
 def _build_error_response(status: str) -> bytes:
@@ -198,27 +214,29 @@ def _build_error_response(status: str) -> bytes:
 
 
 class _OneWayPipe:
-    """One direction of a connection."""
+    """One direction of a connection: a FIFO queue of (arrival time, delivery callback) pairs."""
 
     def __init__(self, sockets: SocketNetwork, *hosts: str) -> None:
         self.hosts = hosts
         self._sockets = sockets
         self._queue: deque[tuple[float, Callback]] = deque()
 
-    def send(self, arrive: Callback, extra_ms: float = 0.0) -> None:
+    def send(self, on_arrival: Callback, extra_ms: float = 0.0) -> None:
         world = self._sockets.world
         at_ms = world.now_ms + self._sockets.draw_delay_ms(*self.hosts) + extra_ms
-        self._queue.append((at_ms, arrive))
+        self._queue.append((at_ms, on_arrival))
         world.call_at(at_ms, self.deliver)
 
     def deliver(self) -> None:
+        """Run the callbacks that are due, in order, unless either host is partitioned."""
         sockets = self._sockets
         queue = self._queue
         if any(map(sockets.cuts.get, self.hosts)):
             sockets.blocked_pipes[self] = None
             return
         while queue and queue[0][0] <= sockets.world.now_ms:
-            queue.popleft()[1]()
+            _, on_arrival = queue.popleft()
+            on_arrival()
 
 
 class _SimSocket(asyncio.Transport):
@@ -230,10 +248,10 @@ class _SimSocket(asyncio.Transport):
         self.peer: _SimSocket | None = None
         self.may_upgrade = True
 
-        # The node has accepted this client's WebSocket, so what follows isn't HTTP.
+        # Whether the node has accepted this client's WebSocket upgrade, so that further data isn't HTTP.
         self._is_upgraded = False
 
-        # A proxy has forgotten the connection, and ends it when more data arrives.
+        # Whether a proxy has discarded the connection, and will close it when this end next sends data.
         self._is_dropped_by_proxy = False
         self._sockets = sockets
         self._world = sockets.world
@@ -241,18 +259,18 @@ class _SimSocket(asyncio.Transport):
         self._outgoing = outgoing
         self._protocol = asyncio.Protocol()
 
-        # An empty item marks the end of the connection.
+        # An empty item marks EOF.
         self._receive_buffer: deque[bytes] = deque()
         self._is_reading = True
         self._is_closing = False
-        # The window is the room for more unread data. What doesn't fit waits in the transport's buffer.
+        # The remaining send window. Data that doesn't fit waits in ``_unsent`` until the peer reads.
         self._window_bytes = sockets.window_bytes
         self._unsent = bytearray()
         self._must_send_eof = False
         self._is_writing_paused = False
         self.set_write_buffer_limits()
 
-        # These are the times of the last write and of the last arrival.
+        # The times of the last write and the last received data.
         self._written_ms = self._received_ms = sockets.world.now_ms
         self._open_sockets[self] = None
 
@@ -286,7 +304,7 @@ class _SimSocket(asyncio.Transport):
         self._flush()
 
     def _flush(self) -> None:
-        """Sends as much as the window allows."""
+        """Send as much as the window allows. Once all data is sent, carry out a pending close or EOF."""
         if self not in self._open_sockets:
             return
         if size_bytes := min(len(self._unsent), self._window_bytes):
@@ -304,7 +322,7 @@ class _SimSocket(asyncio.Transport):
             self._outgoing.send(partial(self._deliver_to_peer, b""))
 
     def _open_window(self, size_bytes: int) -> None:
-        """Called when the other end has read ``size_bytes``, or has closed the connection."""
+        """Grow the send window after the peer has read ``size_bytes``. Called with 0 if the peer closes."""
         self._window_bytes += size_bytes
         if self._unsent:
             self.loop.call_soon(self._on_writable)
@@ -316,6 +334,7 @@ class _SimSocket(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _deliver_to_peer(self, data: bytes) -> None:
+        """Pass ``data`` to the other end, unless a fault intervenes. Empty ``data`` means EOF."""
         peer = self.peer
         world = self._world
         if peer is None:
@@ -334,9 +353,11 @@ class _SimSocket(asyncio.Transport):
         else:
             peer._receive(data)
 
-    def _break_connection(self, peer: _SimSocket, fate: str) -> None:
-        """Separates the two ends, and ends the connection at this one. ``fate`` is that of the data."""
-        self._world.trace(f"a connection breaks, and data from {self.loop.name} to {peer.loop.name} {fate}")
+    def _break_connection(self, peer: _SimSocket, data_outcome: str) -> None:
+        """Detach the two ends, and signal EOF at this end. ``data_outcome`` completes the trace line."""
+        self._world.trace(
+            f"a connection breaks, and data from {self.loop.name} to {peer.loop.name} {data_outcome}"
+        )
         self.peer = peer.peer = None
         self.feed_data_and_eof(b"")
 
@@ -349,7 +370,7 @@ class _SimSocket(asyncio.Transport):
         self.loop.post_callback(self._drain_receive_buffer)
 
     def feed_data_and_eof(self, data: bytes) -> None:
-        """Receives ``data``, if there is any, and then the end of the connection."""
+        """Receive ``data``, if any, followed by EOF."""
         if data:
             self._receive(data)
         self._receive(b"")
@@ -359,7 +380,7 @@ class _SimSocket(asyncio.Transport):
         return self._written_ms > self._received_ms and not self._is_upgraded
 
     def close_when_idle(self, proxy: IdleTimeoutProxy) -> None:
-        """Lets ``proxy`` end the connection once it is idle. Must be called on the client's end."""
+        """Apply the proxy's idle timeout to this connection. Must be called on the client's end."""
         peer = self.peer
         idle_at_ms = max(self._written_ms, self._received_ms) + proxy.idle_ms
         if peer is None or self.is_closing():
@@ -373,8 +394,8 @@ class _SimSocket(asyncio.Transport):
             self._is_dropped_by_proxy = True
             peer.feed_data_and_eof(b"")
         elif proxy.idle_action != "drops":
-            answers = proxy.idle_action == "answers" and self.is_awaiting_response
-            self.feed_data_and_eof(_build_error_response("504 Gateway Time-out") if answers else b"")
+            sends_timeout = proxy.idle_action == "answers" and self.is_awaiting_response
+            self.feed_data_and_eof(_build_error_response("504 Gateway Time-out") if sends_timeout else b"")
             peer.feed_data_and_eof(b"")
 
     def _drain_receive_buffer(self) -> None:
@@ -410,12 +431,12 @@ class _SimSocket(asyncio.Transport):
         return self._is_closing
 
     def close(self) -> None:
-        """Closes the connection when all that was written has been sent."""
+        """Close the connection once all buffered data has been sent."""
         self._is_closing = True
         self._flush()
 
     def abort(self) -> None:
-        """Closes the connection at once, and drops what hasn't been sent."""
+        """Close the connection immediately, and discard unsent data."""
         if self in self._open_sockets:
             self._finish_close(None)
 

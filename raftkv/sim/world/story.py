@@ -1,7 +1,8 @@
-"""A story: what happened in a simulation, step by step, for people to read. ``diagram.py`` draws it.
+"""The data model and JSON format of stories: human-readable, step-by-step accounts of a simulation.
 
-``raftkv compare``, ``raftkv simulate`` and ``raftkv.testing.simulate`` all tell stories, and record them in
-the same kind of file (docs/internals/simulator.md).
+``explain/diagram.py`` draws a story with one *lane* (column) per node, process or service.
+``raftkv compare``, ``raftkv simulate`` and ``raftkv.testing.simulate`` all produce stories, and record them
+in the same trace file format (docs/internals/simulator.md).
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ LaneState = Literal["", "running", "paused", "down", "finished"]
 
 @dataclass(frozen=True, slots=True)
 class LogView:
-    """The term of each entry in a node's log, and how many of them it knows to be committed."""
+    """A summary of a node's log: each entry's term, and how many entries the node knows are committed."""
 
     terms: tuple[int, ...]
     committed: int
@@ -30,56 +31,59 @@ class LogView:
 class StoryStep:
     """One step of a story: a request, the replies to it, or an event.
 
-    For a request of ``node`` to ``others``, their values are None. For their replies, the values are True
-    (accepted) or False (rejected). Without ``others``, the step is an event of ``node``, or of no node in
-    particular if ``node`` is empty.
+    - A request from ``node``: ``others`` maps each receiver to None.
+    - Replies to ``node``: ``others`` maps each sender to True (accepted) or False (rejected).
+    - An event at ``node``: ``others`` is empty. If ``node`` is empty too, the event concerns no particular
+      node.
     """
 
     at_ms: int
     node: str
     text: str
 
-    # If the story shows logs, these are the logs of all living nodes.
+    # The logs of all live nodes, if the story shows logs.
     logs: Mapping[str, LogView] = field(default_factory=dict)
 
-    # This is the message's name in the protocol.
+    # The name of the protocol message.
     message: str = ""
     others: Mapping[str, bool | None] = field(default_factory=dict)
 
-    # This is the state of ``node`` from now on. It is empty if the state doesn't change.
+    # The new state of ``node``, or "" if it is unchanged.
     state: LaneState = ""
 
 
 @dataclass(slots=True)
 class Story:
+    """The steps and the result of one simulated run."""
+
     title: str = ""
 
-    # The lanes are the nodes, processes and services, from left to right.
+    # The names of the nodes, processes and services, from left to right.
     lanes: list[str] = field(default_factory=list)
     steps: list[StoryStep] = field(default_factory=list)
     first_logs: Mapping[str, LogView] = field(default_factory=dict)
     last_logs: Mapping[str, LogView] = field(default_factory=dict)
 
-    # This many steps were omitted, because they repeat others.
+    # The number of steps omitted as repetitions.
     omitted_steps: int = 0
 
-    # This says what is wrong in the end, if anything is.
+    # A description of the run's failure, or "" if there was none.
     failure: str = ""
     end_ms: int = 0
 
 
 def encode_stories(stories: Iterable[Story]) -> str:
-    """Returns the content of a trace file."""
+    """Encode ``stories`` as the contents of a trace file."""
     return json.dumps({"format": FORMAT, "stories": [asdict(story) for story in stories]}) + "\n"
 
 
 def decode_stories(data: bytes) -> list[Story]:
-    """Returns the stories in a trace file. Unknown fields are ignored. Raises ValueError."""
+    """Decode a trace file, ignoring unknown fields. Raise ValueError if it is invalid."""
     try:
         document = json.loads(data)
         if document["format"] != FORMAT:
             raise ValueError(f"its format is {document['format']!r}, not {FORMAT!r}")
-        return [_decode_story(each) for each in document["stories"]]
+        return [_decode_story(story) for story in document["stories"]]
     except KeyError as error:
         raise ValueError(f"the field {error} is missing") from None
     except (TypeError, AttributeError, RecursionError) as error:
@@ -88,7 +92,7 @@ def decode_stories(data: bytes) -> list[Story]:
 
 def _decode_story(fields: Any) -> Story:
     lanes = [_require_type(lane, str) for lane in fields["lanes"]]
-    steps = [_decode_step(each) for each in fields["steps"]]
+    steps = [_decode_step(step) for step in fields["steps"]]
     if unknown := {name for step in steps for name in (step.node, *step.others)} - {"", *lanes}:
         raise ValueError(f"there is no lane for {min(unknown)!r}")
     return Story(
@@ -104,12 +108,12 @@ def _decode_story(fields: Any) -> Story:
 
 
 def _decode_step(fields: Any) -> StoryStep:
-    texts: dict[str, Any] = {
+    string_fields: dict[str, Any] = {
         name: _require_type(fields[name], str) for name in ("node", "text", "message", "state")
     }
     others = _require_type(fields["others"], dict)
     return StoryStep(
-        _require_type(fields["at_ms"], int), logs=_decode_logs(fields["logs"]), others=others, **texts
+        _require_type(fields["at_ms"], int), logs=_decode_logs(fields["logs"]), others=others, **string_fields
     )
 
 
@@ -120,7 +124,7 @@ def _decode_logs(logs: Any) -> dict[str, LogView]:
     }
 
 
-def _require_type(value: object, kind: type[T]) -> T:
-    if not isinstance(value, kind):
-        raise TypeError(f"expected {kind.__name__}, got {value!r:.40}")
+def _require_type(value: object, expected_type: type[T]) -> T:
+    if not isinstance(value, expected_type):
+        raise TypeError(f"expected {expected_type.__name__}, got {value!r:.40}")
     return value

@@ -1,4 +1,4 @@
-"""Messages between nodes as lines of the trace, and as steps of a story.
+"""Formats peer messages as trace lines and story steps.
 
 ``n1@3 → n2 AppendEntries 7@2 +4 commit 6``: node n1 in term 3 sends n2 four entries that follow entry 7 of
 term 2. ``⇒`` marks the arrival of a message.
@@ -61,14 +61,14 @@ _MESSAGE_FORMATTERS: dict[type, Callable[[Any], str]] = {
 
 
 def to_story_step(envelope: messages.Envelope, at_ms: float) -> StoryStep:
-    kind = type(envelope.message)
-    text = f"{_MESSAGE_FORMATTERS[kind](envelope.message)} (term {envelope.term})".strip()
+    message_type = type(envelope.message)
+    text = f"{_MESSAGE_FORMATTERS[message_type](envelope.message)} (term {envelope.term})".strip()
     return StoryStep(
-        round(at_ms), envelope.sender, text, message=kind.__name__, others={envelope.receiver: None}
+        round(at_ms), envelope.sender, text, message=message_type.__name__, others={envelope.receiver: None}
     )
 
 
 def format_envelope(envelope: messages.Envelope) -> str:
-    kind = type(envelope.message)
-    content = _MESSAGE_FORMATTERS[kind](envelope.message)
-    return f"{envelope.sender}@{envelope.term} → {envelope.receiver} {kind.__name__}{content}"
+    message_type = type(envelope.message)
+    content = _MESSAGE_FORMATTERS[message_type](envelope.message)
+    return f"{envelope.sender}@{envelope.term} → {envelope.receiver} {message_type.__name__}{content}"

@@ -1,6 +1,7 @@
-"""The transport of simulated clients and nodes: as much of HTTP/1.1 as nodes and the simulated proxy use.
+"""A minimal HTTP/1.1 client transport for simulated clients and nodes.
 
-It replaces aiohttp's client, which needs real sockets. Everything above it is the code of real clients.
+It replaces aiohttp's client, which needs real sockets, and supports only the HTTP features that nodes and the
+simulated proxy use. All layers above it are the real client code.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ class _HttpConnection(asyncio.StreamReader):
     """A connection: responses are read from this reader, and requests are written to its ``transport``."""
 
     transport: asyncio.WriteTransport
+    # When the connection entered the idle pool, or None while it is in use.
     idle_since_s: float | None = None
 
     def feed_eof(self) -> None:
@@ -39,7 +41,7 @@ class _HttpConnection(asyncio.StreamReader):
 
 
 class SimulatedTransport:
-    """A ``transport.Transport`` on the running event loop."""
+    """Implements the client's ``Transport`` on the running event loop, with a keep-alive connection pool."""
 
     def __init__(self) -> None:
         self._open: list[_HttpConnection] = []
@@ -48,22 +50,23 @@ class SimulatedTransport:
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> StreamingResponse:
-        idle = self._pop_idle_connection(endpoint) if request.repeatable else None
-        connection = idle or await self._connect(endpoint)
-        progress.is_connected, progress.is_reused = True, idle is not None
+        pooled_connection = self._pop_idle_connection(endpoint) if request.repeatable else None
+        connection = pooled_connection or await self._connect(endpoint)
+        progress.is_connected = True
+        progress.is_reused = pooled_connection is not None
         try:
             connection.transport.write(_encode_request(request, endpoint))
-            status, headers, is_kept = await _read_response_head(connection)
+            status, headers, keep_alive = await _read_response_head(connection)
         except BaseException:
             connection.transport.abort()
             raise
         is_complete = is_closed = False
 
-        async def pieces() -> AsyncGenerator[bytes]:
+        async def iter_body() -> AsyncGenerator[bytes]:
             nonlocal is_complete
             if request.method != "HEAD":
-                async for piece in _read_response_body(connection, status, headers):
-                    yield piece
+                async for chunk in _read_response_body(connection, status, headers):
+                    yield chunk
             is_complete = True
 
         def close() -> None:
@@ -71,26 +74,28 @@ class SimulatedTransport:
             if is_closed:
                 return
             is_closed = True
-            if is_complete and is_kept and request.repeatable and not connection.at_eof():
+            if is_complete and keep_alive and request.repeatable and not connection.at_eof():
                 connection.idle_since_s = asyncio.get_running_loop().time()
                 self._idle.setdefault(endpoint, []).append(connection)
             else:
                 connection.transport.abort()
 
-        return StreamingResponse(status, headers, pieces(), close)
+        return StreamingResponse(status, headers, iter_body(), close)
 
     async def close(self) -> None:
         for connection in self._open:
             connection.transport.abort()
 
     def _pop_idle_connection(self, endpoint: str) -> _HttpConnection | None:
-        oldest_s = asyncio.get_running_loop().time() - MAX_IDLE_S
-        while idle := self._idle.get(endpoint):
-            found = idle.pop()
-            since_s, found.idle_since_s = found.idle_since_s, None
-            if since_s is not None and since_s > oldest_s and not found.transport.is_closing():
-                return found
-            found.transport.abort()
+        """Take a usable connection from the pool, closing any expired connections along the way."""
+        cutoff_s = asyncio.get_running_loop().time() - MAX_IDLE_S
+        while pool := self._idle.get(endpoint):
+            connection = pool.pop()
+            idle_since_s = connection.idle_since_s
+            connection.idle_since_s = None
+            if idle_since_s is not None and idle_since_s > cutoff_s and not connection.transport.is_closing():
+                return connection
+            connection.transport.abort()
         return None
 
     async def _connect(self, endpoint: str) -> _HttpConnection:
@@ -102,7 +107,7 @@ class SimulatedTransport:
             )
         except OSError as error:
             raise translate_connect_error(error) from error
-        self._open = [each for each in (*self._open, connection) if not each.transport.is_closing()]
+        self._open = [conn for conn in (*self._open, connection) if not conn.transport.is_closing()]
         return connection
 
 
@@ -116,14 +121,14 @@ def _encode_request(request: Request, endpoint: str) -> bytes:
 
 
 async def _read_response_head(connection: _HttpConnection) -> tuple[int, Mapping[str, str], bool]:
-    """Reads a response's head. Returns the status, the headers, and whether the connection stays open."""
+    """Read a response head, and return the status, the headers and whether the connection stays open."""
     try:
         head = await connection.readuntil(b"\r\n\r\n")
     except asyncio.IncompleteReadError:
         raise ConnectionClosed(CLOSED_MESSAGE) from None
-    first, *lines = head.decode().rstrip().split("\r\n")
+    status_line, *lines = head.decode().rstrip().split("\r\n")
     headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-    return int(first.split()[1]), headers, headers.get("connection") != "close"
+    return int(status_line.split()[1]), headers, headers.get("connection") != "close"
 
 
 async def _read_response_body(
@@ -139,7 +144,7 @@ async def _read_response_body(
         elif "content-length" in headers:
             yield await connection.readexactly(int(headers["content-length"]))
         else:
-            while piece := await connection.read(_CHUNK_BYTES):
-                yield piece
+            while chunk := await connection.read(_CHUNK_BYTES):
+                yield chunk
     except asyncio.IncompleteReadError:
         raise NoResponse(TRUNCATED_MESSAGE) from None

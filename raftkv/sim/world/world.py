@@ -1,7 +1,8 @@
-"""Virtual time, random numbers, scheduled events and the trace. Independent of what is simulated.
+"""The discrete-event core of the simulator: virtual time, random numbers, the event queue and the trace.
 
-Time is in milliseconds from 0, and jumps from event to event. Events at the same time happen in the order in
-which they were scheduled.
+The module is independent of what is simulated. Time is in milliseconds, starts at 0, and jumps from event to
+event. Simultaneous events run in the order in which they were scheduled. The *trace* is a text log of the
+run, whose hash shows whether two runs were identical.
 """
 
 from __future__ import annotations
@@ -16,65 +17,67 @@ from raftkv.sim.world.story import LaneState, StoryStep
 
 Callback = Callable[[], None]
 
-# This many lines at the end of the trace are kept. Of earlier lines, only a hash is kept.
+# The number of most recent trace lines to retain. Earlier lines only contribute to the hash.
 TRACE_TAIL_LINES = 60
 
 
 class SimWorld:
-    """The clock, the random numbers and the events of one run, with its trace and its story."""
+    """The clock, random number generator, event queue, trace and story of one run."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.now_ms = 0.0
+        # The number of events executed so far.
         self.events = 0
 
-        # These are the steps of the run's story.
+        # The steps of the run's story.
         self.steps: list[StoryStep] = []
 
-        # With details, the steps include messages and commits.
+        # Whether ``steps`` also includes messages and commits.
         self.has_details = False
 
-        # This counts how often each rare event occurred (see ``probes.py``).
+        # How often each rare event has occurred (see ``probes.py``).
         self.probes: Counter[str] = Counter()
         self._failure: BaseException | None = None
+        # (due time, sequence number, callback). The sequence number breaks ties in scheduling order.
         self._heap: list[tuple[float, int, Callback]] = []
         self._scheduled = 0
         self._hash = blake2b(digest_size=16)
 
-        # These lines of the trace aren't in the hash yet.
+        # Trace lines that haven't been hashed yet.
         self._lines: list[str] = []
 
-    def call_at(self, at_ms: float, call: Callback) -> None:
-        """Schedules ``call`` at ``at_ms``, or now if that time has passed. The call can't be canceled."""
+    def call_at(self, at_ms: float, callback: Callback) -> None:
+        """Schedule ``callback`` for ``at_ms``, or for now if that time has passed. It can't be cancelled."""
         self._scheduled += 1
-        heapq.heappush(self._heap, (at_ms if at_ms > self.now_ms else self.now_ms, self._scheduled, call))
+        heapq.heappush(self._heap, (at_ms if at_ms > self.now_ms else self.now_ms, self._scheduled, callback))
 
-    def call_later(self, delay_ms: float, call: Callback) -> None:
-        self.call_at(self.now_ms + delay_ms, call)
+    def call_later(self, delay_ms: float, callback: Callback) -> None:
+        self.call_at(self.now_ms + delay_ms, callback)
 
     def trace(self, line: str) -> None:
-        """Adds a line to the trace."""
+        """Add a timestamped line to the trace."""
         self._lines.append(f"{self.now_ms:.3f} {line}\n")
 
-    def record_step(self, name: str, what: str, state: LaneState = "") -> None:
-        """Adds an event to the trace and the story. ``what`` is a sentence without its subject, ``name``."""
-        text = f"{name} {what}".lstrip()
+    def record_step(self, name: str, action: str, state: LaneState = "") -> None:
+        """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the story."""
+        text = f"{name} {action}".lstrip()
         self.trace(text)
         self.steps.append(StoryStep(round(self.now_ms), name, text, state=state))
 
     def fail(self, error: BaseException) -> None:
-        """Ends the simulation, so that ``run`` raises the first ``error``."""
+        """Drop all scheduled events, and make ``run`` raise the first error that was reported."""
         self._failure = self._failure or error
         self._heap.clear()
 
     def run(self, until_ms: float) -> None:
-        """Executes all events up to ``until_ms``, and advances the time to ``until_ms``."""
+        """Execute all events up to ``until_ms``, and advance the clock to that time."""
         heap = self._heap
         pop = heapq.heappop
         while heap and heap[0][0] <= until_ms:
-            self.now_ms, _, call = pop(heap)
+            self.now_ms, _, callback = pop(heap)
             self.events += 1
-            call()
+            callback()
         if self._failure is not None:
             raise self._failure
         self.now_ms = until_ms
@@ -85,21 +88,21 @@ class SimWorld:
             del self._lines[:-TRACE_TAIL_LINES]
 
     def step(self) -> bool:
-        """Executes the next event, for a caller that decides when to stop. Returns whether there was one."""
+        """Execute only the next event, and return whether there was one."""
         if not self._heap:
             return False
-        at_ms, _, call = heapq.heappop(self._heap)
+        at_ms, _, callback = heapq.heappop(self._heap)
         self.now_ms = max(self.now_ms, at_ms)
         self.events += 1
-        call()
+        callback()
         return True
 
     @property
     def digest(self) -> str:
         """The hash of the trace, as 32 hexadecimal digits."""
-        whole = self._hash.copy()
-        whole.update("".join(self._lines).encode())
-        return whole.hexdigest()
+        full_hash = self._hash.copy()
+        full_hash.update("".join(self._lines).encode())
+        return full_hash.hexdigest()
 
     @property
     def trace_tail(self) -> str:
