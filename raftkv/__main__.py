@@ -1,4 +1,4 @@
-"""The process of the ``raftkv`` command, and of ``python -m raftkv``."""
+"""Entry point of the ``raftkv`` command and of ``python -m raftkv``."""
 
 import atexit
 import gc
@@ -7,7 +7,7 @@ from raftkv.base.gc_threshold import raise_gc_threshold
 
 
 def run() -> None:
-    """Runs the command with little garbage collection."""
+    """Run the CLI, with garbage collection reduced for faster startup and exit."""
     raise_gc_threshold()
     atexit.register(gc.freeze)
     from raftkv.cli import main  # noqa: PLC0415

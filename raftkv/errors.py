@@ -1,7 +1,8 @@
-"""Typed errors. Each has the outcome of the operation, and its representation over HTTP.
+"""The exception classes shared by the server and the clients.
 
-There are three outcomes: the operation was applied, it surely wasn't (``not_applied``), or it is ``unknown``
-whether it was or will be.
+Each ``RaftkvError`` defines its HTTP representation (status, code and title), and carries an ``Outcome``: the
+operation was ``applied``, was definitely ``not_applied``, or it is ``unknown`` whether it was or will be
+applied.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ class Outcome(StrEnum):
     """Whether an operation that raised an error has changed the store.
 
     Attributes:
-        APPLIED: It was applied, and only its result or a member's confirmation is missing. Don't repeat it,
-            except with the same idempotency key.
-        NOT_APPLIED: It wasn't applied and never will be, so it is safe to repeat it.
-        UNKNOWN: It may have been applied, or may still be. Repeat it with the same idempotency key, or only
-            if applying it twice does no harm.
+        APPLIED: The operation was applied; only its result or a member's confirmation is missing. Don't
+            retry, except with the same idempotency key.
+        NOT_APPLIED: The operation wasn't applied and never will be, so it is safe to retry.
+        UNKNOWN: The operation may have been applied, or may still be. Retry only with the same idempotency
+            key, or if applying it twice is harmless.
     """
 
     APPLIED = "applied"
@@ -29,17 +30,17 @@ class Outcome(StrEnum):
 
 
 class RaftkvError(Exception):
-    """The base class of all errors of requests.
+    """The base class of all request errors.
 
     Attributes:
-        status: The HTTP status of this class of errors.
-        code: The name of this class of errors in the REST API, such as ``no_quorum``.
-        title: A short description of this class of errors.
-        detail: The message, which says what has failed and why.
+        status: The HTTP status code.
+        code: The error code in the REST API, such as ``no_quorum``.
+        title: A short description of the error type.
+        detail: The message, which says what failed and why.
         outcome: Whether the operation may have been applied.
-        leader: The id of the leader, if the node has named one.
+        leader: The leader's id, if the node reported it.
         retry_after_ms: How long the node suggests waiting before a retry, in milliseconds, or None.
-        extra: Further fields of the error, which some subclasses describe.
+        extra: Additional fields, documented by the subclasses that use them.
     """
 
     status = 500
@@ -56,15 +57,15 @@ class RaftkvError(Exception):
         extra: dict[str, object] | None = None,
         headers: dict[str, str] | None = None,
     ) -> None:
-        """Create an error, for example in a test's fake of a client.
+        """Create an error, for example to raise from a fake client in a test.
 
         Args:
             detail: The message.
             outcome: Whether the operation may have been applied.
             leader: The id of the leader, if it is known.
             retry_after_ms: How long to wait before a retry, in milliseconds.
-            extra: Further fields for the body of the HTTP response.
-            headers: Further headers for the HTTP response.
+            extra: Additional fields for the HTTP response body.
+            headers: Additional HTTP response headers.
         """
         super().__init__(detail)
         self.detail = detail
@@ -73,7 +74,7 @@ class RaftkvError(Exception):
         self.retry_after_ms = retry_after_ms
         self.extra = extra or {}
         self.headers = headers or {}
-        # This is the state machine's result, if it has rejected the command.
+        # The state machine's result, if the state machine rejected the command.
         self.result: object = None
 
     def __str__(self) -> str:
@@ -90,7 +91,7 @@ class BadRequest(RaftkvError):
 
 
 class CrossShard(RaftkvError):
-    """The store is sharded, and the request needs keys of several shards at once.
+    """The store is sharded, and the request's keys span several shards.
 
     Give the keys the same ``{tag}``, as described in docs/operations/sharding.md.
     """
@@ -141,7 +142,7 @@ class KeyNotFound(RaftkvError):
 
 
 class NotFound(RaftkvError):
-    """The path, or the user, role, member or group that the request names, doesn't exist."""
+    """The requested path, user, role, member or group doesn't exist."""
 
     status = 404
     code = "not_found"
@@ -157,7 +158,7 @@ class MethodNotAllowed(RaftkvError):
 
 
 class FutureRevision(RaftkvError):
-    """The request names a revision that the store hasn't reached yet."""
+    """The store hasn't reached the requested revision yet."""
 
     status = 400
     code = "future_revision"
@@ -181,7 +182,7 @@ class NotANumber(RaftkvError):
 
 
 class NumberTooLarge(RaftkvError):
-    """The result of an increment doesn't fit into a signed integer of 64 bits."""
+    """The result of an increment overflows a signed 64-bit integer."""
 
     status = 409
     code = "number_too_large"
@@ -189,7 +190,7 @@ class NumberTooLarge(RaftkvError):
 
 
 class RevisionCompacted(RaftkvError):
-    """The revision is no longer kept. ``extra["oldest"]``, if present, is the oldest one that can be read."""
+    """The revision was compacted. ``extra["oldest"]``, if present, is the oldest readable revision."""
 
     status = 410
     code = "compacted"
@@ -216,7 +217,7 @@ class TooLarge(RaftkvError):
 
 
 class WorkBudgetExceeded(RaftkvError):
-    """The request would take every node too long. See docs/guide/transactions.md for the limits."""
+    """The request would keep every node busy too long. See docs/guide/transactions.md for the limits."""
 
     status = 413
     code = "too_costly"
@@ -224,7 +225,7 @@ class WorkBudgetExceeded(RaftkvError):
 
 
 class UnsupportedMediaType(RaftkvError):
-    """The node doesn't support the format or the compression of the request's body."""
+    """The node doesn't support the request body's format or compression."""
 
     status = 415
     code = "unsupported_media_type"
@@ -232,7 +233,7 @@ class UnsupportedMediaType(RaftkvError):
 
 
 class WrongCluster(RaftkvError):
-    """The node belongs to another cluster than the one that the client has used so far.
+    """The node belongs to a different cluster than the client has used so far.
 
     ``extra`` has the node's ``cluster_id``, and its ``previous_cluster_ids``: the clusters that it was
     restored from or has replaced.
@@ -252,7 +253,7 @@ class IdempotencyKeyReused(RaftkvError):
 
 
 class IdempotencyKeyReleased(RaftkvError):
-    """The request is a delayed copy of one that its client has already completed or given up."""
+    """The request is a delayed duplicate of one that the client already completed or abandoned."""
 
     status = 409
     code = "key_released"
@@ -260,7 +261,7 @@ class IdempotencyKeyReleased(RaftkvError):
 
 
 class TooManyIdempotencyKeys(RaftkvError):
-    """Idempotency keys are never forgotten early, so new ones are rejected when there is no room."""
+    """There is no capacity for a new idempotency key, and existing keys are never evicted early."""
 
     status = 429
     code = "too_many_idempotency_keys"
@@ -284,7 +285,7 @@ class TooManyRequests(RaftkvError):
 
 
 class UserLimitExceeded(RaftkvError):
-    """The user has used up its requests per second, connections or watches on this node."""
+    """The user has reached the request rate, connection or watch limit on this node."""
 
     status = 429
     code = "user_limit"
@@ -292,7 +293,7 @@ class UserLimitExceeded(RaftkvError):
 
 
 class TooManyLogins(RaftkvError):
-    """Too many logins with a password have failed or are pending. Try again later, or use a token."""
+    """Too many password logins have failed or are pending. Try again later, or use a token."""
 
     status = 429
     code = "too_many_logins"
@@ -308,10 +309,10 @@ class NoQuorum(RaftkvError):
 
 
 class ShardMoved(RaftkvError):
-    """Another group has the shard, or is about to get it. The clients retry this until their timeout.
+    """The shard has moved or is moving to another group. Clients retry until their timeout.
 
     Attributes:
-        shard: The number of the shard, or None if it isn't known.
+        shard: The shard number, or None if unknown.
     """
 
     status = 503
@@ -356,7 +357,7 @@ class NoSuccessor(RaftkvError):
 
 
 class ChangeRefused(RaftkvError):
-    """A change of the members or groups is unsafe or impossible now. The message says why."""
+    """A membership or group change is currently unsafe or impossible. The message says why."""
 
     status = 409
     code = "change_refused"
@@ -364,7 +365,7 @@ class ChangeRefused(RaftkvError):
 
 
 class InvalidMoveStep(RaftkvError):
-    """A step of a shard's move came too late, or twice."""
+    """A step of a shard move is outdated or a duplicate."""
 
     status = 409
     code = "wrong_step"
@@ -388,7 +389,7 @@ class NoSuchLease(RaftkvError):
 
 
 class LeaseExists(RaftkvError):
-    """A lease with the requested id exists already."""
+    """A lease with the requested id already exists."""
 
     status = 409
     code = "lease_exists"
@@ -404,7 +405,7 @@ class LockHeld(RaftkvError):
 
 
 class NotHolder(RaftkvError):
-    """The request is only allowed for the holder of a lock or the leader of an election."""
+    """Only the lock holder or the election leader may make this request."""
 
     status = 409
     code = "not_holder"
@@ -412,14 +413,14 @@ class NotHolder(RaftkvError):
 
 
 class LeaseLost(RaftkvError):
-    """A lease has ended or may have ended, so the keys that are attached to it may be deleted."""
+    """A lease has ended or may have ended, so its attached keys may be deleted."""
 
     code = "lease_lost"
     title = "The lease has ended"
 
 
 class JobLost(LeaseLost):
-    """A delivery of a job has ended. Another worker may have the job by now."""
+    """This delivery of the job has ended. Another worker may have claimed the job."""
 
     status = 409
     code = "job_lost"
@@ -427,7 +428,7 @@ class JobLost(LeaseLost):
 
 
 class NoSuchJob(RaftkvError):
-    """A queue has no job and no dead letter with this id."""
+    """The queue has no job or dead letter with this id."""
 
     status = 404
     code = "no_such_job"
@@ -443,7 +444,7 @@ class UpgradeUnfinished(RaftkvError):
 
 
 class Overloaded(RaftkvError):
-    """There are too many connections, or there is too little memory for the requests in progress."""
+    """The node has too many connections, or too little memory for its in-flight requests."""
 
     status = 503
     code = "overloaded"
@@ -459,7 +460,7 @@ class SnapshotFailed(RaftkvError):
 
 
 class ShuttingDown(RaftkvError):
-    """The node is stopping. The clients retry this at another node."""
+    """The node is shutting down. Clients retry on another node."""
 
     status = 503
     code = "shutting_down"
@@ -475,7 +476,7 @@ class TimedOut(RaftkvError):
 
 
 class NotReplicated(RaftkvError):
-    """A write with ``replicated="all"`` was applied, but not every member has confirmed it in time.
+    """A write with ``replicated="all"`` was applied, but some members didn't confirm it in time.
 
     ``extra["members"]`` lists those members, and ``extra["revision"]`` is the revision of the write. In a
     sharded store, ``extra["groups"]`` lists the groups that lack a confirmation.
@@ -495,7 +496,7 @@ class QuotaExceeded(RaftkvError):
 
 
 class DiskFull(RaftkvError):
-    """No majority of the members has disk space. Deletes still work, and free space."""
+    """Too few members have free disk space to form a majority. Deletes still work, and reclaim space."""
 
     status = 507
     code = "disk_full"
@@ -503,11 +504,11 @@ class DiskFull(RaftkvError):
 
 
 class NotInstalled(ImportError):
-    """A part of raftkv needs an extra, or another platform. The message says what to do."""
+    """A feature needs an optional dependency, or another platform. The message says what to do."""
 
 
 def format_install_hint(extra: str) -> str:
-    """Return the sentence that says how to install an extra. No package index has raftkv."""
+    """Return instructions for installing an extra from source, because raftkv isn't on a package index."""
     return f"In a checkout of raftkv, run: pip install '.[{extra}]'"
 
 
@@ -519,16 +520,16 @@ class FatalNodeError(Exception):
 
         Args:
             message: The reason, and what to do.
-            exit_code: The exit status of ``raftkv serve``, as in sysexits: 65 for damaged data, 70 for a
-                broken invariant, 73 for an unusable data directory, 74 for a failed disk, and 78 for the
-                configuration.
+            exit_code: The exit status of ``raftkv serve``, as in sysexits: 65 for corrupt data, 70 for a
+                broken invariant, 73 for an unusable data directory, 74 for a failed disk, and 78 for a
+                configuration error.
         """
         super().__init__(message)
         self.exit_code = exit_code
 
 
 def format_one_line(error: object, max_chars: int | None = None) -> str:
-    """The text of ``error`` without line breaks, or the name of its class if it has none."""
+    """Return the error's message on a single line, or its class name if the message is empty."""
     return " ".join(str(error).split())[:max_chars] or type(error).__name__
 
 

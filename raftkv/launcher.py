@@ -1,10 +1,10 @@
-"""Start, signal and stop the processes of nodes on this machine. ``raftkv local``, fixtures, benchmarks
-and raftkv's own tests all start nodes here.
+"""Starting, signaling and stopping local node processes.
 
-Rules:
-- Standard library only: ``raftkv local`` must start fast.
-- A node gets a session of its own, so that Ctrl-C reaches only the program that started it, which then stops
-  its nodes in order.
+``raftkv local``, the fixtures, the benchmarks and raftkv's own tests all launch their nodes with this module.
+It imports only the standard library, because ``raftkv local`` must start fast.
+
+Each node runs in its own session, so that Ctrl-C reaches only the parent program, which then shuts its nodes
+down gracefully.
 """
 
 from __future__ import annotations
@@ -29,10 +29,9 @@ PROGRAM = (sys.executable, "-P", "-m", "raftkv")
 # A node's peer port is this much higher than its client port.
 PEER_PORT_OFFSET = 1_000
 STOP_DEADLINE_S = 15.0
-# These ports are below the range that systems use for outgoing connections. Such a connection could otherwise
-# occupy the port of a node that is down.
+# Below the ephemeral port range, so that an outgoing connection can't occupy the port of a node that is down.
 _PORT_RANGE = range(20_000, 32_000)
-# One process reserves at most this many ports, and gives up the oldest first.
+# How many earlier reservations a process retains when it reserves more ports. The oldest are released first.
 _MAX_RESERVED_PORTS = 100
 _LOG_TAIL_BYTES = 16_384
 _POLL_S = 0.02
@@ -40,22 +39,22 @@ _POLL_S = 0.02
 
 @dataclass(slots=True, eq=False)
 class NodeProcess:
-    """One node of a ``LocalCluster``, which may be running or not.
+    """A running or stopped node of a ``LocalCluster``.
 
     Attributes:
         name: The id of the node.
-        port: Its port for clients.
-        peer_port: Its port for the other nodes.
-        data_dir: The directory with its data.
+        port: The client port.
+        peer_port: The port for connections from other nodes.
+        data_dir: The data directory.
         cluster: The value of ``--cluster``, which is used unless ``join`` is set.
-        options: Further arguments of ``raftkv serve``.
-        host: The address at which it listens.
-        join: The value of ``--join``, if it is added to the cluster of a running node.
-        tls: The files with its certificate, its key and the CA, or None without TLS.
-        group: The name of its group in a sharded store.
-        program: The command that runs raftkv. By default, it uses this Python.
-        log_path: The file with the output of all its runs, next to ``data_dir``.
-        process: Its latest process, or None if it was never started.
+        options: Extra arguments for ``raftkv serve``.
+        host: The listen address.
+        join: The value of ``--join``, if the node joins an existing cluster.
+        tls: The certificate, private key and CA files, or None without TLS.
+        group: The node's group in a sharded store.
+        program: The command that runs raftkv, by default with the current interpreter.
+        log_path: The log file, which is next to ``data_dir`` and is kept across restarts.
+        process: The latest process, or None if the node was never started.
     """
 
     name: str
@@ -85,15 +84,15 @@ class NodeProcess:
         Args:
             directory: The directory for their data and logs.
             count: The number of nodes.
-            first_port: The client port of the first node, which the others follow. 0 means free ports. Each
-                node's peer port is 1000 higher.
-            options: Further arguments of ``raftkv serve`` for every node.
+            first_port: The first of the nodes' consecutive client ports, or 0 to pick free ports. Each node's
+                peer port is 1000 higher.
+            options: Extra ``raftkv serve`` arguments for every node.
 
         Returns:
             The nodes ``n1``, ``n2`` and so on.
         """
-        first = first_port or reserve_ports(count)[0]
-        ports = {f"n{i + 1}": first + i for i in range(count)}
+        base_port = first_port or reserve_ports(count)[0]
+        ports = {f"n{i + 1}": base_port + i for i in range(count)}
         cluster = ",".join(f"{name}={HOST}:{port + PEER_PORT_OFFSET}" for name, port in ports.items())
         return [
             cls(name, port, port + PEER_PORT_OFFSET, directory / name, cluster, tuple(options))
@@ -102,7 +101,7 @@ class NodeProcess:
 
     @property
     def title(self) -> str:
-        """The node's name, with the name of its group."""
+        """The node's name, prefixed with its group, if any."""
         return f"{self.group}/{self.name}" if self.group else self.name
 
     @property
@@ -117,8 +116,8 @@ class NodeProcess:
 
     @property
     def arguments(self) -> list[str]:
-        """The arguments of ``raftkv serve`` with which it is started."""
-        named = {
+        """The node's arguments for ``raftkv serve``."""
+        flags = {
             "--id": self.name,
             "--data-dir": str(self.data_dir),
             "--listen": f"{self.host}:{self.port}",
@@ -126,40 +125,40 @@ class NodeProcess:
             **({"--join": self.join} if self.join else {"--cluster": self.cluster}),
         }
         if self.tls is not None:
-            named |= dict(zip(("--tls-cert", "--tls-key", "--tls-ca"), map(str, self.tls), strict=True))
-        return [*(part for option in named.items() for part in option), *self.options]
+            flags |= dict(zip(("--tls-cert", "--tls-key", "--tls-ca"), map(str, self.tls), strict=True))
+        return [*(part for option in flags.items() for part in option), *self.options]
 
     @property
     def command(self) -> list[str]:
-        """The whole command with which it is started."""
+        """The full command line that starts the node."""
         return [*self.program, "serve", *self.arguments]
 
     @property
     def alive(self) -> bool:
-        """Whether its process is running or paused."""
+        """Whether the process is running or paused."""
         return self.process is not None and self.process.poll() is None
 
     @property
     def exit_status(self) -> int | None:
-        """The exit status of its latest process, which is negative for a signal, or None if there is none."""
+        """The latest process's exit status (negative for a signal), or None if running or never started."""
         return self.process.poll() if self.process is not None else None
 
     @property
     def pid(self) -> int:
-        """The id of its latest process. Reading this raises ``RuntimeError`` if it was never started."""
+        """The id of the latest process. Raises ``RuntimeError`` if the node was never started."""
         if self.process is None:
             raise RuntimeError(f"{self.name} was never started")
         return self.process.pid
 
     def start(self, wrapper: Sequence[str] = (), output: int | IO[bytes] | None = None) -> None:
-        """Start the node with the data of its previous run. This doesn't wait until it is ready.
+        """Start the node with its existing data, without waiting until it is ready.
 
         Args:
-            wrapper: A command that replaces itself with the node, such as ``["ip", "netns", "exec", "a"]``.
-            output: Where its output goes, as for ``stdout`` of ``subprocess.Popen``. None means its log file.
+            wrapper: A command prefix that execs the node, such as ``["ip", "netns", "exec", "a"]``.
+            output: The ``stdout`` argument for ``subprocess.Popen``. None means the node's log file.
 
         Raises:
-            RuntimeError: It is already running.
+            RuntimeError: The node is already running.
         """
         if self.alive:
             raise RuntimeError(f"{self.name} is already running")
@@ -179,7 +178,7 @@ class NodeProcess:
         )
 
     def signal(self, number: int) -> None:
-        """Send a signal to the node, unless it has ended. This returns at once.
+        """Send a signal to the node unless it has exited, and return immediately.
 
         Args:
             number: The signal, such as ``signal.SIGTERM``.
@@ -188,12 +187,12 @@ class NodeProcess:
             self.process.send_signal(number)
 
     def kill(self) -> None:
-        """Kill the node with SIGKILL, as in a crash, and wait until its process is gone."""
+        """Simulate a crash: send SIGKILL, and wait for the process to exit."""
         self.signal(signal.SIGKILL)
         self.wait()
 
     def stop(self) -> None:
-        """Stop the node gracefully with SIGTERM, and wait for it. After 15 seconds, it is killed."""
+        """Stop the node gracefully with SIGTERM, and wait for it to exit. Kill it after 15 seconds."""
         stop_all([self])
 
     def pause(self) -> None:
@@ -201,17 +200,17 @@ class NodeProcess:
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let a paused node continue."""
+        """Resume a paused node."""
         self.signal(signal.SIGCONT)
 
     def wait(self, timeout_s: float = STOP_DEADLINE_S) -> None:
-        """Wait until the node's process has ended.
+        """Wait for the node's process to exit.
 
         Args:
             timeout_s: How long to wait, in seconds.
 
         Raises:
-            subprocess.TimeoutExpired: It is still running after that time.
+            subprocess.TimeoutExpired: The process didn't exit in time.
         """
         if self.process is not None:
             self.process.wait(timeout_s)
@@ -223,7 +222,7 @@ class NodeProcess:
             lines: The maximum number of lines. Only the last 16 KiB are read.
 
         Returns:
-            The lines as one text, which is empty if there is no log.
+            The lines as a single string, which is empty if there is no log.
         """
         try:
             with self.log_path.open("rb") as log:
@@ -234,20 +233,20 @@ class NodeProcess:
 
 
 def stop_all(
-    nodes: Iterable[NodeProcess], timeout_s: float = STOP_DEADLINE_S, hurry: threading.Event | None = None
+    nodes: Iterable[NodeProcess], timeout_s: float = STOP_DEADLINE_S, kill_now: threading.Event | None = None
 ) -> list[NodeProcess]:
-    """Sends SIGTERM to all nodes, and SIGKILL after ``timeout_s`` or once ``hurry`` is set.
+    """Send SIGTERM to all nodes, then SIGKILL after ``timeout_s`` or as soon as ``kill_now`` is set.
 
     Returns the nodes that had to be killed.
     """
     running = [node for node in nodes if node.alive]
     for node in running:
         node.signal(signal.SIGTERM)
-        # A paused process doesn't see SIGTERM.
+        # A paused process can't handle SIGTERM.
         node.resume()
     deadline = time.monotonic() + timeout_s
     while any(node.alive for node in running) and time.monotonic() < deadline:
-        if hurry is not None and hurry.is_set():
+        if kill_now is not None and kill_now.is_set():
             break
         time.sleep(_POLL_S)
     killed = [node for node in running if node.alive]
@@ -256,7 +255,7 @@ def stop_all(
 
 
 def kill_all(nodes: Sequence[NodeProcess]) -> None:
-    """Sends SIGKILL to all nodes at once, and waits until all are gone."""
+    """Send SIGKILL to all nodes, then wait for all of them to exit."""
     for node in nodes:
         node.signal(signal.SIGKILL)
     for node in nodes:
@@ -264,7 +263,7 @@ def kill_all(nodes: Sequence[NodeProcess]) -> None:
 
 
 def is_port_free(port: int) -> bool:
-    """Whether nothing listens on this port of this machine."""
+    """Return whether a server could bind to this local port."""
     with socket.socket() as probe:
         # Servers set this option, too, so lingering connections of an earlier process don't count.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -276,38 +275,38 @@ def is_port_free(port: int) -> bool:
 
 
 def reserve_ports(count: int) -> list[int]:
-    """Choose ``count`` consecutive ports. Nothing listens on them, nor on those 1000 above.
+    """Reserve ``count`` consecutive free client ports whose peer ports are also free.
 
-    Between the choice of a port and its use, another process could choose it as well. So each choice is noted
-    in a file that all processes of this user share, and it is valid for as long as the process lives.
+    Another process could choose the same port before it is bound. To prevent that, reservations are recorded
+    in a file shared by all of this user's processes. A reservation expires when its process exits.
     """
-    import fcntl  # noqa: PLC0415 - the command line imports this module also on Windows
+    import fcntl  # noqa: PLC0415 - the CLI also imports this module on Windows, which has no fcntl
 
     path = Path(tempfile.gettempdir(), f"raftkv-ports-{os.getuid()}")
     with path.open("a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
         claims = [(int(pid), int(port)) for pid, port in map(str.split, file)]
-        own = [claim for claim in claims if claim[0] == os.getpid()][-_MAX_RESERVED_PORTS:]
-        others = [claim for claim in claims if claim[0] != os.getpid() and _is_process_alive(claim[0])]
-        taken = {port for _, port in (*own, *others)}
-        ports = _choose_free_ports(count, taken)
+        our_claims = [claim for claim in claims if claim[0] == os.getpid()][-_MAX_RESERVED_PORTS:]
+        other_claims = [claim for claim in claims if claim[0] != os.getpid() and _is_process_alive(claim[0])]
+        reserved = {port for _, port in (*our_claims, *other_claims)}
+        ports = _choose_free_ports(count, reserved)
         file.truncate(0)
-        own += [(os.getpid(), port) for port in ports]
-        file.writelines(f"{pid} {port}\n" for pid, port in (*others, *own))
+        our_claims += [(os.getpid(), port) for port in ports]
+        file.writelines(f"{pid} {port}\n" for pid, port in (*other_claims, *our_claims))
     return ports
 
 
-def _choose_free_ports(count: int, taken: set[int]) -> list[int]:
+def _choose_free_ports(count: int, reserved: set[int]) -> list[int]:
     # Don't use the global generator, because tests seed it.
-    chance = random.SystemRandom()
+    rng = random.SystemRandom()
     for _ in range(10_000):
-        # Blocks of 1000 alternate between clients' ports and peers' ports.
-        first = chance.randrange(_PORT_RANGE.start, _PORT_RANGE.stop, 2 * PEER_PORT_OFFSET)
-        first += chance.randrange(PEER_PORT_OFFSET - count)
-        ports = list(range(first, first + count))
-        if taken.isdisjoint(ports) and all(
-            is_port_free(p) and is_port_free(p + PEER_PORT_OFFSET) for p in ports
+        # Blocks of 1000 ports alternate between client ports and peer ports.
+        first_port = rng.randrange(_PORT_RANGE.start, _PORT_RANGE.stop, 2 * PEER_PORT_OFFSET)
+        first_port += rng.randrange(PEER_PORT_OFFSET - count)
+        ports = list(range(first_port, first_port + count))
+        if reserved.isdisjoint(ports) and all(
+            is_port_free(port) and is_port_free(port + PEER_PORT_OFFSET) for port in ports
         ):
             return ports
     raise RuntimeError("no free ports between 20000 and 32000")

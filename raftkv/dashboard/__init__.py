@@ -1,6 +1,6 @@
-"""The files of the web page that nodes and the playground serve (docs/operations/dashboard.md).
+"""The static files of the web dashboard, served by nodes and the playground (docs/operations/dashboard.md).
 
-They contain no data. The page gets its data from the REST API, with its user's credentials.
+The files contain no cluster data. The page fetches its data from the REST API, with the user's credentials.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from secrets import token_urlsafe
 
 FileResponse = tuple[dict[str, str], bytes]
-"""The headers and the content of a response."""
+"""The headers and body of an HTTP response."""
 
 _STATIC_DIR = Path(__file__).with_name("static")
 _CONTENT_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
@@ -22,25 +22,26 @@ _LOOPBACK_HOSTS = ("localhost", "127.0.0.1")
 
 
 def extract_origins(urls: Iterable[str | None]) -> set[str]:
-    """Returns the origins of ``urls`` as browsers write them. localhost and 127.0.0.1 count as one host."""
-    found = set()
+    """Return the origins of ``urls`` as browsers send them. localhost and 127.0.0.1 imply each other."""
+    origins = set()
     for match in filter(None, (_URL.fullmatch(url.lower()) for url in urls if url)):
         scheme, host, port = match.groups("")
         port = "" if (scheme, port) in (("http", ":80"), ("https", ":443")) else port
-        found |= {
-            f"{scheme}://{each}{port}" for each in (_LOOPBACK_HOSTS if host in _LOOPBACK_HOSTS else [host])
-        }
-    return found
+        aliases = _LOOPBACK_HOSTS if host in _LOOPBACK_HOSTS else [host]
+        origins |= {f"{scheme}://{alias}{port}" for alias in aliases}
+    return origins
 
 
 def render_page(path: str, origins: Iterable[str], script: str = "dashboard.js") -> FileResponse:
-    """Returns the HTML page, for a request to ``path``.
+    """Render the HTML page for a request to ``path``.
 
-    The page may send requests to ``origins``, besides its own origin. ``script`` is the first module.
+    The Content Security Policy allows requests to ``origins`` and to the page's own origin. ``script`` is the
+    JavaScript entry point.
     """
-    # The path is relative, because a proxy may have removed a prefix.
-    files = "./" if path == "/ui/" else "./ui/"
-    # NB: script-src 'self' would be unsafe. Any client can store a script as a value, with the same origin.
+    # Use a relative URL, because a proxy may have stripped a path prefix.
+    static_url = "./" if path == "/ui/" else "./ui/"
+    # NB: script-src 'self' would be unsafe, because any client can store a script as a value, which is then
+    # served from the same origin.
     nonce = token_urlsafe(16)
     policy = (
         f"default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src 'self'; "
@@ -48,15 +49,19 @@ def render_page(path: str, origins: Iterable[str], script: str = "dashboard.js")
         "frame-ancestors 'none'"
     )
     headers = {"Content-Type": "text/html; charset=utf-8", "Content-Security-Policy": policy}
-    html = _load_static_files()["index.html"].decode().format(nonce=nonce, files=files, script=script)
+    html = _load_static_files()["index.html"].decode().format(nonce=nonce, files=static_url, script=script)
     return _HEADERS | headers, html.encode()
 
 
 def get_static_file(name: str) -> FileResponse | None:
-    """Returns a file that the page uses, or None if there is no file with this name."""
+    """Return the response for a static asset, or None if there is no asset with this name."""
     content = _load_static_files().get(name)
-    kind = _CONTENT_TYPES.get(Path(name).suffix)
-    return (_HEADERS | {"Content-Type": f"{kind}; charset=utf-8"}, content) if content and kind else None
+    content_type = _CONTENT_TYPES.get(Path(name).suffix)
+    return (
+        (_HEADERS | {"Content-Type": f"{content_type}; charset=utf-8"}, content)
+        if content and content_type
+        else None
+    )
 
 
 @cache
