@@ -101,7 +101,8 @@ class ArchiveErrorGuard:
             is_overdue and merged.size_bytes > available_bytes
         ):
             logger.warning(
-                "The archive is blocked for too long: it lacks some changes", reason=self.blocked_reason
+                "The archive was blocked for too long: dropping its pending changes",
+                reason=self.blocked_reason,
             )
             retained_events = [event for event in merged.events if type(event) is not ChangeEvent]
             cause = LossCause.SPACE if lacks_space else LossCause.BLOCKED

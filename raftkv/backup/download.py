@@ -145,7 +145,7 @@ def _write_file_atomically(path: Path) -> Iterator[_BackupSink]:
             with temporary.open("rb") as written:
                 if file_digest(temporary, written) != sink.hash.hexdigest():
                     raise BackupError(
-                        f"{temporary} can't be read back: the disk has other data than was written"
+                        f"{temporary} can't be read back: the data on disk differs from what was written"
                     )
         with translate_os_errors(path):
             temporary.replace(path)

@@ -33,7 +33,7 @@ def moments(source: str | Path, *, progress: Progress | None = None) -> dict[str
     """
     location = parse_location(source)
     if location.is_file():
-        raise BackupError(f"{source} is a single backup, with one moment. Give a directory of backups")
+        raise BackupError(f"{source} is a single backup, with one point in time. Give a directory of backups")
     backups = [
         {"file": str(path), "moment": f"{parse_start_time(path):%Y-%m-%dT%H:%M:%SZ}"}
         for path in list_backups(location)
@@ -49,5 +49,5 @@ def moments(source: str | Path, *, progress: Progress | None = None) -> dict[str
             {"first": format_timestamp(first), "last": format_timestamp(last)} for first, last in windows
         ]
     if not backups and not periods:
-        raise BackupError(f"{source} has no moment that can be restored. Check that raftkv backup runs")
+        raise BackupError(f"{source} has no restorable point in time. Check that raftkv backup is running")
     return {"periods": periods, "backups": backups}

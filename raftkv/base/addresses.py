@@ -96,7 +96,7 @@ def parse_cluster(text: str) -> dict[NodeId, Address]:
     for part in _split_on_commas([text]):
         name, equals, address = part.partition("=")
         if not equals:
-            raise BadConfig(f"--cluster wants ID=HOST:PORT, separated by commas; got {part!r}")
+            raise BadConfig(f"--cluster expects ID=HOST:PORT, separated by commas; got {part!r}")
         if name in members:
             raise BadConfig(f"--cluster names {name!r} twice")
         members[NodeId(name)] = Address.parse(address, f"the address of {name!r} in --cluster")
@@ -108,7 +108,7 @@ def parse_join_urls(texts: Sequence[str]) -> tuple[str, ...]:
     urls = [part.rstrip("/") for part in _split_on_commas(texts)]
     for url in urls:
         if not _URL.fullmatch(url):
-            raise BadConfig(f"--join wants URLs like http://host:8001, got {url!r}")
+            raise BadConfig(f"--join expects URLs like http://host:8001, got {url!r}")
     return tuple(dict.fromkeys(urls))
 
 
@@ -124,7 +124,7 @@ def validate_allowlists(hosts: Sequence[str], origins: Sequence[str]) -> None:
     """Raise ``BadConfig`` if a host or an origin is invalid. Both must come from ``parse_allowlist``."""
     for host in hosts:
         if _HOST_NAME.fullmatch(host) is None:
-            raise BadConfig(f"--allow-host wants a name like kv.example.com, got {host!r}")
+            raise BadConfig(f"--allow-host expects a name like kv.example.com, got {host!r}")
     for origin in origins:
         if _ORIGIN.fullmatch(origin) is None:
-            raise BadConfig(f"--allow-origin wants a site like https://app.example.com, got {origin!r}")
+            raise BadConfig(f"--allow-origin expects a site like https://app.example.com, got {origin!r}")

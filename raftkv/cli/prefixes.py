@@ -33,7 +33,7 @@ def warn_about_wildcard(key_or_prefix: bytes) -> None:
     if key_or_prefix.endswith(b"*"):
         prefix = shlex.quote(escape_bytes(key_or_prefix.rstrip(b"*")))
         advice = f"For all keys that begin with {prefix}, use --prefix {prefix}"
-        click.echo(f"Warning: * is no wildcard here, and only matches a star. {advice}", err=True)
+        click.echo(f"Warning: * is not a wildcard here, and only matches a star. {advice}", err=True)
 
 
 class KeyPrefixCommand(click.Command):

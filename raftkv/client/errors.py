@@ -137,9 +137,9 @@ def make_non_node_error(endpoint: str, status: int) -> InvalidResponse:
             "The client follows no redirects: use the URL that the proxy redirects to, often with https://"
         )
     elif status in (401, 403):
-        advice = "A proxy may have refused it: check its access rules, and that it passes on Raftkv- headers"
+        advice = "A proxy may have rejected it: check its access rules, and that it forwards Raftkv- headers"
     elif status == 407:
-        advice = "A proxy wants credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
+        advice = "A proxy needs credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
     outcome = Outcome.NOT_APPLIED if status in _NOT_FORWARDED_STATUSES else Outcome.UNKNOWN
     error = InvalidResponse(f"{endpoint} answered with HTTP status {status}. {advice}", outcome=outcome)
     error.status = status
@@ -150,8 +150,9 @@ def make_wrong_cluster_error(endpoint: str, expected_id: str, error: RaftkvError
     """Build the error for a request that reached a node outside the cluster ``expected_id``."""
     actual_id = error.extra.get("cluster_id", "another")
     return WrongCluster(
-        f"{endpoint} belongs to cluster {actual_id}, but this client works with cluster {expected_id}. If that was "
-        "created anew or restored again on purpose, make a new client; otherwise correct the endpoints",
+        f"{endpoint} belongs to cluster {actual_id}, but this client works with cluster {expected_id}. "
+        "If the cluster was recreated or restored again on purpose, make a new client; otherwise correct "
+        "the endpoints",
         extra=error.extra,
     )
 

@@ -74,7 +74,7 @@ class RetryState:
         """Mark the operation as started, and reset its backoff."""
         self.has_started = True
         if self._failures:
-            logger.info("The errors of %s have passed", self.description)
+            logger.info("Recovered from errors in %s", self.description)
             self.clear()
 
     def backoff_or_raise(self, error: RaftkvError) -> float:

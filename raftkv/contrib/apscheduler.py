@@ -251,7 +251,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 with ThreadPoolExecutor() as pool:
                     pool.submit(int)
         except (KeyError, RuntimeError) as error:
-            logger.warning("Can't start the job %r, and leave it to other schedulers: %s", job.id, error)
+            logger.warning("Can't start the job %r, leaving it to other schedulers: %s", job.id, error)
             return False
         return bool(self._scheduler.running)
 
@@ -339,7 +339,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             job.original_state = _get_job_state(job)
         except Exception as error:
             # The job isn't deleted, because it may belong to a newer release of the application.
-            logger.warning("Can't load the job %r, and leave it to other schedulers: %r", item.key, error)
+            logger.warning("Can't load the job %r, leaving it to other schedulers: %r", item.key, error)
             return None
         job._scheduler = self._scheduler
         job._jobstore_alias = self._alias

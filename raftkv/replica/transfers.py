@@ -144,10 +144,12 @@ class PendingTransfers:
         leader = self._node.leader
         if leader is None and request.sent_to is None:
             return NoQuorum("Leadership transfer failed: no leader is known", retry_after_ms=1000)
-        target = "no other member" if request.target is None else f"{request.target} did not"
-        verb = "took over" if request.target is None else "take over"
+        if request.target is None:
+            problem = "no other member took over"
+        else:
+            problem = f"{request.target} did not take over"
         detail = (
-            f"Leadership transfer failed: {target} {verb} in time. The leader is {leader or 'not known'}. "
+            f"Leadership transfer failed: {problem} in time. The leader is {leader or 'not known'}. "
             "Check the members' health and lag with GET /v1/cluster, then try again"
         )
 

@@ -50,7 +50,7 @@ class SkippedCommandMonitor:
         self._next_report_s = now_s + _REPEAT_INTERVAL_S
         logging.getLogger(__name__).error(
             "node %s skips custom commands, because it runs without the cluster's custom state machine. "
-            "Its next snapshot discards them for good. Stop it now, and start it from your program with "
+            "Its next snapshot discards them permanently. Stop it now, and start it from your program with "
             "Node(config, machine). If it already has a snapshot, replace the member",
             self._node_id,
         )

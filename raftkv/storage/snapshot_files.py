@@ -40,7 +40,7 @@ class SnapshotStore:
 
     def disk_usage(self) -> DiskUsage:
         """Return the free and total space of the disk that holds the snapshots."""
-        with translate_disk_errors(self._directory, "asking for free space"):
+        with translate_disk_errors(self._directory, "checking the free space"):
             return self._files.disk_usage(self._directory)
 
     @property
@@ -121,7 +121,7 @@ class SnapshotStore:
         names = self._list_directory()
         segments = [name for _, name in parse_segment_names(names)]
         replaceable = [*filter(_is_snapshot_or_quarantined, names), *segments[:-1]]
-        with translate_disk_errors(self._directory, "asking for the size of a file"):
+        with translate_disk_errors(self._directory, "reading the size of a file"):
             return sum(self._files.size_bytes(self._directory / name) for name in replaceable)
 
     def remove_temporary(self) -> int:

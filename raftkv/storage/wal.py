@@ -559,7 +559,7 @@ class Wal:
             self._open_file_identity = self._path, self._files.file_id(self._path)
         except OSError as error:
             self.close()
-            raise disk_failure_error(self._path, "writing the last segment again", error) from error
+            raise disk_failure_error(self._path, "rewriting the last segment", error) from error
         self._size_bytes = len(valid_data) + len(boot_batch)
 
     def _write_segment_atomically(self, content: bytes, needed_bytes: int = 0) -> None:

@@ -189,7 +189,7 @@ class Operation:
             needs = "needs a" if self.result is None else "can't have a"
             raise ValueError(f"an outcome {self.outcome} {needs} result")
         if self.outcome is RecordedOutcome.OK and math.isinf(self.end):
-            raise ValueError("an operation that was answered has a time of return")
+            raise ValueError("an operation with the outcome ok needs a finite return time")
         if self.result is not None and not isinstance(self.result, RESULT_TYPES[type(self.action)]):
             raise ValueError(f"'result' is not that of a {type(self.action).__name__.lower()}")
 

@@ -82,7 +82,7 @@ class _JsonFieldReader:
             raise ValueError(f"{name!r} can't be {json.dumps(value)[:80]}")
         # A lone surrogate is valid in JSON, but can't be printed.
         if isinstance(value, str) and _LONE_SURROGATE.search(value):
-            raise ValueError(f"{name!r} has half a character: {json.dumps(value)[:80]}")
+            raise ValueError(f"{name!r} has an unpaired surrogate: {json.dumps(value)[:80]}")
         return value
 
     def pop_non_negative_int(self, name: str, default: Any = None) -> Any:

@@ -114,7 +114,7 @@ class OriginCheck:
             )
         except ValueError:
             raise BadRequest(
-                f"a request between groups names them in {SENDER_HEADER} and {RECEIVER_HEADER}"
+                f"a request between groups needs valid {SENDER_HEADER} and {RECEIVER_HEADER} headers"
             ) from None
         local_group = self._sharding.identity
         if not receiver.matches(local_group):

@@ -50,7 +50,7 @@ async def open_socket(request: Request) -> AnyResponse:
     has_subprotocol = "Sec-WebSocket-Protocol" in request.headers
     if has_subprotocol or request.is_forwarded or not is_websocket_handshake(request.http, socket):
         raise BadRequest(
-            f"{SOCKET_PATH} needs the handshake of a WebSocket (RFC 6455), without a subprotocol. A proxy must pass "
-            "on the headers Upgrade and Connection"
+            f"{SOCKET_PATH} needs a WebSocket handshake (RFC 6455), without a subprotocol. A proxy must "
+            "forward the headers Upgrade and Connection"
         )
     return socket

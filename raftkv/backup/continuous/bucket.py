@@ -139,8 +139,8 @@ class BackupBucket:
                 raise BackupError(f"{self.url}: {error}. Delete it, and try again") from error
         if _OWNER_OBJECT not in self.list_object_sizes():
             raise BackupError(
-                f"{self.url} can't be used, because its listing lacks {_OWNER_OBJECT}, which is stored there. Use a "
-                "server that lists new objects at once, or a directory"
+                f"{self.url} can't be used, because its listing lacks {_OWNER_OBJECT}, which is stored "
+                "there. Use a server that lists new objects immediately, or a directory"
             )
 
         # Tolerate a full bucket, so that the backup process can start and delete old objects.

@@ -177,8 +177,8 @@ class ClusterCopier:
             excerpt = LogExcerpt.decode(data)
         except RevisionCompacted:
             self._warn(
-                f"the cluster no longer has the entries after {last_copied.index}, so the moments since then can't "
-                "be restored. The backup continues from a new snapshot"
+                f"the cluster no longer has the entries after {last_copied.index}, so the period since then "
+                "can't be restored. The backup continues from a new snapshot"
             )
             self._last_copied = None
             return True
@@ -187,7 +187,8 @@ class ClusterCopier:
         if excerpt.previous != last_copied:
             raise BackupDivergedError(
                 f"entry {last_copied.index} of cluster {self._chain.cluster_id} differs from the one in "
-                f"{self._bucket.url}. Were its disks set back? Keep this backup, and follow to another path"
+                f"{self._bucket.url}. Were its disks rolled back? Keep this backup, and start a new one at "
+                "another path"
             )
         if excerpt.entries or requested_s - self._written_s >= IDLE_SEGMENT_INTERVAL_S:
             write_segment(self._bucket, self._chain, excerpt, excerpt.until_ms)

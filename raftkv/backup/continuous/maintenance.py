@@ -82,8 +82,8 @@ class BackupMaintenance:
             more = f", and so are {len(vanished) - 1:,} more" if len(vanished) > 1 else ""
             self._metrics.losses.inc()
             self._warn(
-                f"{self._bucket.url}: the object {vanished[0]} is missing{more}, so some moments may be "
-                "lost. Make sure that no other program or lifecycle rule deletes objects there"
+                f"{self._bucket.url}: the object {vanished[0]} is missing{more}, so some restore points may "
+                "be lost. Make sure that no other program or lifecycle rule deletes objects there"
             )
         self._sizes = sizes
         self._listed_s = self._clock()
@@ -179,8 +179,8 @@ class BackupMaintenance:
             self._corrupt_objects |= {name}
             self._metrics.losses.inc()
             self._warn(
-                f"{self._bucket.url}: the object {name} is damaged, so some moments may be lost. Check the "
-                "disk or the server that stores it"
+                f"{self._bucket.url}: the object {name} is damaged, so some restore points may be lost. "
+                "Check the disk or the server that stores it"
             )
             self.check_latest_restore_points()
 

@@ -418,9 +418,7 @@ class _BackupReplayer:
                 except ValueError as error:
                     # The checksums match, so the snapshot isn't corrupt. This release doesn't support its
                     # format.
-                    raise BackupError(
-                        f"{reader.path}: {error}. Use the release that has written it"
-                    ) from error
+                    raise BackupError(f"{reader.path}: {error}. Use the release that wrote it") from error
 
 
 def _intersect_windows(

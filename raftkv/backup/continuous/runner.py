@@ -313,7 +313,7 @@ class ContinuousBackup:
         if is_foreign or not self._bucket.claim_ownership(self._home_id):
             raise BackupDivergedError(
                 f"{self._bucket.url} has the backup of another cluster, and wasn't changed. "
-                "A cluster that was restored or created anew needs a new path"
+                "A cluster that was restored or recreated needs a new path"
             )
         return chains
 
@@ -397,7 +397,9 @@ class ContinuousBackup:
         except DestinationFull as error:
             self._maintenance.is_full = True
             self.metrics.refused_writes.inc()
-            advice = "Deleting what has expired. If this lasts, add space, or restart with a shorter --retain"
+            advice = (
+                "Deleting expired objects. If this persists, add space, or restart with a shorter --retain"
+            )
             self._warn(f"{subject}: {error}. {advice}", group)
         except BackupError as error:
             self._warn(f"{subject}: {error}. Trying again", group)
@@ -414,8 +416,7 @@ class ContinuousBackup:
             if table.cluster_id not in self._groups:
                 return (
                     f"{table.endpoint} now belongs to another cluster ({table.cluster_id}, not "
-                    f"{self._home_id}). If it was restored or created anew, restart this command with a new "
-                    "path"
+                    f"{self._home_id}). If it was restored or recreated, restart this command with a new path"
                 )
         return None
 

@@ -36,7 +36,7 @@ source_options = combine_options(
         "moment",
         callback=_parse_restore_time,
         metavar="MOMENT",
-        help=f"The moment to read from a continuous backup: {TIME_FORMATS_HELP}. Default: the backup's end.",
+        help=f"Point in time to read from a continuous backup: {TIME_FORMATS_HELP}. Default: its end.",
     ),
 )
 

@@ -103,4 +103,4 @@ class AvailabilityTracker:
             try:
                 listener(state)
             except Exception:
-                logger.exception("A listener for the connection's state has failed")
+                logger.exception("A connection state listener failed")

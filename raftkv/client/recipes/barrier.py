@@ -133,7 +133,7 @@ class AsyncBarrier:
         """
         timeout_s = to_timeout_s(timeout)
         if self._is_waiting:
-            raise RuntimeError(f"this object already waits at {self}: use one object for each task")
+            raise RuntimeError(f"this object is already waiting at {self}: use one object for each task")
         self._is_waiting = True
         try:
             with annotate_permission_error(ALL_ACTIONS, self._prefix):
@@ -219,7 +219,7 @@ class AsyncBarrier:
                     return snapshot.state
                 if self._kept_lease is None or self._kept_lease.id not in snapshot.state.members:
                     raise BarrierBroken(f"the state of {self} was deleted, or restored from a backup")
-        raise AssertionError("the changes have no end")
+        raise AssertionError("unreachable: the view's iterator never ends")
 
     async def _leave(self) -> None:
         """Leave the barrier without breaking it. If the cluster is unavailable, the party counts as dead."""

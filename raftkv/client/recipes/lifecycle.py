@@ -124,8 +124,8 @@ class ClientLifecycle:
         self._late_starts[task] += 1
         if self._late_starts[task] > _MAX_LATE_STARTS:
             raise RuntimeError(
-                "this client was stopped, by SIGTERM, stop() or close(), so its workers and loops end at "
-                "once. Instead of 'while True', use 'while not client.stopping'"
+                "this client was stopped by SIGTERM, stop() or close(), so its workers and loops exit "
+                "immediately. Instead of 'while True', use 'while not client.stopping'"
             )
 
     async def repeat_until_stopped(self, step: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:

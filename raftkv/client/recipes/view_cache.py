@@ -39,7 +39,7 @@ class ViewCache:
         try:
             document = json.loads(self._path.read_bytes())
             if (document["format"], document["prefix"]) != (_FORMAT_VERSION, self._prefix):
-                raise ValueError("it is of another prefix, or of another release")
+                raise ValueError("it was written for a different prefix or by a different release")
             items = [Item(**item | {"value": base64.b64decode(item["value"])}) for item in document["items"]]
             return ViewState({item.key: item for item in items}, int(document["revision"]))
         except (OSError, ValueError, KeyError, TypeError) as error:

@@ -70,7 +70,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         try:
             return self._next_item() if self._wait_for_fetch(timeout).done() else None
         except StopAsyncIteration:
-            raise RuntimeError("this has ended: it was closed, or has raised an error before") from None
+            raise RuntimeError("this iterator has ended: it was closed, or raised an error earlier") from None
 
     def _ensure_fetch_started(self) -> Task[T]:
         self._bind_to_process()
@@ -90,7 +90,9 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         task = self._wait_for_fetch(None)
         self._fetch_task = None
         if task.cancelled():
-            raise RuntimeError(CLIENT_CLOSED_MESSAGE if self._runner.runtime.is_closed else "this was closed")
+            raise RuntimeError(
+                CLIENT_CLOSED_MESSAGE if self._runner.runtime.is_closed else "this iterator was closed"
+            )
         return self._deliver_item(task)
 
     def _deliver_item(self, task: Task[T]) -> T:

@@ -96,6 +96,6 @@ NOW = PointInTime()
 def make_foreign_history_error() -> RevisionCompacted:
     """Create the error for a point in time that is pinned to groups other than this store's."""
     return RevisionCompacted(
-        "that moment is of another store, or from before a cluster was restored or removed: give a time, "
-        "an age or a revision"
+        "that point in time belongs to another store, or is from before a cluster was restored or removed: "
+        "give a time, an age or a revision"
     )

@@ -356,7 +356,7 @@ def _reject_ambiguous_time(position: HistoryPosition, past: HistoricalRange) -> 
             uncertainty = format_duration(position.latest_ms - position.earliest_ms)
             key = format_stored_key(record.key[:200])
             raise RevisionCompacted(
-                f"the cluster's clocks were set back, so that moment is only known to within {uncertainty}, "
+                f"the cluster's clocks were set back, so that time is only known to within {uncertainty}, "
                 f"in which the key {key!r} has changed. Give a revision, which raftkv history shows"
             )
 

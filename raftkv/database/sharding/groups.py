@@ -259,7 +259,7 @@ class GroupRpcHandler:
         shards = self._machine.shards
         local_table = self._get_home_table_copy()
         if shards is None or shards.membership.home != table.home_incarnation:
-            raise InvalidMoveStep("this cluster obeys another home cluster")
+            raise InvalidMoveStep("this cluster follows another home cluster")
         version = NO_COPY if local_table is None else local_table.accounts_version
         changes: list[Put | Delete] = []
         if accounts is not None and table.accounts_version > version:
@@ -422,5 +422,5 @@ def unpack_call(data: bytes) -> tuple[str, list[Any]]:
     try:
         method, *arguments = msgpack.unpackb(data, strict_map_key=False)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise BadRequest(f"not a call: {error}") from None
+        raise BadRequest(f"malformed RPC request: {error}") from None
     return str(method), arguments

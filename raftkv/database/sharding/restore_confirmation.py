@@ -266,14 +266,15 @@ class RestoreConfirmation:
         if new_groups and not self._replace:
             if live := [name for name in clusters if name not in new_groups]:
                 raise ChangeRefused(
-                    f"nothing was changed: {', '.join(new_groups)} would serve together with {', '.join(live)} of "
-                    "the running store. To replace the old groups for good, add --replace. For a separate "
-                    "store, restore all groups, and name them with --group NAME=URLS"
+                    f"nothing was changed: {', '.join(new_groups)} would serve together with "
+                    f"{', '.join(live)} of the running store. To replace the old groups permanently, add "
+                    "--replace. For a separate store, restore all groups, and name them with "
+                    "--group NAME=URLS"
                 )
             if unsharded := [name for name, cluster in clusters.items() if cluster.affiliation is None]:
                 raise ChangeRefused(
                     f"nothing was changed: the cluster for {unsharded[0]} was not restored from a backup of "
-                    "this store. To use it all the same, add --replace"
+                    "this store. To use it anyway, add --replace"
                 )
         return new_groups
 
@@ -290,7 +291,7 @@ class RestoreConfirmation:
         if cluster_id in old_table.fenced or (
             membership is not None and membership.status is GroupStatus.REPLACED
         ):
-            return "was replaced for good. Restore it again"
+            return "was permanently replaced. Restore it again"
         if membership is None:
             is_usable = name == old_table.home or (
                 cluster.is_empty and group is not None and cluster_id != home_id
@@ -456,7 +457,8 @@ def _require_group_addresses(missing_groups: Sequence[str]) -> None:
         options = " ".join(f"--group {name}=URLS" for name in missing_groups)
         raise ChangeRefused(
             "nothing was changed: this home cluster was restored at new addresses. For a separate store, "
-            f"restore all groups, and add {options}. To replace the old home cluster for good, add --replace"
+            f"restore all groups, and add {options}. To replace the old home cluster permanently, "
+            "add --replace"
         )
 
 

@@ -362,7 +362,7 @@ class _GrpcCall(EtcdCall):
         http2 = self.connection.http2
         size_bytes = sum(map(len, chunks))
         if size_bytes + remaining_bytes > _MAX_RESPONSE_BYTES:
-            text = "raftkv: a message of gRPC is limited to 4 GiB: use limit, RangeStream or fragment"
+            text = "raftkv: a gRPC message is limited to 4 GiB: use limit, RangeStream or fragment"
             raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
         if not self._headers_sent:
             self._headers_sent = True

@@ -98,7 +98,7 @@ class BoltReader:
             _LEAF_ELEMENT.size,
         )
         if page_type not in (_IS_LEAF, _IS_BRANCH) or elements.stop > len(data):
-            raise ValueError(f"the page at byte {offset} is damaged")
+            raise ValueError(f"the page at byte {offset} is corrupt")
         if page_type == _IS_LEAF:
             yield data, elements
             return

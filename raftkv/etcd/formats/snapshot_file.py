@@ -42,7 +42,7 @@ class EtcdSnapshot:
         if len(data) % 512:
             with memoryview(data) as view:
                 if sha256(view[:-_DIGEST_BYTES]).digest() != data[-_DIGEST_BYTES:]:
-                    raise ValueError("its checksum is wrong: it is damaged or incomplete")
+                    raise ValueError("its checksum is wrong: it is corrupt or incomplete")
         meta = dict(self._reader.iter_bucket(b"meta"))
         self.compact_revision = max(
             int.from_bytes(meta.get(name, b"")[:8]) for name in _COMPACT_REVISION_KEYS
@@ -60,7 +60,7 @@ class EtcdSnapshot:
     def iter_versions(self) -> Iterator[KeyVersion]:
         for revision_key, value in self._reader.iter_bucket(KEY_BUCKET):
             if len(revision_key) < _REVISION.size:
-                raise ValueError("a revision is damaged")
+                raise ValueError("a revision is corrupt")
             revision, _, sub_revision = _REVISION.unpack_from(revision_key)
             # ``etcdutl snapshot restore --bump-revision`` leaves an empty record at the compacted revision.
             if not value and revision <= self.compact_revision:
@@ -75,7 +75,7 @@ def _decode_message(message_class: Any, data: bytes) -> Message:
     try:
         return message_class.FromString(data)
     except DecodeError:
-        raise ValueError("an entry is damaged") from None
+        raise ValueError("an entry is corrupt") from None
 
 
 def key_value_to_row(kv: Message, sub_revision: int) -> bytes:

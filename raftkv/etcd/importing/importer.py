@@ -215,7 +215,7 @@ class EtcdImporter:
             except EtcdSourceError as error:
                 failure = f"{error}. Retrying."
             if failure != previous_failure:
-                self._notify(failure or "etcd responds again.")
+                self._notify(failure or "etcd is responding again.")
         try:
             self._catch_up(source, changes)
         except EtcdSourceError as error:
@@ -295,7 +295,7 @@ class EtcdImporter:
                     )
         if snapshot.requires_credentials:
             self.requires_credentials = self._apply_account_change(
-                "that credentials are required", "enable", "Nothing"
+                "the requirement to authenticate", "enable", "Nothing"
             )
 
     def _apply_account_change(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
@@ -317,7 +317,7 @@ def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int
     size_bytes = complete_count = complete_bytes = 0
     for revision, _, key, row in versions:
         if not key:
-            raise ImportFailed(f"etcd's data is damaged: revision {revision} has an empty key")
+            raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
         if part and part[-1][0] != revision:
             complete_count = len(part)
             complete_bytes = size_bytes

@@ -58,7 +58,7 @@ def read_surviving_node(
         return _replay_data_dir(files, directory, allow_shortened_log)
     except CustomStateUnsupported:
         raise FatalNodeError(
-            f"{directory}: this cluster has a state machine of its own, and recoveries only support keys. "
+            f"{directory}: this cluster has a custom state machine, and recoveries only support keys. "
             "Nothing was changed",
             EXIT_CONFIG,
         ) from None

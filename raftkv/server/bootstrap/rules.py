@@ -141,7 +141,7 @@ def find_blocking_members(
         elif response.restore != local_member.restore:
             reasons[node] = "its --restore options differ from this node's: use the same on all nodes"
         elif response.checksum != local_member.checksum and response.moment != local_member.moment:
-            reasons[node] = "it has restored another moment: the members will agree on one"
+            reasons[node] = "it has restored a different point in time: the members will agree on one"
         elif response.checksum != local_member.checksum:
             reasons[node] = (
                 "its restored data differs from this node's: restore the same backup, with the same options, "
@@ -295,7 +295,7 @@ def format_rejection_advice(
             f"If the data of {node} is lost, replace the member: start this node with --id {new_id} and "
             f"{join_options}, and run: raftkv member replace {node} {new_id} {address} --endpoints {url} . "
             f"If it must keep its id, keep --cluster, and add --join {url} --add-self . "
-            "Both ways need a quorum of the others. If that is lost for good, see raftkv recover --help"
+            "Both ways need a quorum of the others. If that is permanently lost, see raftkv recover --help"
         )
     else:
         text += (
@@ -362,7 +362,7 @@ def _parse_initial_member(
         or list(member_ids) != sorted(set(member_ids))
         or node not in member_ids
     ):
-        raise ValueError("an initial member names all initial members, sorted, and its level")
+        raise ValueError("expected an integer level, and sorted, unique member ids that include the sender")
     valid_checksum = _validate_text(checksum)
     return InitialMember(
         _validate_name(node),
@@ -389,7 +389,7 @@ def _parse_new_cluster(
         raise ValueError("not a revision")
     decoded_entries = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
     if decoded_entries and decoded_entries[0][0] is not EntryKind.CONFIG:
-        raise ValueError("a log begins with its members")
+        raise ValueError("the first log entry must be a membership")
     for kind, data in decoded_entries:
         if kind is EntryKind.CONFIG:
             decode_membership(data)

@@ -102,7 +102,7 @@ def load_startup_state(
         and try_read_manifest(files, directory, owner)[0] is None
     ):
         raise FatalNodeError(
-            f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "
+            f"{directory}: the log is missing, including the votes and entries of {owner.node_id}. "
             f"{replace_member_advice(owner.node_id)}",
             EXIT_CORRUPT,
         )

@@ -50,8 +50,9 @@ class LostMajorityMonitor:
         new_dir = shlex.quote(str(self._config.data_dir / "recovered"))
         address = self._config.peer_address or membership.get_address(local_id)
         logger.error(
-            "Too many members have lost their data to form a quorum. If that data is gone for good, restore "
-            "a backup, or stop all nodes and recover from one survivor. Writes that it lacks are lost",
+            "Too many members have lost their data to form a quorum. If that data is permanently lost, "
+            "restore a backup, or stop all nodes and recover from one survivor. "
+            "Writes that it lacks are lost",
             members=lost_voters,
             run=f"raftkv recover --data-dir {old_dir} --new-data-dir {new_dir} --id {local_id} "
             f"--cluster {local_id}={address} --force-new-cluster",

@@ -111,7 +111,7 @@ class SnapshotCoordinator:
         await asyncio.wait({task})
         if task.cancelled():
             raise SnapshotFailed(
-                "the snapshot was canceled: this node is stopping, or receives one from the leader"
+                "the snapshot was canceled: this node is stopping, or is receiving a snapshot from the leader"
             )
         result = task.result()
         if isinstance(result, SnapshotFailed):
@@ -248,7 +248,7 @@ class SnapshotCoordinator:
         try:
             await self._worker.run(lambda: self.files.quarantine(path))
         except FatalNodeError as error:
-            logger.error("Can't rename a damaged snapshot", reason=str(error))
+            logger.error("Can't rename a corrupt snapshot", reason=str(error))
 
     @property
     def is_log_discarded(self) -> bool:

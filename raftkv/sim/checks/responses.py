@@ -149,7 +149,9 @@ class ResponseChecker:
             page = reader.read_page(1000)
         except CompactedError as compacted:
             if revision >= compacted.oldest:
-                raise InvariantViolation(f"{revision} is refused, but {compacted.oldest} is kept") from None
+                raise InvariantViolation(
+                    f"a read at {revision} fails as compacted, but revision {compacted.oldest} is retained"
+                ) from None
             self._world.probes["history compacted"] += 1
             return
         self._world.probes["history read"] += 1

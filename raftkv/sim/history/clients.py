@@ -210,12 +210,11 @@ class HistoryClients:
         )
         for key in (*self._list_known_keys(keys), *observed):
             self._model.check_key(server.name, point, key, observed.get(key), requested_ms)
-            then = [each.as_observed for each in self._model.get_versions(key) if each.revision <= revision][
-                -1
-            ]
-            if revision and then != observed.get(key):
+            versions = [version for version in self._model.get_versions(key) if version.revision <= revision]
+            expected = versions[-1].as_observed
+            if revision and expected != observed.get(key):
                 raise InvariantViolation(
-                    f"history: a list of {server.name} isn't that of revision {revision}"
+                    f"history: a list from {server.name} doesn't match revision {revision}"
                 )
         self._world.probes["past read by revision" if point.text.isdigit() else "past read by moment"] += 1
 

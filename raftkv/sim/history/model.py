@@ -248,7 +248,7 @@ class HistoryModel:
             ]
             if not matches:
                 raise InvariantViolation(
-                    f"history: {member} lists {reported.as_observed}, which {key!r} never was"
+                    f"history: {member} lists {reported.as_observed}, which was never a version of {key!r}"
                 )
             _check_not_purged(member, key, matches, requested_ms)
             version = matches[0]

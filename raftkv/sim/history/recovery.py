@@ -71,10 +71,10 @@ class _RecoveryChecker:
         contents: dict[SimServer, ArchiveContents] = {}
         for server in self._members:
             if server.node is None or server.name not in self._group.checks.membership.voters:
-                yield f"{server.name} is no running voter"
+                yield f"{server.name} isn't a running voter"
             elif (archive := server.node.database.archive) is not None:
                 if archive.corruption_count and not server.archive.is_corrupt:
-                    raise InvariantViolation(f"history: {server.name} has erased an archive without damage")
+                    raise InvariantViolation(f"history: {server.name} erased an archive that wasn't corrupt")
                 if server in self._unscrubbed:
                     self._unscrubbed.remove(server)
                     server.loop.spawn(archive.scrub)

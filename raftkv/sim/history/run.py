@@ -86,7 +86,7 @@ class HistorySimulation:
             scenario = self.clusters.start_task(self.run_scenario())
             while not scenario.done():
                 if world.now_ms > self.plan.duration_ms + _FINISH_TIMEOUT_MS:
-                    raise LivenessViolation("the operators or the examination don't finish")
+                    raise LivenessViolation("the operators or the final checks didn't finish in time")
                 world.run(world.now_ms + 100.0)
             scenario.result()
 
@@ -187,7 +187,9 @@ class HistorySimulation:
                 await request()
             except RaftkvError as error:
                 if not remaining_attempts:
-                    raise InvariantViolation(f"history: {server.name} should know it, but: {error}") from None
+                    raise InvariantViolation(
+                        f"history: {server.name} should have this history, but: {error}"
+                    ) from None
             else:
                 return
             await asyncio.sleep(_RETRY_S)

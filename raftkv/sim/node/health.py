@@ -13,7 +13,7 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
     ``allowed_warnings`` names warnings to ignore, because the caller has verified that their cause persists.
     """
     if server.node is None or not server.is_open:
-        return ["it doesn't serve"]
+        return ["it isn't serving clients"]
     service = server.node.service
     node = server.node.replica.node
     problems = [text for name, text in service.summary()["warnings"].items() if name not in allowed_warnings]
@@ -21,13 +21,13 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
     # An operator may have added the node as a permanent learner.
     learner = node.membership.get_learner(node.node_id)
     if node.node_id not in node.membership.voters and (learner is None or learner.promote):
-        problems.append("it is no voter")
+        problems.append("it isn't a voter")
     if node.is_paused:
-        problems.append("it takes no entries")
+        problems.append("it doesn't accept entries")
     if node.unhealthy_reason:
         problems.append(f"it can't lead, because {node.unhealthy_reason}")
     if node.node_id in node.membership.voters and not node.can_campaign:
-        problems.append("it is a voter, but may not stand for election")
+        problems.append("it is a voter, but can't campaign")
     if node.log.last_index > len(server.durable.entries):
         problems.append("its disk lacks entries")
     if service.disk_full_reason:

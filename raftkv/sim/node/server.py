@@ -252,7 +252,7 @@ class SimServer:
             raise
         unrepaired_files = self.files.list_corrupt_files() if config.repair else corrupt_files
         if any(name.endswith(".log") for name in unrepaired_files):
-            raise AssertionError(f"{self.name} starts with a damaged log")
+            raise AssertionError(f"{self.name} starts with a corrupt log")
         snapshot = startup.applied if startup.applied.index else None
         if self.durable.is_being_repaired:
             self.context.checks.check_repair(self.name, startup)

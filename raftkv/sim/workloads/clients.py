@@ -300,7 +300,7 @@ class SimClients:
         actual = (0, None) if item is None else (item.mod_revision, item.value)
         expected = self._reference.keys.version_at(request.key, store.revision)
         if actual != expected[:2]:
-            raise InvariantViolation(f"reads {actual!r}, but expected is {expected!r}")
+            raise InvariantViolation(f"reads {actual!r}, expected {expected!r}")
         self._mod_revisions[request.key] = actual[0]
         self._responses.check_historical_read(server.machine)
         elapsed_ms = self._world.now_ms - request.started_ms

@@ -253,7 +253,9 @@ class DurableState:
             (parse_snapshot_index(name) for name in self.snapshots if name not in corrupt), default=0
         )
         if newest > max(used.index if used else 0, self.discarded_index):
-            raise InvariantViolation(f"durability: a start uses snapshot {used}, one at {newest} was durable")
+            raise InvariantViolation(
+                f"durability: startup uses snapshot {used}, but one at {newest} was durable"
+            )
         self.snapshots = {name for name in names if name.endswith(".snap")}
         self.is_being_repaired = self.lacks_snapshot = False
 

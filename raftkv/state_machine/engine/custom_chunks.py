@@ -71,4 +71,4 @@ class CustomChunkDecoder:
                     data = payload.encode() if isinstance(payload, str) else payload
                     self.size_bytes += len(data)
                     return data
-        raise ValueError("a piece of the custom state machine's snapshot is missing")
+        raise ValueError("a chunk of the custom state machine's snapshot is missing")

@@ -126,6 +126,6 @@ class EtcdState:
         """Restore the output of ``export_values``. Raises ``ValueError`` if it is invalid."""
         alarms_start = len(fields(ImportState))
         if len(values) < alarms_start or not all(type(value) is int for value in values):
-            raise ValueError("not the state of etcd's API")
+            raise ValueError("invalid etcd API state")
         self.last_import = ImportState(*values[:alarms_start])
         self.alarms = list(zip(values[alarms_start::2], values[alarms_start + 1 :: 2], strict=True))

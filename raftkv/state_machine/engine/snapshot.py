@@ -338,7 +338,7 @@ class StateRestorer(Generic[Machine]):
         changes = []
         # A chunk must either start a block, or continue the block of an earlier chunk.
         if type(block_start_ms) is not int and (block_start_ms is not None or not latest_rows):
-            raise ValueError("a piece of the history without a beginning")
+            raise ValueError("a history chunk has no valid start time")
         for revision, key, new, old in self._split_into_rows(rows, 4, "changes"):
             if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")

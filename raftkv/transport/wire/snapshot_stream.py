@@ -139,7 +139,7 @@ class SnapshotStreamDecoder:
         length, type_code, reserved, checksum = _HEADER_WITH_CRC.unpack_from(buffer)
         kind = self._parse_record_type(type_code)
         if any(reserved) or length > _MAX_BYTES[kind]:
-            raise WireError(f"a record of {length} bytes, or with a reserved byte in use")
+            raise WireError(f"a record of {length} bytes is too large, or has a nonzero reserved byte")
         end = _HEADER_WITH_CRC.size + length
         if len(buffer) < end:
             return None

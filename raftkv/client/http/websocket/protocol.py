@@ -100,7 +100,7 @@ class WebSocketProtocol:
         if response.status == STATUS_USE_REST:
             return RestFallbackRequired()
         if response.status == STATUS_CANCELLED:
-            return NoResponse("the node has given up the call")
+            return NoResponse("the node cancelled the call")
         if "connection" in response.headers:
             self.is_retired = True
         return BufferedResponse(self._endpoint, response.status, response.headers, response.body)

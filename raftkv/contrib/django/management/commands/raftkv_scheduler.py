@@ -13,7 +13,7 @@ from raftkv.contrib.django.stopping import stop_on_signals
 
 
 class Command(BaseCommand):
-    help = "Run the schedules of RAFTKV_SCHEDULES until SIGTERM. With several schedulers, one makes each run."
+    help = "Run RAFTKV_SCHEDULES until SIGTERM. With several schedulers, each run goes to one of them."
 
     @log_failures_to_stderr()
     def handle(self, *_: Any, **options: Any) -> None:
