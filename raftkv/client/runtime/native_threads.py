@@ -79,7 +79,7 @@ def _run_with_event_loop(run: Callable[[], object]) -> None:
         try:
             # gevent doesn't close an event loop's file descriptors automatically.
             if get_gevent_monkey().is_anything_patched():
-                sys.modules["gevent"].get_hub().destroy_group(destroy_loop=True)
+                sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         finally:
             _exiting_threads.discard(thread_token)
 

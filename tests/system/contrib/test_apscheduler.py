@@ -461,7 +461,7 @@ def test_repairing_a_skipped_job_wakes_a_scheduler(client: Client, caplog: pytes
             each.start()
             stack.callback(each.shutdown)
         adder.add_job(work, id="job", executor="typo")
-        block_until(lambda: "leave it to other schedulers" in caplog.text, "the job is skipped")
+        block_until(lambda: "leaving it to other schedulers" in caplog.text, "the job is skipped")
         adder.modify_job("job", executor="default")
         block_until(lambda: runs == ["run"], "the job runs")
 

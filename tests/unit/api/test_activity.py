@@ -57,7 +57,13 @@ def end(kept: RequestStats, key: bytes, address: str = "", *, record: AuditRecor
     """End a request, and return whether it was looked at."""
     record = record or AuditRecord("", "PUT", "/", started_s=perf_counter() + 3600)
     if (weight := kept.sample_request(record.started_s)) is not None:
-        facts: Any = {"request": "PUT", "status": 200, "is_read": False, "waits": False, "forwarded_for": ""}
+        facts: Any = {
+            "request": "PUT",
+            "status": 200,
+            "is_read": False,
+            "is_long_running": False,
+            "forwarded_for": "",
+        }
         kept.record_request(record, weight, address=address, key=key, **facts)
     return weight is not None
 
@@ -111,7 +117,7 @@ def test_only_trusted_proxies_name_the_client(node: RestNode, header: str, clien
 
 async def test_the_zone_of_a_forwarded_address_is_dropped() -> None:
     kept = RequestStats("n1", NodeMetrics(), ["10.9.0.1"])
-    facts: Any = {"request": "PUT", "status": 200, "is_read": False, "waits": False, "key": None}
+    facts: Any = {"request": "PUT", "status": 200, "is_read": False, "is_long_running": False, "key": None}
     record = AuditRecord("", "PUT", "/")
     assert kept.sample_request(record.started_s) == 1
     kept.record_request(record, 1, address="10.9.0.1", forwarded_for="fe80::1%any text", **facts)

@@ -89,7 +89,7 @@ def test_a_permission_that_is_withdrawn_ends_a_wait(root: Curl) -> None:
 
 def test_permissions_are_checked_again_before_a_claim(root: Curl) -> None:
     user = user_with(root, "read,write")
-    with Hold(root.node, root.node.service, "barrier") as hold:
+    with Hold(root.node, root.node.service, "read_barrier") as hold:
         sent = user.send("POST /take", ttl="1h")
         hold.wait()
         grant(root, "ada", "write")

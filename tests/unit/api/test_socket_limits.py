@@ -256,7 +256,11 @@ def test_draining_waits_for_calls_but_not_for_idle_sockets(node: RestNode, loop:
 
 
 def test_closing_answers_each_call_with_its_outcome(node: RestNode, loop: MemoryLoop) -> None:
-    with Socket(node) as socket, Hold(node, node.service, "propose"), Hold(node, node.service, "barrier"):
+    with (
+        Socket(node) as socket,
+        Hold(node, node.service, "propose"),
+        Hold(node, node.service, "read_barrier"),
+    ):
         numbers = [socket.begin(method, "/v1/kv/k") for method in ("GET", "PUT")]
         loop.skip(0.1)
         loop.start(node.aclose()).result(0.3)

@@ -138,10 +138,12 @@ async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Except
         node.run(Put(b"k", b"2"))
         await advance(70_000)
         warning = warnings(node)["n1/archive_blocked"]
-        assert all(each in warning for each in (kind.__name__, "No purge waits", "delete archive.sqlite"))
+        assert all(
+            each in warning for each in (kind.__name__, "No purge is pending", "delete archive.sqlite")
+        )
         assert "hunter2" not in warning
         node.run(Purge(b"secret"))
-        assert "A purge waits" in warnings(node)["n1/archive_blocked"]
+        assert "A purge is pending" in warnings(node)["n1/archive_blocked"]
     node.trim()
     await advance(15_000)
     assert await node.values(1, b"k", b"l") == {b"k": b"1"}

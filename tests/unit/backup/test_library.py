@@ -52,7 +52,7 @@ def test_every_failure_is_a_backup_error(file: Path, tmp_path: Path) -> None:
         backup.verify(file, moment=datetime.now(UTC))
     with pytest.raises(backup.BackupError, match="isn't empty"):
         backup.restore(file, tmp_path, node_id="n1", cluster=CLUSTER)
-    with pytest.raises(backup.BackupError, match="wants ID=HOST:PORT"):
+    with pytest.raises(backup.BackupError, match="expects ID=HOST:PORT"):
         backup.restore(file, tmp_path / "n1", node_id="n1", cluster="n1")
     with pytest.raises(backup.BackupError, match="must not be negative"):
         backup.restore(file, tmp_path / "n1", node_id="n1", cluster=CLUSTER, bump_revision=-1)

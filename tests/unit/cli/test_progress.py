@@ -34,7 +34,7 @@ def test_each_step_of_a_backup_has_its_own_bar(monkeypatch: pytest.MonkeyPatch) 
     events: list[object] = []
 
     @contextmanager
-    def record(unit: str, total: int | None, output: str, short: int) -> Iterator[Callable[[int], None]]:
+    def record(unit: str, total: int | None, output: str, threshold: int) -> Iterator[Callable[[int], None]]:
         events.append((unit, total))
         yield events.append
         events.append("end")

@@ -33,7 +33,7 @@ async def test_a_view_says_that_it_is_refused_and_then_catches_up(
             False,
             ["the watch of 'k'"],
         )
-        with pytest.raises(TimeoutError, match=r"view 'k' is still at revision \d+, and receives no changes"):
+        with pytest.raises(TimeoutError, match=r"view 'k' is still at revision \d+, and is not receiving"):
             await view.changed(1)
         await account.allow()
         await asyncio.sleep(6)

@@ -131,7 +131,7 @@ async def test_what_is_no_stream_of_a_node_is_said_to_be_none() -> None:
 
 @pytest.mark.parametrize("arguments", [{}, {"key": "a", "prefix": "b"}, {"key": "a", "start": "b"}])
 async def test_one_thing_is_watched(arguments: dict[str, str]) -> None:
-    with pytest.raises(BadRequest, match="watch a key"):
+    with pytest.raises(BadRequest, match="specify exactly one of key"):
         AsyncClient("http://127.0.0.1:1").watch(**arguments)  # type: ignore[arg-type]
 
 

@@ -57,9 +57,10 @@ def test_a_method_takes_the_released_arguments(name: str) -> None:
 
 
 def test_results_have_the_released_fields() -> None:
+    """Results are sent as arrays, so the order of their fields is part of the protocol."""
     assert " ".join(GroupState._fields) == "cluster_id urls held restored_revision version accounts_version"
-    assert " ".join(ShardChunk._fields) == "rows leases revision time_ms then is_last"
-    assert " ".join(ShardMetadataPage._fields) == "pieces then frozen next_lease"
+    assert " ".join(ShardChunk._fields) == "rows leases revision time_ms next_cursor is_last"
+    assert " ".join(ShardMetadataPage._fields) == "chunks next_cursor frozen next_lease"
 
 
 async def test_a_client_sends_the_name_and_the_arguments() -> None:

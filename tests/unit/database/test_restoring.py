@@ -194,7 +194,7 @@ async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) ->
     assert status(store, name) is GroupStatus.REPLACED
     with pytest.raises(ShardMoved, match="a restored one has replaced it"):
         await value(store, name, name.encode())
-    with pytest.raises(ChangeRefused, match="replaced for good"):
+    with pytest.raises(ChangeRefused, match="permanently replaced"):
         await store.admins[HOME_GROUP_NAME].confirm_restore(
             store.deadline, replace=True, addresses={} if name == HOME_GROUP_NAME else {name: [name]}
         )
@@ -271,7 +271,7 @@ async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() ->
     await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
     store.cut_off = set()
-    with pytest.raises(ChangeRefused, match="replaced for good"):
+    with pytest.raises(ChangeRefused, match="permanently replaced"):
         await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
 
 

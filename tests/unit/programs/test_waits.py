@@ -297,7 +297,7 @@ def test_counters_stay_exact_behind_load_balancers_and_with_other_servers(
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     only(monkeypatch, "commit", "kill_leader")
-    monkeypatch.setattr(faults, f"_WITH_{kind.upper()}", 1)
+    monkeypatch.setattr(faults, f"_{kind.upper()}_PROBABILITY", 1)
     monkeypatch.setattr(faults, "_FOREIGN_SERVER_TRIGGERS", ("step",))
     injected = set[str]()
 

@@ -113,7 +113,7 @@ def test_a_log_that_keeps_entries_for_slow_followers_is_not_applied_twice() -> N
 
 
 def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
-    with pytest.raises(InvariantViolation, match="isn't adjacent"):
+    with pytest.raises(InvariantViolation, match="outside the log's range"):
         ConsensusNode(
             NodeId("n1"),
             Membership.from_voters("n1"),

@@ -75,7 +75,7 @@ async def test_a_node_that_can_not_start_says_why_and_lets_its_directory_go(tmp_
         assert node.status()["node"] == node.id == "n1"
         with pytest.raises(RuntimeError, match="only be started once"):
             await node.start()
-        with pytest.raises(TypeError, match="no state machine of its own"):
+        with pytest.raises(TypeError, match="no custom state machine"):
             await node.propose(b"x")
 
 

@@ -100,7 +100,7 @@ class Process:
     def get_peer_views(self) -> list[PeerView]:
         return [PeerView(node, "a:1", True, None, status, 0.0) for node, status in self.statuses.items()]
 
-    def rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
+    def get_rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
         return self.rejecting
 
     def reject_new_requests(self, detail: str | None) -> None:

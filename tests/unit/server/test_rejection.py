@@ -42,7 +42,7 @@ class Process:
     def _on_removed(self) -> None:
         self.removed += 1
 
-    def rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
+    def get_rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
         return self.rejecting
 
     def get_peer_views(self) -> list[PeerView]:

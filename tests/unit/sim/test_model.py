@@ -97,7 +97,7 @@ def test_it_says_what_the_machine_says(steps: int) -> None:
     reference.check_machine("n1", steps, machine)
     reference.check_snapshot("n1", steps, machine.export())
     if steps < len(STEPS):
-        with pytest.raises(InvariantViolation, match="another state"):
+        with pytest.raises(InvariantViolation, match="differs from the model"):
             reference.check_snapshot("n1", steps + 1, machine.export())
 
 

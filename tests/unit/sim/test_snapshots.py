@@ -78,7 +78,7 @@ def test_an_image_of_another_position_is_seen(batches: int) -> None:
     """... but for one that differs by a batch that was dropped."""
     reference, machine = played(batches)
     if batches != 2:
-        with pytest.raises(InvariantViolation, match="another state"):
+        with pytest.raises(InvariantViolation, match="differs from the model"):
             reference.check_snapshot("n1", batches + 1, machine.export())
 
 
@@ -86,7 +86,7 @@ def test_an_image_of_another_position_is_seen(batches: int) -> None:
 def test_a_session_that_differs_is_seen(name: BatchId) -> None:
     reference, machine = played(3)
     machine.apply(0, machine.encode_batch(name, BATCHES[3][1]))
-    with pytest.raises(InvariantViolation, match="another state"):
+    with pytest.raises(InvariantViolation, match="differs from the model"):
         reference.check_snapshot("n1", 4, machine.export())
 
 
@@ -94,7 +94,7 @@ def test_a_session_that_differs_is_seen(name: BatchId) -> None:
 def test_a_value_that_differs_is_seen(value: bytes) -> None:
     reference, machine = played(3)
     machine.apply(0, machine.encode_batch(BATCHES[3][0], [encode_put(b"b", value)]))
-    with pytest.raises(InvariantViolation, match="another state"):
+    with pytest.raises(InvariantViolation, match="differs from the model"):
         reference.check_snapshot("n1", 4, machine.export())
 
 

@@ -14,7 +14,7 @@ BATCHES = st.builds(
     node=st.sampled_from(["n1", "n2"]),
     incarnation=st.integers(-1, 3),
     seq=st.integers(-1, 6),
-    low=st.integers(-1, 7),
+    low_watermark=st.integers(-1, 7),
 )
 
 

@@ -39,7 +39,8 @@ def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
         ),
         "a user's": (
             files_of(user),
-            "can't be used: unsuitable certificate purpose. A node's needs .* clientAuth|isn't a node's",
+            "can't be used: unsuitable certificate purpose. "
+            "A node certificate needs .* clientAuth|isn't a node's",
         ),
         "expired": (files_of(own.issue_node_cert(["old"], -0.01)), "can't be used: certificate has expired"),
         "another host": (sound, "Hostname mismatch, certificate is not valid for 'kv2'"),

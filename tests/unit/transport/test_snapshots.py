@@ -128,7 +128,7 @@ async def test_a_damaged_one_is_not_finished() -> None:
     async with pair(receiving) as (_, address):
         status, text = await post(address, body())
     assert status == 400
-    assert "damaged in transit" in text
+    assert "corrupted in transit" in text
     assert receiving.ends == ["given up"]
 
 

@@ -125,7 +125,7 @@ def test_the_load_is_read_as_the_user(groups: Groups, accounts: Accounts) -> Non
     assert not any(shard["requests"] for shard in shards)
 
 
-@pytest.mark.parametrize(("method", "waits_for"), [("GET", "barrier"), ("PUT", "propose")])
+@pytest.mark.parametrize(("method", "waits_for"), [("GET", "read_barrier"), ("PUT", "propose")])
 def test_the_owner_checks_a_simple_request_whose_shard_has_just_moved(
     groups: Groups, accounts: Accounts, method: str, waits_for: str
 ) -> None:

@@ -295,7 +295,7 @@ def test_a_node_that_does_not_know_the_groups_lists_nothing_as_complete(
 
 def test_a_list_is_read_again_if_a_shard_moves_meanwhile(groups: Groups) -> None:
     groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
-    with Hold(groups.home, groups.home.service, "barrier") as hold:
+    with Hold(groups.home, groups.home.service, "read_barrier") as hold:
         sent = groups.send(groups.other, "GET", "/v1/kv?count=true")
         hold.wait()
         groups.move("g2")
@@ -336,7 +336,7 @@ def test_headers_are_passed_on_completely(groups: Groups) -> None:
         )
 
 
-@pytest.mark.parametrize(("method", "waits_for"), [("GET", "barrier"), ("PUT", "propose")])
+@pytest.mark.parametrize(("method", "waits_for"), [("GET", "read_barrier"), ("PUT", "propose")])
 def test_a_simple_request_follows_a_shard_that_moves_while_it_is_answered(
     groups: Groups, method: str, waits_for: str
 ) -> None:
