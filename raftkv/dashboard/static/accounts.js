@@ -1,27 +1,27 @@
 // The view of users, roles and tokens, for administrators. Changes that take access away need confirmation.
 
-import { read, request, staleness } from "./api.js";
-import { bytesOf, readable } from "./bytes.js";
+import { read, request, staleNotice } from "./api.js";
+import { displayBytes, getBytesField } from "./bytes.js";
 import {
   button,
   card,
-  confirmed,
+  confirmDialog,
   field,
-  fill,
   form,
   h,
+  mutedText,
   notice,
-  options,
-  quiet,
-  report,
+  patchChildren,
   row,
+  runAndReport,
+  selectOptions,
+  setChildren,
   table,
-  update,
 } from "./dom.js";
 import { cluster } from "./model.js";
 
 // Each table shows at most this many rows.
-const SHOWN = 200;
+const MAX_ROWS = 200;
 const ACTIONS = ["read", "write", "watch"];
 const LIMITS = { requests_per_s: "Requests per second", connections: "Connections", watches: "Watches" };
 const SCOPES = {
@@ -31,117 +31,125 @@ const SCOPES = {
   admin: "everything, as admin",
 };
 
-const input = (label, name, more) => field(label, h("input", { name, ...more }));
-const box = (label, name, isChecked) =>
+const input = (label, name, attributes) => field(label, h("input", { name, ...attributes }));
+const checkbox = (label, name, isChecked) =>
   h("label", { class: "check" }, h("input", { type: "checkbox", name, checked: isChecked && "" }), label);
-const group = (legend, ...content) => h("fieldset", { class: "wide" }, h("legend", {}, legend), content);
-const action = (text, what, onclick) => button(text, onclick, { "aria-label": `${text} ${what}` });
-const pathOf = (kind, name) => `/v1/${kind}/${encodeURIComponent(name)}`;
-const time = (seconds) => new Date(seconds * 1000).toLocaleString();
-const ownRisk = (isOwn) => isOwn && " This may take away your own access.";
+const fieldset = (legend, ...content) => h("fieldset", { class: "wide" }, h("legend", {}, legend), content);
+const actionButton = (text, subject, onclick) =>
+  button(text, onclick, { "aria-label": `${text} ${subject}` });
+const resourcePath = (kind, name) => `/v1/${kind}/${encodeURIComponent(name)}`;
+const formatTime = (seconds) => new Date(seconds * 1000).toLocaleString();
+const lockoutWarning = (affectsCurrentUser) => affectsCurrentUser && " This may take away your own access.";
 
 /** Reads a user or role, or null if there is none. It is never stale, because a change is based on it. */
-async function current(kind, name) {
+async function fetchLatest(kind, name) {
   try {
-    return await (await request(pathOf(kind, name))).json();
+    return await (await request(resourcePath(kind, name))).json();
   } catch (error) {
     if (error.code === "not_found") return null;
     throw error;
   }
 }
 
-export function accountsView(place) {
+export function accountsView(container) {
   if (!cluster.user.is_admin)
-    return fill(
-      place,
-      card("Access", quiet(`This needs the permission admin, which ${cluster.user.name} doesn't have.`)),
+    return setChildren(
+      container,
+      card("Access", mutedText(`This needs the permission admin, which ${cluster.user.name} doesn't have.`)),
     );
 
-  const [state, filter] = [h("div", { role: "alert" }), h("input", { type: "search", oninput: draw })];
-  const known = { users: [], roles: [], tokens: [] };
-  const panels = [usersPanel, rolesPanel, tokensPanel].map((panel) => panel(known, change));
-  let refreshes = 0;
+  const [statusBox, filter] = [h("div", { role: "alert" }), h("input", { type: "search", oninput: draw })];
+  const accounts = { users: [], roles: [], tokens: [] };
+  const panels = [usersPanel, rolesPanel, tokensPanel].map((panel) => panel(accounts, sendChange));
+  let latestRefreshId = 0;
 
   function draw() {
     for (const panel of panels) panel.draw((name) => name.includes(filter.value));
   }
 
   async function refresh() {
-    const number = ++refreshes;
+    const refreshId = ++latestRefreshId;
     try {
       const lists = await Promise.all(["users", "roles", "tokens"].map((kind) => read(`/v1/${kind}`)));
       // A later refresh may have finished first.
-      if (number < refreshes) return;
-      Object.assign(known, ...lists);
-      fill(state, staleness(lists[0]));
+      if (refreshId < latestRefreshId) return;
+      Object.assign(accounts, ...lists);
+      setChildren(statusBox, staleNotice(lists[0]));
       draw();
     } catch (error) {
-      fill(state, notice("bad", error.message));
+      setChildren(statusBox, notice("bad", error.message));
     }
   }
 
   /** Sends a change. Resolves to `describe`'s text about it, and names the groups that don't know it yet. */
-  async function change(method, path, json, describe) {
+  async function sendChange(method, path, json, describe) {
     const response = await request(path, {}, { method, json }).finally(refresh);
     const result = await response.json();
     const groups = result.unconfirmed_groups?.join(", ");
     return [describe(result), groups && ` These groups may not have applied it yet: ${groups}.`];
   }
 
-  fill(
-    place,
+  setChildren(
+    container,
     !cluster.user.name &&
       notice("warn", "This cluster doesn't require credentials, so everyone may do everything."),
     row(field("Filter by name", filter), button("Refresh", refresh)),
-    state,
+    statusBox,
     panels.map((panel) => panel.card),
   );
   refresh();
 }
 
 /** Builds a card with a table, the result of its buttons, and a form. */
-function parts(title, editor) {
+function editableListCard(title, editor) {
   const [list, result] = [h("div"), h("div", { role: "status" })];
   return {
     card: card(title, list, result, editor),
-    show: (heads, items, cellsOf) =>
-      update(
+    renderTable: (headings, items, renderCells) =>
+      patchChildren(
         list,
-        items.length ? table(title, heads, items.slice(0, SHOWN).map(cellsOf)) : quiet("There are none."),
-        items.length > SHOWN && quiet("There are more than these. Filter them by name."),
+        items.length
+          ? table(title, headings, items.slice(0, MAX_ROWS).map(renderCells))
+          : mutedText("There are none."),
+        items.length > MAX_ROWS && mutedText("There are more than these. Filter them by name."),
       ),
-    ask: (question, consequences, work) =>
-      report(result, async () => (await confirmed(question, consequences)) && work()),
+    confirmAndRun: (question, consequences, action) =>
+      runAndReport(result, async () => (await confirmDialog(question, consequences)) && action()),
   };
 }
 
-function usersPanel(known, change) {
+function usersPanel(accounts, sendChange) {
   const [editor, roles] = [h("div"), h("div", { class: "row" })];
-  const { card, show, ask } = parts("Users", editor);
-  let edited = null;
+  const { card, renderTable, confirmAndRun } = editableListCard("Users", editor);
+  let editedUser = null;
 
-  function drawRoles(chosen) {
-    const names = [...new Set([...known.roles.map((role) => role.name), ...chosen])];
-    const boxes = names.map((name) => box(name, `role ${name}`, chosen.includes(name)));
-    fill(roles, boxes.length ? boxes : quiet("Create a role below."));
+  function drawRoles(selected) {
+    const names = [...new Set([...accounts.roles.map((role) => role.name), ...selected])];
+    const boxes = names.map((name) => checkbox(name, `role ${name}`, selected.includes(name)));
+    setChildren(roles, boxes.length ? boxes : mutedText("Create a role below."));
   }
-  const chosenRoles = () => [...roles.querySelectorAll(":checked")].map(({ name }) => name.split(" ")[1]);
+  const selectedRoles = () => [...roles.querySelectorAll(":checked")].map(({ name }) => name.split(" ")[1]);
 
-  async function save({ name = edited.name, password, removes, ...values }) {
-    const now = await current("users", name);
-    if (now && !edited) throw new Error(`Not saved: there is a user ${name} already.`);
-    if (JSON.stringify(now) !== JSON.stringify(edited))
+  async function save({ name = editedUser.name, password, removes, ...values }) {
+    const latest = await fetchLatest("users", name);
+    if (latest && !editedUser) throw new Error(`Not saved: there is a user ${name} already.`);
+    if (JSON.stringify(latest) !== JSON.stringify(editedUser))
       throw new Error(`Not saved: someone else has changed ${name} meanwhile. Refresh, and edit it again.`);
-    const limits = Object.fromEntries(Object.keys(LIMITS).map((each) => [each, Number(values[each])]));
-    const json = { roles: chosenRoles(), password: removes ? null : password || undefined, limits };
-    if (name === cluster.user.name && !(await confirmed(`Change ${name}?`, ownRisk(true)))) return;
-    const message = await change("PUT", pathOf("users", name), json, () => `Saved the user ${name}.`);
+    const limits = Object.fromEntries(Object.keys(LIMITS).map((limit) => [limit, Number(values[limit])]));
+    const json = { roles: selectedRoles(), password: removes ? null : password || undefined, limits };
+    if (name === cluster.user.name && !(await confirmDialog(`Change ${name}?`, lockoutWarning(true)))) return;
+    const message = await sendChange(
+      "PUT",
+      resourcePath("users", name),
+      json,
+      () => `Saved the user ${name}.`,
+    );
     edit(null);
-    report(editor.querySelector("[role=status]"), () => message);
+    runAndReport(editor.querySelector("[role=status]"), () => message);
   }
 
   function edit(user) {
-    edited = user;
+    editedUser = user;
     drawRoles(user?.roles ?? []);
     const fields = [
       !user && input("User name", "name", { required: "", autocomplete: "off" }),
@@ -149,9 +157,9 @@ function usersPanel(known, change) {
         type: "password",
         autocomplete: "new-password",
       }),
-      user?.has_password && box("Remove the password", "removes"),
-      group("Roles", roles),
-      group(
+      user?.has_password && checkbox("Remove the password", "removes"),
+      fieldset("Roles", roles),
+      fieldset(
         "Limits for each node (0: none)",
         row(
           Object.entries(LIMITS).map(([name, label]) =>
@@ -160,7 +168,7 @@ function usersPanel(known, change) {
         ),
       ),
     ];
-    fill(
+    setChildren(
       editor,
       h("h3", {}, user ? `Edit ${user.name}` : "New user"),
       form(user ? "Save user" : "Create user", fields, save, user && button("Cancel", () => edit(null))),
@@ -169,24 +177,24 @@ function usersPanel(known, change) {
   }
 
   const remove = ({ name }) =>
-    ask(
+    confirmAndRun(
       `Delete the user ${name}?`,
-      ["Its password and its tokens stop working.", ownRisk(name === cluster.user.name)],
-      () => change("DELETE", pathOf("users", name), undefined, () => `Deleted the user ${name}.`),
+      ["Its password and its tokens stop working.", lockoutWarning(name === cluster.user.name)],
+      () => sendChange("DELETE", resourcePath("users", name), undefined, () => `Deleted the user ${name}.`),
     );
 
   function draw(matches) {
-    drawRoles(chosenRoles());
-    show(
+    drawRoles(selectedRoles());
+    renderTable(
       ["Name", "Roles", "Password", "Actions"],
-      known.users.filter(({ name }) => matches(name)),
+      accounts.users.filter(({ name }) => matches(name)),
       (user) => [
         user.name,
         user.roles.join(", "),
         user.has_password ? "yes" : "no",
         [
-          action("Edit", `user ${user.name}`, () => edit(user)),
-          action("Delete", `user ${user.name}`, () => remove(user)),
+          actionButton("Edit", `user ${user.name}`, () => edit(user)),
+          actionButton("Delete", `user ${user.name}`, () => remove(user)),
         ],
       ],
     );
@@ -195,96 +203,105 @@ function usersPanel(known, change) {
   return { card, draw };
 }
 
-function described(permission) {
+function describePermission(permission) {
   const [key, prefix, start, end] = ["key", "prefix", "start", "end"].map((name) =>
-    bytesOf(permission, name),
+    getBytesField(permission, name),
   );
   const actions = permission.actions.join(", ");
-  if (key !== null) return `${actions} on the key ${readable(key)}`;
-  if (prefix !== null) return `${actions} on ${prefix ? `the prefix ${readable(prefix)}` : "all keys"}`;
+  if (key !== null) return `${actions} on the key ${displayBytes(key)}`;
+  if (prefix !== null) return `${actions} on ${prefix ? `the prefix ${displayBytes(prefix)}` : "all keys"}`;
   if (start === null) return actions;
-  return `${actions} from ${readable(start) || "the first key"} to ${end ? `before ${readable(end)}` : "the last"}`;
+  return `${actions} from ${displayBytes(start) || "the first key"} to ${end ? `before ${displayBytes(end)}` : "the last"}`;
 }
 
-function rolesPanel(known, change) {
+function rolesPanel(accounts, sendChange) {
   const names = h("datalist", { id: "role-names" });
   const scope = h(
     "select",
-    { name: "scope", onchange: adapt },
+    { name: "scope", onchange: updateScopeFields },
     Object.entries(SCOPES).map(([value, text]) => h("option", { value }, text)),
   );
   const [keys, end] = [input("Keys", "keys"), input("End, exclusive (optional)", "end")];
-  const actions = group("Allow", row(ACTIONS.map((name) => box(name, name, name === "read"))));
-  const role = input("Role name", "name", { required: "", list: "role-names", autocomplete: "off" });
-  const { card, show, ask } = parts("Roles", [
+  const actions = fieldset("Allow", row(ACTIONS.map((name) => checkbox(name, name, name === "read"))));
+  const roleField = input("Role name", "name", { required: "", list: "role-names", autocomplete: "off" });
+  const { card, renderTable, confirmAndRun } = editableListCard("Roles", [
     h("h3", {}, "Grant a permission to a new or existing role"),
-    form("Grant", [role, names, field("Applies to", scope), keys, end, actions], grant),
+    form("Grant", [roleField, names, field("Applies to", scope), keys, end, actions], grant),
   ]);
-  const isOwn = (name) =>
-    known.users.some((user) => user.name === cluster.user.name && user.roles.includes(name));
+  const currentUserHasRole = (name) =>
+    accounts.users.some((user) => user.name === cluster.user.name && user.roles.includes(name));
 
-  function adapt() {
+  function updateScopeFields() {
     keys.hidden = actions.hidden = scope.value === "admin";
     end.hidden = scope.value !== "start";
     keys.firstChild.textContent = { prefix: "Prefix (empty: all keys)", key: "Key" }[scope.value] ?? "Start";
   }
 
-  async function grant({ name, scope, keys, end, ...chosen }) {
+  async function grant({ name, scope, keys, end, ...selected }) {
     const permission =
       scope === "admin"
         ? { actions: ["admin"] }
         : {
-            actions: ACTIONS.filter((each) => chosen[each]),
+            actions: ACTIONS.filter((action) => selected[action]),
             [scope]: keys,
             end: (scope === "start" && end) || undefined,
           };
     if (!permission.actions.length) throw new Error("Choose at least one action to allow.");
-    const permissions = [...((await current("roles", name))?.permissions ?? []), permission];
-    return change("PUT", pathOf("roles", name), { permissions }, () => `Saved the role ${name}.`);
+    const permissions = [...((await fetchLatest("roles", name))?.permissions ?? []), permission];
+    return sendChange("PUT", resourcePath("roles", name), { permissions }, () => `Saved the role ${name}.`);
   }
 
   const revoke = (name, permission) =>
-    ask(
+    confirmAndRun(
       `Revoke a permission of ${name}?`,
-      [`The role loses: ${described(permission)}.`, ownRisk(isOwn(name))],
+      [`The role loses: ${describePermission(permission)}.`, lockoutWarning(currentUserHasRole(name))],
       async () => {
-        const now = await current("roles", name);
-        if (!now) throw new Error(`The role ${name} was deleted meanwhile.`);
-        const permissions = now.permissions.filter(
-          (each) => JSON.stringify(each) !== JSON.stringify(permission),
+        const latest = await fetchLatest("roles", name);
+        if (!latest) throw new Error(`The role ${name} was deleted meanwhile.`);
+        const permissions = latest.permissions.filter(
+          (other) => JSON.stringify(other) !== JSON.stringify(permission),
         );
-        return change("PUT", pathOf("roles", name), { permissions }, () => "Revoked the permission.");
+        return sendChange(
+          "PUT",
+          resourcePath("roles", name),
+          { permissions },
+          () => "Revoked the permission.",
+        );
       },
     );
   const remove = (name) =>
-    ask(`Delete the role ${name}?`, ["Its users lose its permissions.", ownRisk(isOwn(name))], () =>
-      change("DELETE", pathOf("roles", name), undefined, () => `Deleted the role ${name}.`),
+    confirmAndRun(
+      `Delete the role ${name}?`,
+      ["Its users lose its permissions.", lockoutWarning(currentUserHasRole(name))],
+      () => sendChange("DELETE", resourcePath("roles", name), undefined, () => `Deleted the role ${name}.`),
     );
 
   function draw(matches) {
-    update(names, options(known.roles.map((each) => each.name)));
-    show(
+    patchChildren(names, selectOptions(accounts.roles.map((role) => role.name)));
+    renderTable(
       ["Name", "Permissions", "Actions"],
-      known.roles.filter(({ name }) => matches(name)),
+      accounts.roles.filter(({ name }) => matches(name)),
       ({ name, permissions }) => [
         name,
-        permissions.map((each) =>
+        permissions.map((permission) =>
           h(
             "div",
             {},
-            action("Revoke", `${described(each)} from ${name}`, () => revoke(name, each)),
-            described(each),
+            actionButton("Revoke", `${describePermission(permission)} from ${name}`, () =>
+              revoke(name, permission),
+            ),
+            describePermission(permission),
           ),
         ),
-        action("Delete", `role ${name}`, () => remove(name)),
+        actionButton("Delete", `role ${name}`, () => remove(name)),
       ],
     );
   }
-  adapt();
+  updateScopeFields();
   return { card, draw };
 }
 
-function tokensPanel(known, change) {
+function tokensPanel(accounts, sendChange) {
   const names = h("datalist", { id: "user-names" });
   const fields = [
     input("For user", "user", { required: "", list: "user-names", autocomplete: "off" }),
@@ -293,32 +310,32 @@ function tokensPanel(known, change) {
     input("Valid for (empty: always)", "ttl", { placeholder: "24h" }),
   ];
   const create = ({ user, description, ttl }) =>
-    change("POST", "/v1/tokens", { user, description, ttl: ttl || undefined }, ({ token }) => [
+    sendChange("POST", "/v1/tokens", { user, description, ttl: ttl || undefined }, ({ token }) => [
       "Copy the token now. It won't be shown again: ",
       h("code", {}, token),
     ]);
-  const { card, show, ask } = parts("Tokens", [
+  const { card, renderTable, confirmAndRun } = editableListCard("Tokens", [
     h("h3", {}, "New token"),
     form("Create token", fields, create),
   ]);
   const remove = ({ id, user }) =>
-    ask(
+    confirmAndRun(
       `Delete the token ${id}?`,
-      ["Programs that use it lose their access.", ownRisk(user === cluster.user.name)],
-      () => change("DELETE", pathOf("tokens", id), undefined, () => `Deleted the token ${id}.`),
+      ["Programs that use it lose their access.", lockoutWarning(user === cluster.user.name)],
+      () => sendChange("DELETE", resourcePath("tokens", id), undefined, () => `Deleted the token ${id}.`),
     );
 
   function draw(matches) {
-    update(names, options(known.users.map((each) => each.name)));
-    show(
+    patchChildren(names, selectOptions(accounts.users.map((user) => user.name)));
+    renderTable(
       ["Id", "Description", "Created", "Expires", "Actions"],
-      known.tokens.filter(({ id }) => matches(id)),
+      accounts.tokens.filter(({ id }) => matches(id)),
       (token) => [
         token.id,
         token.description,
-        time(token.created_s),
-        token.expires_s ? time(token.expires_s) : "never",
-        action("Delete", `token ${token.id}`, () => remove(token)),
+        formatTime(token.created_s),
+        token.expires_s ? formatTime(token.expires_s) : "never",
+        actionButton("Delete", `token ${token.id}`, () => remove(token)),
       ],
     );
   }

@@ -1,26 +1,26 @@
 // Reads the state of the `raftkv playground` process, and sends it commands (playground/server.py).
 
-import { picture } from "./cluster.js";
-import { repeat } from "./dom.js";
+import { clusterDiagram } from "./cluster.js";
+import { pollWhileVisible } from "./dom.js";
 import { send } from "./http.js";
-import { changed, connect } from "./model.js";
+import { connect, scheduleRedraw } from "./model.js";
 
 export const playground = { nodes: [], cuts: [], load: {}, stories: [], story: null };
 
-async function take(response) {
+async function applyState(response) {
   const state = await response.json();
   // A newer state has already arrived.
   if (state.at < playground.at) return;
   if (state.run !== playground.run) connect(state.nodes.map((node) => node.url));
   Object.assign(playground, state);
-  changed();
+  scheduleRedraw();
 }
 
-export const command = (name, json = {}) =>
-  send(`/playground/${name}`, { method: "POST", json, timeout: 120_000 }).then(take);
+export const sendCommand = (name, json = {}) =>
+  send(`/playground/${name}`, { method: "POST", json, timeout: 120_000 }).then(applyState);
 
-export const pictureWithFaults = () =>
-  picture(
+export const clusterDiagramWithFaults = () =>
+  clusterDiagram(
     Object.fromEntries(
       playground.nodes.map(({ name, killed, paused }) => [name, killed ? "killed" : paused && "paused"]),
     ),
@@ -28,8 +28,8 @@ export const pictureWithFaults = () =>
   );
 
 // Failures are ignored, because the health line says that the playground has ended.
-repeat(500, null, () =>
+pollWhileVisible(500, null, () =>
   send("/playground/state")
-    .then(take)
+    .then(applyState)
     .catch(() => {}),
 );

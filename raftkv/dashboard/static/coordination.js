@@ -1,10 +1,18 @@
 // The view of locks, semaphores, elections, rate limiters, services and leases.
 
 import { read } from "./api.js";
-import { END, bytesOf, fromText, prefixEnd, queryOf, readable, toUrl } from "./bytes.js";
-import { badge, card, field, fill, form, h, number, quiet, whole } from "./dom.js";
-import { listed, liveCard } from "./live.js";
-import { may } from "./model.js";
+import {
+  KEYSPACE_END,
+  buildQuery,
+  displayBytes,
+  encodeUtf8,
+  getBytesField,
+  percentEncode,
+  prefixEnd,
+} from "./bytes.js";
+import { badge, card, field, form, formatNumber, h, mutedText, noWrap, setChildren } from "./dom.js";
+import { liveCard, resultTable } from "./live.js";
+import { hasPermission } from "./model.js";
 
 // The instances of this many services are shown without a click.
 const MAX_SERVICES = 5;
@@ -12,129 +20,146 @@ const MAX_SERVICES = 5;
 const MAX_LIMITERS = 5;
 const MAX_LIMITER_KEYS = 500;
 
-const text = (fields, name) => readable(bytesOf(fields, name));
-const link = (label, query) => h("a", { href: `#coordination?${queryOf(query)}` }, label);
-const leaseLink = (lease) => whole(link(lease, { lease }));
-const keysLink = (label, query) => h("a", { href: `#keys?${queryOf(query)}` }, label);
+const displayField = (fields, name) => displayBytes(getBytesField(fields, name));
+const link = (label, query) => h("a", { href: `#coordination?${buildQuery(query)}` }, label);
+const leaseLink = (lease) => noWrap(link(lease, { lease }));
+const keysLink = (label, query) => h("a", { href: `#keys?${buildQuery(query)}` }, label);
 
-export function coordinationView(place, signal, { name, lease }) {
-  const live = (title, isPermitted, load) =>
+export function coordinationView(container, signal, { name, lease }) {
+  const guardedCard = (title, isPermitted, load) =>
     isPermitted
       ? liveCard(title, signal, load)
-      : card(title, quiet("You may not list all of them. Enter a name above."));
-  const mayList = Boolean(name) || may("read", "", END);
-  const mayRead = (kind) => Boolean(name) || may("read", `${kind}/`, prefixEnd(`${kind}/`));
+      : card(title, mutedText("You may not list all of them. Enter a name above."));
+  const mayList = Boolean(name) || hasPermission("read", "", KEYSPACE_END);
+  const mayRead = (kind) => Boolean(name) || hasPermission("read", `${kind}/`, prefixEnd(`${kind}/`));
   const input = field(
     "Filter by name",
-    h("input", { name: "only", type: "search", value: readable(name ?? "") }),
+    h("input", { name: "only", type: "search", value: displayBytes(name ?? "") }),
   );
-  fill(
-    place,
+  setChildren(
+    container,
     form(
       "Show",
       input,
-      ({ only }) => void (location.hash = `coordination?${queryOf({ name: fromText(only) || null })}`),
+      ({ only }) => void (location.hash = `coordination?${buildQuery({ name: encodeUtf8(only) || null })}`),
     ),
-    lease && live(`Lease ${lease}`, true, () => leasedKeys(lease)),
-    live("Locks and semaphores", mayList, () => locks(name)),
-    live("Elections", mayList, () => elections(name)),
-    live("Rate limiters", mayRead("rate-limiters"), () => rateLimiters(name)),
-    live("Services", mayList, () => services(name)),
-    live("Leases", true, leases),
+    lease && guardedCard(`Lease ${lease}`, true, () => leaseDetails(lease)),
+    guardedCard("Locks and semaphores", mayList, () => lockTable(name)),
+    guardedCard("Elections", mayList, () => electionTable(name)),
+    guardedCard("Rate limiters", mayRead("rate-limiters"), () => rateLimiterTable(name)),
+    guardedCard("Services", mayList, () => serviceTable(name)),
+    guardedCard("Leases", true, leaseTable),
   );
 }
 
-const PLACE_HEADS = ["Place", "Value", "Fencing token", "Lease"];
+const QUEUE_HEADINGS = ["Place", "Value", "Fencing token", "Lease"];
 
 /** Returns the cells of each holder and waiter of a lock or an election. `title` is what a holder is called. */
-const places = ({ queue, holders = 1 }, title) =>
-  queue.map((place, index) => [
+const queueRows = ({ queue, holders = 1 }, title) =>
+  queue.map((entry, index) => [
     index < holders ? badge("good", title) : badge("warn", `waiting, no. ${index + 1 - holders}`),
-    text(place, "value").slice(0, 60),
-    whole(place.fencing_token),
-    leaseLink(place.lease),
+    displayField(entry, "value").slice(0, 60),
+    noWrap(entry.fencing_token),
+    leaseLink(entry.lease),
   ]);
 
-const kindOf = ({ limit, shared, holders = 1 }) =>
+const describeLockType = ({ limit, shared, holders = 1 }) =>
   limit ? `semaphore, ${holders} of ${limit} taken` : shared ? "shared lock" : "lock";
 
-async function locks(name) {
-  const found = await read("/v1/locks", { name });
-  const rows = found.locks.flatMap((each) =>
-    places(each, "holder").map((cells) => [text(each, "name"), kindOf(each), ...cells]),
+async function lockTable(name) {
+  const response = await read("/v1/locks", { name });
+  const rows = response.locks.flatMap((lock) =>
+    queueRows(lock, "holder").map((cells) => [displayField(lock, "name"), describeLockType(lock), ...cells]),
   );
-  return listed(found, "Queues of locks", ["Name", "Kind", ...PLACE_HEADS], rows, found.more);
+  return resultTable(response, "Queues of locks", ["Name", "Kind", ...QUEUE_HEADINGS], rows, response.more);
 }
 
-async function elections(name) {
-  const found = await read("/v1/elections", { name });
-  const rows = found.elections.flatMap((each) =>
-    places(each, "leader").map((cells) => [text(each, "name"), ...cells]),
+async function electionTable(name) {
+  const response = await read("/v1/elections", { name });
+  const rows = response.elections.flatMap((election) =>
+    queueRows(election, "leader").map((cells) => [displayField(election, "name"), ...cells]),
   );
-  return listed(found, "Queues of elections", ["Name", ...PLACE_HEADS], rows, found.more);
+  return resultTable(response, "Queues of elections", ["Name", ...QUEUE_HEADINGS], rows, response.more);
 }
 
 /** The prefixes of rate limiters, each with its name, and the response that has listed them. */
-async function limiterPrefixes(only) {
+async function limiterPrefixes(nameFilter) {
   const kind = "rate-limiters";
-  if (only) return [{}, [[readable(only), `${kind}/{${only}}/`]]];
-  const found = await read("/v1/kv", { prefix: `${kind}/{`, delimiter: "}/", limit: MAX_LIMITERS });
-  const prefixes = found.prefixes.map((each) =>
-    each.prefix_base64 ? atob(each.prefix_base64) : fromText(each),
+  if (nameFilter) return [{}, [[displayBytes(nameFilter), `${kind}/{${nameFilter}}/`]]];
+  const response = await read("/v1/kv", { prefix: `${kind}/{`, delimiter: "}/", limit: MAX_LIMITERS });
+  const prefixes = response.prefixes.map((entry) =>
+    entry.prefix_base64 ? atob(entry.prefix_base64) : encodeUtf8(entry),
   );
-  return [found, prefixes.map((prefix) => [readable(prefix.slice(kind.length + 2, -2)), prefix])];
+  return [response, prefixes.map((prefix) => [displayBytes(prefix.slice(kind.length + 2, -2)), prefix])];
 }
 
 // The keys of a rate limiter are described in client/recipes/rate_limiter.py. They end with its window.
-async function rateLimiters(only) {
-  const [found, named] = await limiterPrefixes(only);
-  async function windows([name, prefix]) {
+async function rateLimiterTable(nameFilter) {
+  const [response, limiters] = await limiterPrefixes(nameFilter);
+  async function windowRows([name, prefix]) {
     const { items } = await read("/v1/kv", { prefix, reverse: true, limit: MAX_LIMITER_KEYS });
     return items.flatMap((item) => {
-      const [, ms] = bytesOf(item, "key").match(/\/(\d+)ms\/window$/) ?? [];
-      return ms ? [[keysLink(name, { prefix }), `${number(ms / 1000, 3)} s`, number(item.version)]] : [];
+      const [, ms] = getBytesField(item, "key").match(/\/(\d+)ms\/window$/) ?? [];
+      return ms
+        ? [[keysLink(name, { prefix }), `${formatNumber(ms / 1000, 3)} s`, formatNumber(item.version)]]
+        : [];
     });
   }
-  const rows = (await Promise.all(named.map(windows))).flat();
-  return listed(found, "Current windows", ["Rate limiter", "Window", "Permits taken"], rows, found.cursor);
+  const rows = (await Promise.all(limiters.map(windowRows))).flat();
+  return resultTable(
+    response,
+    "Current windows",
+    ["Rate limiter", "Window", "Permits taken"],
+    rows,
+    response.cursor,
+  );
 }
 
-async function services(only) {
-  const found = only ? {} : await read("/v1/services");
-  const names = only ? [only] : found.services.map((each) => bytesOf(each, "name"));
-  const all = await Promise.all(
-    names.slice(0, MAX_SERVICES).map((name) => read(`/v1/services/${toUrl(name)}`)),
+async function serviceTable(nameFilter) {
+  const response = nameFilter ? {} : await read("/v1/services");
+  const names = nameFilter
+    ? [nameFilter]
+    : response.services.map((service) => getBytesField(service, "name"));
+  const services = await Promise.all(
+    names.slice(0, MAX_SERVICES).map((name) => read(`/v1/services/${percentEncode(name)}`)),
   );
-  const rows = all.flatMap((each) =>
-    each.instances.map(({ id, address, lease }) => [text(each, "name"), id, address, leaseLink(lease)]),
+  const rows = services.flatMap((service) =>
+    service.instances.map(({ id, address, lease }) => [
+      displayField(service, "name"),
+      id,
+      address,
+      leaseLink(lease),
+    ]),
   );
-  const others = names
+  const collapsedRows = names
     .slice(MAX_SERVICES, 500)
-    .map((name) => [readable(name), link("Show instances", { name }), "", ""]);
-  return listed(
-    all[0] ?? found,
+    .map((name) => [displayBytes(name), link("Show instances", { name }), "", ""]);
+  return resultTable(
+    services[0] ?? response,
     "Instances",
     ["Service", "Instance", "Address", "Lease"],
-    [...rows, ...others],
+    [...rows, ...collapsedRows],
     names.length > 500,
   );
 }
 
-async function leases() {
-  const found = await read("/v1/leases", { limit: 100 });
-  const rows = found.leases.map(({ lease, ttl_ms, remaining_ms }) => [
+async function leaseTable() {
+  const response = await read("/v1/leases", { limit: 100 });
+  const rows = response.leases.map(({ lease, ttl_ms, remaining_ms }) => [
     leaseLink(lease),
-    `${number(ttl_ms / 1000, 1)} s`,
-    `${number(remaining_ms / 1000)} s`,
+    `${formatNumber(ttl_ms / 1000, 1)} s`,
+    `${formatNumber(remaining_ms / 1000)} s`,
   ]);
-  return listed(found, "Leases", ["Lease", "TTL", "Expires in"], rows, found.after);
+  return resultTable(response, "Leases", ["Lease", "TTL", "Expires in"], rows, response.after);
 }
 
-async function leasedKeys(lease) {
-  const found = await read(`/v1/leases/${toUrl(lease)}`);
-  const rows = found.keys.map((each) => [keysLink(text(each, "key"), { key: bytesOf(each, "key") })]);
+async function leaseDetails(lease) {
+  const response = await read(`/v1/leases/${percentEncode(lease)}`);
+  const rows = response.keys.map((entry) => [
+    keysLink(displayField(entry, "key"), { key: getBytesField(entry, "key") }),
+  ]);
   return [
-    quiet(`It expires in ${number(found.remaining_ms / 1000)} s. Its keys:`),
-    listed(found, "Keys of the lease", ["Key"], rows),
+    mutedText(`It expires in ${formatNumber(response.remaining_ms / 1000)} s. Its keys:`),
+    resultTable(response, "Keys of the lease", ["Key"], rows),
   ];
 }

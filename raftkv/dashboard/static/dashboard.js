@@ -4,15 +4,15 @@ import { accountsView } from "./accounts.js";
 import { activityView } from "./activity.js";
 import { clusterView } from "./cluster.js";
 import { coordinationView } from "./coordination.js";
-import { home } from "./http.js";
+import { servingNodeUrl } from "./http.js";
 import { failedJobsBadge, jobsView } from "./jobs.js";
 import { keysView } from "./keys.js";
 import { connect } from "./model.js";
 import { operationsView } from "./operations.js";
-import { start } from "./shell.js";
+import { startApp } from "./shell.js";
 
-connect([home]);
-start({
+connect([servingNodeUrl]);
+startApp({
   cluster: { title: "Cluster", show: clusterView },
   keys: { title: "Keys", show: keysView },
   jobs: { title: "Jobs", show: jobsView, loadBadge: failedJobsBadge },

@@ -1,9 +1,9 @@
 // Building blocks of the page. Text is never parsed as HTML, so keys and values can't inject any.
 
-const SVG = new Set(["svg", "g", "circle", "line", "path", "rect", "text"]);
-const HANDLERS = ["onclick", "onsubmit", "onchange", "oninput"];
+const SVG_TAGS = new Set(["svg", "g", "circle", "line", "path", "rect", "text"]);
+const EVENT_HANDLERS = ["onclick", "onsubmit", "onchange", "oninput"];
 
-const nodesOf = (children) =>
+const toDomNodes = (children) =>
   children
     .flat(Infinity)
     .filter((child) => child || child === 0)
@@ -11,103 +11,106 @@ const nodesOf = (children) =>
 
 /** Creates an element. Attributes and children that are false, null or undefined are left out. */
 export function h(tag, attributes = {}, ...children) {
-  const made = SVG.has(tag)
+  const element = SVG_TAGS.has(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
     : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
-    if (HANDLERS.includes(name)) made[name] = value;
-    else if (value !== false && value != null) made.setAttribute(name, value);
+    if (EVENT_HANDLERS.includes(name)) element[name] = value;
+    else if (value !== false && value != null) element.setAttribute(name, value);
   }
-  for (const child of nodesOf(children)) made.append(child);
-  return made;
+  for (const child of toDomNodes(children)) element.append(child);
+  return element;
 }
 
 /** Replaces the content of `parent`. */
-export const fill = (parent, ...children) => parent.replaceChildren(...nodesOf(children));
+export const setChildren = (parent, ...children) => parent.replaceChildren(...toDomNodes(children));
 
 /**
  * Like `fill`, but changes only what differs, so that focus, selection and scrolling stay. An element isn't
  * reused for another `data-subject`, so a button that has the focus keeps its target when rows move.
  */
-export function update(parent, ...children) {
-  const wanted = nodesOf(children);
-  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
-  wanted.forEach((next, index) => {
-    const old = parent.childNodes[index];
+export function patchChildren(parent, ...children) {
+  const newNodes = toDomNodes(children);
+  while (parent.childNodes.length > newNodes.length) parent.lastChild.remove();
+  newNodes.forEach((newNode, index) => {
+    const oldNode = parent.childNodes[index];
     // An option is cloned, so that it isn't selected.
-    if (!old) return parent.append(next instanceof HTMLOptionElement ? next.cloneNode(true) : next);
-    if (old.nodeName !== next.nodeName || old.dataset?.subject !== next.dataset?.subject)
-      return old.replaceWith(next);
-    if (old instanceof Text) return old.data === next.data || (old.data = next.data);
-    for (const name of old.getAttributeNames()) if (!next.hasAttribute(name)) old.removeAttribute(name);
-    for (const { name, value } of next.attributes)
-      if (old.getAttribute(name) !== value) old.setAttribute(name, value);
-    for (const name of HANDLERS) old[name] = next[name];
-    update(old, [...next.childNodes]);
+    if (!oldNode)
+      return parent.append(newNode instanceof HTMLOptionElement ? newNode.cloneNode(true) : newNode);
+    if (oldNode.nodeName !== newNode.nodeName || oldNode.dataset?.subject !== newNode.dataset?.subject)
+      return oldNode.replaceWith(newNode);
+    if (oldNode instanceof Text) return oldNode.data === newNode.data || (oldNode.data = newNode.data);
+    for (const name of oldNode.getAttributeNames())
+      if (!newNode.hasAttribute(name)) oldNode.removeAttribute(name);
+    for (const { name, value } of newNode.attributes)
+      if (oldNode.getAttribute(name) !== value) oldNode.setAttribute(name, value);
+    for (const name of EVENT_HANDLERS) oldNode[name] = newNode[name];
+    patchChildren(oldNode, [...newNode.childNodes]);
   });
 }
 
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-export const number = (value, digits = 0) =>
+export const formatNumber = (value, digits = 0) =>
   value?.toLocaleString("en", { maximumFractionDigits: digits }) ?? "–";
-export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+export const formatCount = (count, noun) => `${formatNumber(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 export const card = (title, ...content) => h("section", {}, h("h2", {}, title), content);
 export const columns = (...content) => h("div", { class: "columns" }, content);
 export const row = (...content) => h("div", { class: "row" }, content);
-export const quiet = (...content) => h("p", { class: "quiet" }, content);
+export const mutedText = (...content) => h("p", { class: "quiet" }, content);
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
 /** Shows a lease id, a token or a revision, which must not be broken across lines. */
-export const whole = (...content) => h("span", { class: "whole" }, content);
+export const noWrap = (...content) => h("span", { class: "whole" }, content);
 export const notice = (tone, ...content) => h("div", { class: `notice ${tone}` }, content);
-export const button = (text, onclick, more) => h("button", { type: "button", onclick, ...more }, text);
-export const field = (text, control, more) => h("label", more, h("span", {}, text), control);
-export const options = (values) => values.map((value) => h("option", { value }, value));
-export const scrolling = (label, ...content) =>
+export const button = (text, onclick, attributes) =>
+  h("button", { type: "button", onclick, ...attributes }, text);
+export const field = (text, control, attributes) => h("label", attributes, h("span", {}, text), control);
+export const selectOptions = (values) => values.map((value) => h("option", { value }, value));
+export const scrollArea = (label, ...content) =>
   h("div", { class: "scroll", tabindex: 0, role: "group", "aria-label": label }, content);
 
-export function table(label, heads, rows) {
-  const head = h(
+export function table(label, headings, rows) {
+  const headerRow = h(
     "tr",
     {},
-    heads.map((text) => h("th", { scope: "col" }, text)),
+    headings.map((text) => h("th", { scope: "col" }, text)),
   );
   const body = rows.map((cells) =>
     h(
       "tr",
       {},
-      cells.map((cell, index) => h("td", { "data-head": heads[index] }, cell)),
+      cells.map((cell, index) => h("td", { "data-head": headings[index] }, cell)),
     ),
   );
-  return scrolling(label, h("table", {}, h("thead", {}, head), h("tbody", {}, body)));
+  return scrollArea(label, h("table", {}, h("thead", {}, headerRow), h("tbody", {}, body)));
 }
 
 /** Shows in `place` the text that `work` returns, or why it failed. */
-export async function report(place, work) {
+export async function runAndReport(container, action) {
   try {
-    const text = await work();
-    fill(place, text && notice("good", text));
+    const text = await action();
+    setChildren(container, text && notice("good", text));
   } catch (error) {
-    fill(place, notice("bad", error.message));
+    setChildren(container, notice("bad", error.message));
   }
 }
 
 /** Returns a form that calls `submit` with its values by name, one call at a time, and reports the result. */
-export function form(label, fields, submit, ...moreButtons) {
+export function form(label, fields, submit, ...extraButtons) {
   const result = h("div", { role: "status" });
-  const send = h("button", { class: "main" }, label);
+  const submitButton = h("button", { class: "main" }, label);
   async function onsubmit(event) {
     event.preventDefault();
-    if (send.ariaDisabled) return;
-    send.ariaDisabled = "true";
-    await report(result, () => submit(Object.fromEntries(new FormData(event.target))));
-    send.ariaDisabled = null;
+    if (submitButton.ariaDisabled) return;
+    submitButton.ariaDisabled = "true";
+    await runAndReport(result, () => submit(Object.fromEntries(new FormData(event.target))));
+    submitButton.ariaDisabled = null;
   }
-  return h("form", { onsubmit }, row(fields, send, moreButtons), result);
+  return h("form", { onsubmit }, row(fields, submitButton, extraButtons), result);
 }
 
 /** Asks the user to confirm what will happen. Resolves to whether the user agrees. */
-export function confirmed(question, consequences, tone = "") {
+export function confirmDialog(question, consequences, tone = "") {
   const dialog = h(
     "dialog",
     { "aria-labelledby": "question", "aria-describedby": "consequences" },
@@ -129,10 +132,10 @@ export function confirmed(question, consequences, tone = "") {
 }
 
 /** Calls `work` with pauses of `ms`, while the page is visible, until `signal` aborts. */
-export async function repeat(ms, signal, work) {
+export async function pollWhileVisible(intervalMs, signal, action) {
   while (!signal?.aborted) {
-    if (!document.hidden) await work();
-    await sleep(ms);
+    if (!document.hidden) await action();
+    await sleep(intervalMs);
   }
 }
 

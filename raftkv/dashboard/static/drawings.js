@@ -3,25 +3,27 @@
 import { h } from "./dom.js";
 
 // This is the radius of a node's circle.
-const RADIUS = 42;
-const TONES = 6;
-const LOG_ENTRIES = 6;
+const NODE_RADIUS = 42;
+const TONE_COUNT = 6;
+const MAX_LOG_ENTRIES = 6;
 
-export const toneOf = (index) => `tone-${index % TONES}`;
-const onCircle = (share, radius) => [
-  Math.sin(share * 2 * Math.PI) * radius,
-  -Math.cos(share * 2 * Math.PI) * radius,
+export const groupTone = (index) => `tone-${index % TONE_COUNT}`;
+const pointOnCircle = (fraction, radius) => [
+  Math.sin(fraction * 2 * Math.PI) * radius,
+  -Math.cos(fraction * 2 * Math.PI) * radius,
 ];
 
 /**
  * Draws `nodes`, each {name, state, detail, fault, log}, and `links`, each {from, to, tone}. A link whose
  * tone is "idle" has no arrow.
  */
-export function network(nodes, links) {
+export function networkDiagram(nodes, links) {
   const radius = nodes.length > 1 ? Math.max(130, nodes.length * 26) : 0;
-  const places = new Map(nodes.map((node, index) => [node.name, onCircle(index / nodes.length, radius)]));
-  const edge = Math.max(130, radius) + RADIUS + 6;
-  const bottom = Math.max(65, ...[...places.values()].map(([, y]) => y)) + RADIUS + 26;
+  const positions = new Map(
+    nodes.map((node, index) => [node.name, pointOnCircle(index / nodes.length, radius)]),
+  );
+  const edge = Math.max(130, radius) + NODE_RADIUS + 6;
+  const bottom = Math.max(65, ...[...positions.values()].map(([, y]) => y)) + NODE_RADIUS + 26;
   const label = nodes.map((node) => `${node.name}: ${node.state}`).join(", ") || "No nodes";
   return h(
     "svg",
@@ -31,14 +33,14 @@ export function network(nodes, links) {
       {},
       links.map(
         ({ from, to, tone }) =>
-          places.has(from) && places.has(to) && arrow(places.get(from), places.get(to), tone),
+          positions.has(from) && positions.has(to) && arrow(positions.get(from), positions.get(to), tone),
       ),
     ),
     nodes.map(({ name, state, detail, fault, log }) =>
       h(
         "g",
-        { class: `node ${state}`, transform: `translate(${places.get(name)})` },
-        h("circle", { r: RADIUS }),
+        { class: `node ${state}`, transform: `translate(${positions.get(name)})` },
+        h("circle", { r: NODE_RADIUS }),
         h(
           "text",
           { class: name.length < 7 && "name", y: -8 },
@@ -46,33 +48,33 @@ export function network(nodes, links) {
         ),
         h("text", { y: 8 }, state.replace("pre_candidate", "pre-candidate")),
         h("text", { y: 23 }, detail),
-        fault && h("g", { class: "fault" }, h("text", { y: RADIUS + 16 }, fault)),
-        log && entries(log),
+        fault && h("g", { class: "fault" }, h("text", { y: NODE_RADIUS + 16 }, fault)),
+        log && logEntries(log),
       ),
     ),
   );
 }
 
 function arrow([x, y], [toX, toY], tone) {
-  const end = Math.hypot(toX - x, toY - y) - RADIUS - 5;
+  const end = Math.hypot(toX - x, toY - y) - NODE_RADIUS - 5;
   const degrees = (Math.atan2(toY - y, toX - x) * 180) / Math.PI;
   return h(
     "g",
     { class: `link ${tone}`, transform: `translate(${x} ${y}) rotate(${degrees}) translate(0 4)` },
-    h("line", { x1: RADIUS + 5, x2: end }),
+    h("line", { x1: NODE_RADIUS + 5, x2: end }),
     tone !== "idle" && h("path", { d: `M${end - 7} -4 ${end} 0 ${end - 7} 4` }),
   );
 }
 
 /** Draws the last entries of a log, each with its term. Committed entries are filled. */
-function entries({ terms, committed }) {
-  const first = Math.max(0, terms.length - LOG_ENTRIES);
+function logEntries({ terms, committed }) {
+  const first = Math.max(0, terms.length - MAX_LOG_ENTRIES);
   return terms.slice(first).map((term, index, { length }) => {
-    const transform = `translate(${(index - length / 2) * 17} ${RADIUS + 5})`;
-    const kind = first + index < committed ? "entry committed" : "entry";
+    const transform = `translate(${(index - length / 2) * 17} ${NODE_RADIUS + 5})`;
+    const className = first + index < committed ? "entry committed" : "entry";
     return h(
       "g",
-      { class: kind, transform },
+      { class: className, transform },
       h("rect", { width: 14, height: 16, rx: 2 }),
       h("text", { x: 7, y: 12 }, term),
     );
@@ -80,9 +82,9 @@ function entries({ terms, committed }) {
 }
 
 /** Draws a line chart. Each point is [x from 0 to 1, value]. */
-export function chart(label, points) {
-  const top = Math.max(1e-9, ...points.map(([, value]) => value));
-  const line = points.map(([x, value]) => `${x * 100} ${98 - (value / top) * 92}`);
+export function lineChart(label, points) {
+  const maxValue = Math.max(1e-9, ...points.map(([, value]) => value));
+  const line = points.map(([x, value]) => `${x * 100} ${98 - (value / maxValue) * 92}`);
   const d = points.length ? `M${points[0][0] * 100} 110 ${line.join(" ")} V110` : "";
   return h(
     "svg",
@@ -92,12 +94,12 @@ export function chart(label, points) {
 }
 
 /** Draws each shard in the colour of its group. A moving shard has a mark in its next group's colour. */
-export function ring({ groups, shards }) {
+export function shardRing({ groups, shards }) {
   // The first group has shorter marks, so that another group stands out even with a single shard.
   const isFirstGroup = (name) => name === groups[0].name;
   function mark(shard, group, inner, outer) {
-    const [[x1, y1], [x2, y2]] = [inner, outer].map((radius) => onCircle(shard / shards.length, radius));
-    return h("line", { class: toneOf(groups.findIndex(({ name }) => name === group)), x1, y1, x2, y2 });
+    const [[x1, y1], [x2, y2]] = [inner, outer].map((radius) => pointOnCircle(shard / shards.length, radius));
+    return h("line", { class: groupTone(groups.findIndex(({ name }) => name === group)), x1, y1, x2, y2 });
   }
   return h(
     "svg",

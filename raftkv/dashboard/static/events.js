@@ -55,23 +55,23 @@ function measureClock(reading, sentAt, receivedAt, previous) {
 function sortCausally(events) {
   const queues = new Map(events.map(({ node }) => [node, []]));
   for (const event of events) queues.get(event.node).push(event);
-  const pending = new Set(events.map(keyOf));
-  const isBlocked = (event) => pending.has(causeOf(event));
+  const pending = new Set(events.map(eventKey));
+  const isBlocked = (event) => pending.has(causeKey(event));
   const sorted = [];
   while (sorted.length < events.length) {
     const heads = [...queues.values()].flatMap((queue) => queue.slice(0, 1));
-    const [next] = heads.sort((one, other) => isBlocked(one) - isBlocked(other) || one.at - other.at);
+    const [next] = heads.sort((a, b) => isBlocked(a) - isBlocked(b) || a.at - b.at);
     sorted.push(queues.get(next.node).shift());
-    pending.delete(keyOf(next));
+    pending.delete(eventKey(next));
   }
   return sorted;
 }
 
-const keyOf = ({ kind, term, peer }) => `${kind} ${term} ${peer}`;
+const eventKey = ({ kind, term, peer }) => `${kind} ${term} ${peer}`;
 
 /** Returns the key of the event on another node that may have caused this one, or null. */
-function causeOf({ kind, term, peer, node }) {
-  if (kind === "follows") return keyOf({ kind: "elected", term, peer });
-  if (kind === "candidate") return keyOf({ kind: "transfer", term: term - 1, peer: node });
+function causeKey({ kind, term, peer, node }) {
+  if (kind === "follows") return eventKey({ kind: "elected", term, peer });
+  if (kind === "candidate") return eventKey({ kind: "transfer", term: term - 1, peer: node });
   return null;
 }

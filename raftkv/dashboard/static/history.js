@@ -1,107 +1,112 @@
 // The views of the history: the versions of a key with their times and users, and the keys that were deleted.
 
 import { request } from "./api.js";
-import { bytesOf } from "./bytes.js";
-import { button, card, fill, h, quiet, report, row, table } from "./dom.js";
-import { parse } from "./http.js";
-import { difference, formatted, valueBlock } from "./values.js";
+import { getBytesField } from "./bytes.js";
+import { button, card, h, mutedText, row, runAndReport, setChildren, table } from "./dom.js";
+import { parseJson } from "./http.js";
+import { diffBlock, formatValue, valueBlock } from "./values.js";
 
 // Each click shows this many more versions.
-const VERSIONS = 5;
-const DELETED_KEYS = 100;
-const REMOVED = {
+const VERSIONS_PER_PAGE = 5;
+const DELETED_KEYS_PER_PAGE = 100;
+const REMOVAL_MESSAGES = {
   purged: "Earlier versions were purged.",
   thinned: "Earlier versions were removed to save space.",
 };
 
-const page = async (path, query) => parse(await (await request(path, query)).text());
-const when = (time) => h("time", { datetime: time, title: time }, new Date(time).toLocaleString());
+const fetchPage = async (path, query) => parseJson(await (await request(path, query)).text());
+const timestamp = (time) => h("time", { datetime: time, title: time }, new Date(time).toLocaleString());
 
 /**
  * Returns a button that calls `load`, one call at a time, until that resolves to false. Also returns the
  * element in which it reports failures.
  */
 function pager(text, load) {
-  const failure = h("div", { role: "alert" });
-  const more = button(text, next);
-  async function next() {
-    if (more.ariaDisabled) return;
-    more.ariaDisabled = "true";
-    await report(failure, async () => void (more.hidden = !(await load())));
-    more.ariaDisabled = null;
+  const errorBox = h("div", { role: "alert" });
+  const moreButton = button(text, loadNext);
+  async function loadNext() {
+    if (moreButton.ariaDisabled) return;
+    moreButton.ariaDisabled = "true";
+    await runAndReport(errorBox, async () => void (moreButton.hidden = !(await load())));
+    moreButton.ariaDisabled = null;
   }
-  return { controls: [failure, row(more)], more, next };
+  return { controls: [errorBox, row(moreButton)], moreButton, loadNext };
 }
 
 /**
  * Shows the versions of a key. `revertOf(item)` returns a function that makes this version the current
  * version, or nothing if that isn't possible.
  */
-export function historyPanel(key, revertOf) {
+export function historyPanel(key, makeRevertHandler) {
   const list = h("div");
   // A version waits for the next older version, because the difference between the two is shown.
-  const waiting = [];
-  let last = null;
+  const buffered = [];
+  let lastPage = null;
 
-  function show({ revision, time, user, item }, older) {
-    const what = !item ? "deleted" : item.version === 1 ? "created" : `version ${item.version}`;
-    const before = item?.version === 1 ? "" : older?.item ? bytesOf(older.item, "value") : null;
-    const revert = item && revertOf(item);
+  function renderVersion({ revision, time, user, item }, older) {
+    const label = !item ? "deleted" : item.version === 1 ? "created" : `version ${item.version}`;
+    const before = item?.version === 1 ? "" : older?.item ? getBytesField(older.item, "value") : null;
+    const revert = item && makeRevertHandler(item);
     return h(
       "article",
       {},
-      h("h3", {}, `Revision ${revision}: ${what}`),
-      quiet(time ? when(time) : "Its time is no longer known.", user && ` by ${user}`),
+      h("h3", {}, `Revision ${revision}: ${label}`),
+      mutedText(time ? timestamp(time) : "Its time is no longer known.", user && ` by ${user}`),
       item &&
         (before === null
-          ? valueBlock(formatted(bytesOf(item, "value")))
-          : difference(before, bytesOf(item, "value"))),
+          ? valueBlock(formatValue(getBytesField(item, "value")))
+          : diffBlock(before, getBytesField(item, "value"))),
       revert && row(button(`Revert to revision ${revision}`, revert)),
     );
   }
 
   async function load() {
-    const wanted = list.children.length + VERSIONS;
-    while (list.children.length < wanted) {
-      if (waiting.length < 2 && last?.cursor !== null) {
-        last = await page("/v1/history", { key, limit: VERSIONS + 1, cursor: last?.cursor });
-        waiting.push(...last.versions);
-      } else if (waiting.length) list.append(show(waiting.shift(), waiting[0]));
+    const targetCount = list.children.length + VERSIONS_PER_PAGE;
+    while (list.children.length < targetCount) {
+      if (buffered.length < 2 && lastPage?.cursor !== null) {
+        lastPage = await fetchPage("/v1/history", {
+          key,
+          limit: VERSIONS_PER_PAGE + 1,
+          cursor: lastPage?.cursor,
+        });
+        buffered.push(...lastPage.versions);
+      } else if (buffered.length) list.append(renderVersion(buffered.shift(), buffered[0]));
       else break;
     }
-    if (waiting.length) return true;
-    const end =
-      REMOVED[last.removed] ??
-      (last.since
-        ? ["The history begins at ", when(last.since), "."]
+    if (buffered.length) return true;
+    const footer =
+      REMOVAL_MESSAGES[lastPage.removed] ??
+      (lastPage.since
+        ? ["The history begins at ", timestamp(lastPage.since), "."]
         : !list.children.length && "This key has no history.");
-    if (end) list.append(quiet(end));
+    if (footer) list.append(mutedText(footer));
     return false;
   }
-  const { controls, next } = pager("Older versions", load);
-  next();
+  const { controls, loadNext } = pager("Older versions", load);
+  loadNext();
   return card("History", list, controls);
 }
 
 /** Lists deleted keys, but only on request, because the nodes search their disks for them. */
-export function deletedPanel(prefix, link) {
+export function deletedKeysPanel(prefix, link) {
   const [list, rows] = [h("div", { role: "status" }), []];
   let cursor, since;
   async function load() {
-    const found = await page("/v1/history/deleted", { prefix, cursor, limit: DELETED_KEYS });
-    for (const each of found.keys) rows.push([link(bytesOf(each, "key")), when(each.time), each.user]);
-    cursor = found.cursor;
-    if (!since || found.since > since) since = found.since;
-    more.textContent = "More deleted keys";
-    fill(
+    const page = await fetchPage("/v1/history/deleted", { prefix, cursor, limit: DELETED_KEYS_PER_PAGE });
+    for (const entry of page.keys)
+      rows.push([link(getBytesField(entry, "key")), timestamp(entry.time), entry.user]);
+    cursor = page.cursor;
+    if (!since || page.since > since) since = page.since;
+    moreButton.textContent = "More deleted keys";
+    setChildren(
       list,
       rows.length
         ? table("Deleted keys", ["Key", "Deleted", "By"], rows)
-        : quiet(cursor ? "None were found so far." : "The history has none here."),
-      since && quiet("Keys that were deleted before ", when(since), " may be missing."),
+        : mutedText(cursor ? "None were found so far." : "The history has none here."),
+      since && mutedText("Keys that were deleted before ", timestamp(since), " may be missing."),
     );
     return Boolean(cursor);
   }
-  const { controls, more } = pager("Show deleted keys", load);
+  const { controls, moreButton } = pager("Show deleted keys", load);
   return card("Deleted keys", list, controls);
 }

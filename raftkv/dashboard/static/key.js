@@ -1,39 +1,39 @@
 // The view of one key: its value, its history, and an editor that never overwrites an unseen change.
 
-import { read, staleness, write } from "./api.js";
-import { bytesOf, fromText, readable, toArray, toText, toUrl } from "./bytes.js";
+import { read, staleNotice, write } from "./api.js";
+import { decodeText, displayBytes, encodeUtf8, getBytesField, percentEncode, toUint8Array } from "./bytes.js";
 import {
   badge,
   button,
   card,
-  confirmed,
-  counted,
+  confirmDialog,
   download,
   field,
-  fill,
   form,
+  formatCount,
   h,
+  mutedText,
   notice,
-  quiet,
-  report,
   row,
+  runAndReport,
+  setChildren,
 } from "./dom.js";
 import { historyPanel } from "./history.js";
-import { cluster, may } from "./model.js";
-import { difference, formatted, jsonError, valueBlock } from "./values.js";
+import { cluster, hasPermission } from "./model.js";
+import { diffBlock, formatValue, jsonError, valueBlock } from "./values.js";
 
 // These are the unsaved edits, by user and key. They outlast the view, for example when a token expires.
 const drafts = new Map();
 
-const pathOf = (key) => `/v1/kv/${toUrl(key)}`;
+const keyPath = (key) => `/v1/kv/${percentEncode(key)}`;
 const textArea = (label, text) =>
   field(label, h("textarea", { name: "value", rows: 10, spellcheck: "false" }, text), { class: "wide" });
 
 /** Reads a key. A key that doesn't exist has the mod_revision 0. */
-async function load(key) {
+async function loadKey(key) {
   try {
-    const item = await read(pathOf(key), { format: "json" });
-    return { ...item, bytes: bytesOf(item, "value") };
+    const item = await read(keyPath(key), { format: "json" });
+    return { ...item, bytes: getBytesField(item, "value") };
   } catch (error) {
     if (error.code !== "key_not_found") throw error;
     return { bytes: "", mod_revision: 0, isStale: error.isStale };
@@ -41,152 +41,154 @@ async function load(key) {
 }
 
 /** Writes a value, and keeps the lease and the content type of `item`. */
-function save(key, item, bytes) {
+function saveKey(key, item, bytes) {
   const headers = item.content_type ? { "Content-Type": item.content_type } : {};
   return write(
     "PUT",
-    pathOf(key),
+    keyPath(key),
     { if_revision: item.mod_revision, lease: item.lease },
-    { headers, body: toArray(bytes) },
+    { headers, body: toUint8Array(bytes) },
   );
 }
 
 /** Asks the user first if `bytes` should be JSON but aren't. `item` is the version that they replace. */
-async function mayStore(key, item, bytes) {
-  const isStructure = (value) => /^\s*[{[]/.test(value);
-  const isExpected =
+async function confirmIfInvalidJson(key, item, bytes) {
+  const looksLikeJson = (value) => /^\s*[{[]/.test(value);
+  const expectsJson =
     /[/+]json\b/i.test(item.content_type ?? "") ||
     key.endsWith(".json") ||
-    (item.bytes ? isStructure(item.bytes) && !jsonError(item.bytes) : isStructure(bytes));
-  const error = isExpected && jsonError(bytes);
+    (item.bytes ? looksLikeJson(item.bytes) && !jsonError(item.bytes) : looksLikeJson(bytes));
+  const error = expectsJson && jsonError(bytes);
   return (
-    !error || confirmed("Save invalid JSON?", `Programs that expect JSON in this key may fail. ${error}`)
+    !error || confirmDialog("Save invalid JSON?", `Programs that expect JSON in this key may fail. ${error}`)
   );
 }
 
 export function newKeyPanel(prefix, onCreated) {
-  const name = field("Key", h("input", { name: "key", required: "", value: toText(prefix) }), {
+  const keyField = field("Key", h("input", { name: "key", required: "", value: decodeText(prefix) }), {
     class: "wide",
   });
   async function create({ key, value }) {
-    if (!(await mayStore(key, {}, fromText(value)))) return;
-    await save(fromText(key), { mod_revision: 0 }, fromText(value));
-    onCreated(fromText(key));
+    if (!(await confirmIfInvalidJson(key, {}, encodeUtf8(value)))) return;
+    await saveKey(encodeUtf8(key), { mod_revision: 0 }, encodeUtf8(value));
+    onCreated(encodeUtf8(key));
   }
-  return card("New key", form("Create", [name, textArea("Value", "")], create));
+  return card("New key", form("Create", [keyField, textArea("Value", "")], create));
 }
 
-export function keyPanel(place, key, onChanged) {
-  const [content, past, result] = [h("div", { tabindex: -1 }), h("div"), h("div", { role: "status" })];
+export function keyPanel(container, key, onChanged) {
+  const [content, historyBox, result] = [h("div", { tabindex: -1 }), h("div"), h("div", { role: "status" })];
   const draftId = `${cluster.user.name} ${key}`;
 
-  function show(message) {
+  function reload(message) {
     drafts.delete(draftId);
-    report(result, async () => (present(await load(key)), message));
+    runAndReport(result, async () => (renderItem(await loadKey(key)), message));
   }
 
-  function present(item) {
+  function renderItem(item) {
     const isStale = item.stale || item.isStale;
-    fill(
-      past,
+    setChildren(
+      historyBox,
       isStale
-        ? card("History", quiet("The history needs a quorum."))
-        : historyPanel(key, (old) => revertOf(item, old)),
+        ? card("History", mutedText("The history needs a quorum."))
+        : historyPanel(key, (oldItem) => makeRevertHandler(item, oldItem)),
     );
     if (!item.mod_revision) {
-      const doubt =
+      const staleWarning =
         item.isStale && notice("warn", "Stale: this node's copy lacks the key, but it may exist.");
-      return fill(content, doubt || quiet("This key doesn't exist."));
+      return setChildren(content, staleWarning || mutedText("This key doesn't exist."));
     }
-    const value = formatted(item.bytes);
-    const facts = [
-      counted(item.bytes.length, "byte"),
+    const value = formatValue(item.bytes);
+    const metadata = [
+      formatCount(item.bytes.length, "byte"),
       `revision ${item.mod_revision}`,
       `version ${item.version}`,
       item.content_type,
       item.lease && `lease ${item.lease}`,
     ];
-    const changes = may("write", key) && [
+    const editButtons = hasPermission("write", key) && [
       button("Edit", () => edit(item), { class: "main" }),
-      button("Delete", () => report(result, () => remove(item))),
+      button("Delete", () => runAndReport(result, () => remove(item))),
     ];
-    const saveFile = button("Download", () =>
-      download(new Blob([toArray(item.bytes)], { type: "application/octet-stream" }), readable(key)),
+    const downloadButton = button("Download", () =>
+      download(new Blob([toUint8Array(item.bytes)], { type: "application/octet-stream" }), displayBytes(key)),
     );
-    fill(
+    setChildren(
       content,
-      staleness(item),
-      quiet(badge("", value.kind), " ", facts.filter(Boolean).join(" · ")),
+      staleNotice(item),
+      mutedText(badge("", value.kind), " ", metadata.filter(Boolean).join(" · ")),
       valueBlock(value),
-      row(changes, saveFile),
+      row(editButtons, downloadButton),
     );
     content.focus();
   }
 
-  function edit(seen, draft) {
+  function edit(baseItem, draft) {
     // A text area would change the line ends.
-    const text = seen.bytes.includes("\r") ? null : toText(seen.bytes);
+    const text = baseItem.bytes.includes("\r") ? null : decodeText(baseItem.bytes);
     const conflict = h("div", { role: "alert" });
     async function submit({ value }) {
-      const bytes = text === null ? atob(value) : fromText(value);
-      if (!(await mayStore(key, seen, bytes))) return;
+      const bytes = text === null ? atob(value) : encodeUtf8(value);
+      if (!(await confirmIfInvalidJson(key, baseItem, bytes))) return;
       try {
-        const { revision } = await save(key, seen, bytes);
-        show(`Saved as revision ${revision}.`);
+        const { revision } = await saveKey(key, baseItem, bytes);
+        reload(`Saved as revision ${revision}.`);
       } catch (error) {
         if (error.code !== "condition_failed") throw error;
-        const theirs = await load(key);
-        if (theirs.mod_revision && theirs.bytes === bytes) return show("The key has this value already.");
-        const what = theirs.mod_revision
-          ? `changed this key meanwhile, in revision ${theirs.mod_revision}`
+        const latestItem = await loadKey(key);
+        if (latestItem.mod_revision && latestItem.bytes === bytes)
+          return reload("The key has this value already.");
+        const conflictText = latestItem.mod_revision
+          ? `changed this key meanwhile, in revision ${latestItem.mod_revision}`
           : "deleted this key meanwhile";
-        fill(
+        setChildren(
           conflict,
           notice(
             "warn",
-            `Not saved: someone else has ${what}. Their change is below. Save again to replace it with your text.`,
+            `Not saved: someone else has ${conflictText}. Their change is below. Save again to replace it with your text.`,
           ),
-          difference(seen.bytes, theirs.bytes),
+          diffBlock(baseItem.bytes, latestItem.bytes),
         );
-        seen = theirs;
+        baseItem = latestItem;
       }
     }
-    fill(result);
-    fill(
+    setChildren(result);
+    setChildren(
       content,
       form(
         "Save",
-        textArea(text === null ? "Value in base64" : "Value", draft ?? text ?? btoa(seen.bytes)),
+        textArea(text === null ? "Value in base64" : "Value", draft ?? text ?? btoa(baseItem.bytes)),
         submit,
-        button("Cancel", () => show()),
+        button("Cancel", () => reload()),
       ),
       conflict,
     );
-    const [area, opened] = [content.querySelector("textarea"), seen];
-    area.oninput = () => drafts.set(draftId, [opened, area.value]);
-    area.focus();
+    const [editor, originalItem] = [content.querySelector("textarea"), baseItem];
+    editor.oninput = () => drafts.set(draftId, [originalItem, editor.value]);
+    editor.focus();
   }
 
   /** A key with a lease can't be reverted. */
-  function revertOf(seen, old) {
-    const isHeld = seen.lease || old.lease;
-    if (isHeld || old.mod_revision === seen.mod_revision || !may("write", key)) return null;
+  function makeRevertHandler(baseItem, oldItem) {
+    const hasLease = baseItem.lease || oldItem.lease;
+    if (hasLease || oldItem.mod_revision === baseItem.mod_revision || !hasPermission("write", key))
+      return null;
     return async () => {
-      const question = `Revert ${readable(key)} to revision ${old.mod_revision}?`;
-      const effect =
+      const question = `Revert ${displayBytes(key)} to revision ${oldItem.mod_revision}?`;
+      const consequences =
         "Its value from then is saved as a new version, unless the key has changed since you opened it.";
-      if (!(await confirmed(question, effect))) return;
-      await report(result, async () => {
+      if (!(await confirmDialog(question, consequences))) return;
+      await runAndReport(result, async () => {
         try {
-          const item = { mod_revision: seen.mod_revision, content_type: old.content_type };
-          const { revision } = await save(key, item, bytesOf(old, "value"));
+          const item = { mod_revision: baseItem.mod_revision, content_type: oldItem.content_type };
+          const { revision } = await saveKey(key, item, getBytesField(oldItem, "value"));
           drafts.delete(draftId);
-          present(await load(key));
+          renderItem(await loadKey(key));
           onChanged();
           return `Reverted, as revision ${revision}.`;
         } catch (error) {
           if (error.code !== "condition_failed") throw error;
-          present(await load(key));
+          renderItem(await loadKey(key));
           throw new Error(
             "Not reverted: someone else has changed this key meanwhile. Their change is below.",
           );
@@ -198,18 +200,18 @@ export function keyPanel(place, key, onChanged) {
 
   async function remove({ mod_revision }) {
     if (
-      !(await confirmed(
-        `Delete ${readable(key)}?`,
+      !(await confirmDialog(
+        `Delete ${displayBytes(key)}?`,
         `It is deleted on all nodes, unless it has changed since revision ${mod_revision}.`,
       ))
     )
       return;
-    await write("DELETE", pathOf(key), { if_revision: mod_revision });
-    present({ mod_revision: 0 });
+    await write("DELETE", keyPath(key), { if_revision: mod_revision });
+    renderItem({ mod_revision: 0 });
     onChanged();
     return "Deleted.";
   }
 
-  fill(place, card(readable(key), result, content), past);
-  drafts.has(draftId) ? edit(...drafts.get(draftId)) : show();
+  setChildren(container, card(displayBytes(key), result, content), historyBox);
+  drafts.has(draftId) ? edit(...drafts.get(draftId)) : reload();
 }

@@ -1,36 +1,43 @@
 // What the page knows about the cluster. It asks every node itself, so it needs no particular one. What it
 // can't learn from a node, it takes from that node's reports to the others.
 
-import { END, bytesOf } from "./bytes.js";
-import { repeat } from "./dom.js";
+import { KEYSPACE_END, getBytesField } from "./bytes.js";
+import { pollWhileVisible } from "./dom.js";
 import { EventLog } from "./events.js";
-import { home, identify, send, session } from "./http.js";
+import { send, servingNodeUrl, session, verifyClusterId } from "./http.js";
 
-const POLL_MS = 500;
-const SILENT_MS = 1500;
-const GATHER_MS = 40;
-export const SAMPLES = 120; // one for each second
+const POLL_INTERVAL_MS = 500;
+const SILENCE_TIMEOUT_MS = 1500;
+const REDRAW_DELAY_MS = 40;
+export const CHART_WINDOW_S = 120; // one for each second
 
 const changes = new EventTarget();
-const isLocal = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
-let sources, reports, counters, timer;
+const isLoopback = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
+let sources, reports, previousCounters, redrawTimer;
 
 export const cluster = {};
 
 /** Forgets everything, and begins with the nodes at `urls`. */
 export function connect(urls) {
-  sources = new Map(urls.map((url) => [url, { url, isNode: true }]));
+  sources = new Map(urls.map((url) => [url, { url, isVerified: true }]));
   reports = new Map();
-  counters = null;
+  previousCounters = null;
   session.cluster = null;
-  Object.assign(cluster, { nodes: [], leader: null, spare: -1, eventLog: new EventLog(), samples: [], urls });
+  Object.assign(cluster, {
+    nodes: [],
+    leader: null,
+    spareVoters: -1,
+    eventLog: new EventLog(),
+    samples: [],
+    urls,
+  });
   Object.assign(cluster, {
     user: null,
     shards: null,
     denied: null,
     failure: null,
-    heardAt: 0,
-    lost: null,
+    lastResponseAt: 0,
+    failover: null,
     silentGroups: [],
   });
   pollAll();
@@ -38,34 +45,40 @@ export function connect(urls) {
 
 /** Forgets what the last user could see, but not where the nodes are. */
 export function reconnect() {
-  const [others, id] = [[...sources.values()].filter((each) => !each.isNode), session.cluster];
-  connect([...sources.values()].filter((each) => each.isNode).map((each) => each.url));
-  for (const { url, node } of others) sources.set(url, { url, node });
-  session.cluster = id;
+  const [unverified, clusterId] = [
+    [...sources.values()].filter((source) => !source.isVerified),
+    session.cluster,
+  ];
+  connect([...sources.values()].filter((source) => source.isVerified).map((source) => source.url));
+  for (const { url, node } of unverified) sources.set(url, { url, node });
+  session.cluster = clusterId;
   pollAll();
 }
 
 /** Calls `draw` now, and whenever something may have changed. */
-export function follow(signal, draw) {
+export function subscribe(signal, draw) {
   changes.addEventListener("change", draw, { signal });
   draw();
 }
 
 /** Redraws after a moment, so that nodes that respond later don't seem to lag behind the first. */
-export function changed() {
-  timer ??= setTimeout(() => {
-    timer = null;
-    summarize();
+export function scheduleRedraw() {
+  redrawTimer ??= setTimeout(() => {
+    redrawTimer = null;
+    updateClusterState();
     changes.dispatchEvent(new Event("change"));
-  }, GATHER_MS);
+  }, REDRAW_DELAY_MS);
 }
 
 /** Returns the ranges of keys, [start, end], on which the user has `action`. */
-export const permitted = (action) =>
-  cluster.user.permissions[action].map((each) => [bytesOf(each, "start"), bytesOf(each, "end") ?? END]);
+export const permittedRanges = (action) =>
+  cluster.user.permissions[action].map((range) => [
+    getBytesField(range, "start"),
+    getBytesField(range, "end") ?? KEYSPACE_END,
+  ]);
 
-export const may = (action, start, end = `${start}\0`) =>
-  permitted(action).some(([from, to]) => from <= (start || "\0") && end <= to);
+export const hasPermission = (action, start, end = `${start}\0`) =>
+  permittedRanges(action).some(([from, to]) => from <= (start || "\0") && end <= to);
 
 /** Yields the URLs to send a request to, best first. Nodes that haven't responded yet come last. */
 export async function* nodeUrls() {
@@ -73,8 +86,8 @@ export async function* nodeUrls() {
   yield* urls;
   for (const source of sources.values()) {
     if (urls.includes(source.url)) continue;
-    if (!source.isNode) await poll(source);
-    if (source.isNode) yield source.url;
+    if (!source.isVerified) await poll(source);
+    if (source.isVerified) yield source.url;
   }
 }
 
@@ -90,33 +103,33 @@ async function poll(source) {
   let sentAt;
   source.isBusy = true;
   try {
-    const signal = AbortSignal.timeout(SILENT_MS + 2 * (source.tookMs ?? 4000));
-    if (!source.isNode) await identify(source.url, signal);
+    const signal = AbortSignal.timeout(SILENCE_TIMEOUT_MS + 2 * (source.latencyMs ?? 4000));
+    if (!source.isVerified) await verifyClusterId(source.url, signal);
     sentAt = Date.now();
     report = await (await send(`${source.url}/v1/overview?all_events=${hasGap}`, { signal })).json();
-    source.tookMs = Date.now() - sentAt;
+    source.latencyMs = Date.now() - sentAt;
   } catch (error) {
     source.failure = Object.assign(error, { url: source.url });
     // The connection may just be slow.
-    source.tookMs = null;
+    source.latencyMs = null;
   }
   source.isBusy = false;
   if (sources.get(source.url) !== source) return;
-  if (report) accept(source, report, sentAt);
-  changed();
+  if (report) recordReport(source, report, sentAt);
+  scheduleRedraw();
 }
 
-function accept(source, report, sentAt) {
+function recordReport(source, report, sentAt) {
   const at = Date.now();
-  Object.assign(source, { at, failure: null, isNode: true, node: report.node });
+  Object.assign(source, { at, failure: null, isVerified: true, node: report.node });
   reports.set(report.node, { ...report, at, source });
-  Object.assign(cluster, { user: report.user, group: report.group, heardAt: at });
+  Object.assign(cluster, { user: report.user, group: report.group, lastResponseAt: at });
   session.cluster = report.cluster_id;
   cluster.eventLog.add(report, sentAt, at);
   for (const { node, url } of report.peers) {
     // NB: the loopback address of a node on another machine is some other program here. It gets no password.
-    const isUsable = url && (isLocal(location.href) || !isLocal(url));
-    const isKnown = sources.has(url) || [...sources.values()].some((each) => each.node === node);
+    const isUsable = url && (isLoopback(location.href) || !isLoopback(url));
+    const isKnown = sources.has(url) || [...sources.values()].some((other) => other.node === node);
     if (isUsable && !isKnown) sources.set(url, { url, node });
   }
   if (report.shards_version > (cluster.shards?.version ?? 0)) loadShards(source);
@@ -134,100 +147,125 @@ async function loadShards(source) {
 async function checkGroups() {
   const { shards, urls, denied } = cluster;
   if (!shards || denied) return;
-  const found = await send(`${urls[0]}/v1/overview?groups=true`)
+  const overview = await send(`${urls[0]}/v1/overview?groups=true`)
     .then((response) => response.json())
     .catch(() => null);
-  if (found && cluster.shards) cluster.silentGroups = found.silent_groups;
+  if (overview && cluster.shards) cluster.silentGroups = overview.silent_groups;
 }
 
-function summarize() {
-  const all = [...reports.values()].sort((one, other) => other.commit_index - one.commit_index);
-  const live = all.filter((each) => !each.source.failure && cluster.heardAt - each.at < 2 * SILENT_MS);
-  const failures = [...sources.values()].map((each) => each.failure).filter(Boolean);
-  cluster.failure = live.length ? null : (failures.find((each) => each.status) ?? failures[0]);
+function updateClusterState() {
+  const allReports = [...reports.values()].sort((a, b) => b.commit_index - a.commit_index);
+  const liveReports = allReports.filter(
+    (report) => !report.source.failure && cluster.lastResponseAt - report.at < 2 * SILENCE_TIMEOUT_MS,
+  );
+  const failures = [...sources.values()].map((source) => source.failure).filter(Boolean);
+  cluster.failure = liveReports.length ? null : (failures.find((failure) => failure.status) ?? failures[0]);
   cluster.denied = [401, 403].includes(cluster.failure?.status) ? cluster.failure : null;
-  if (!all.length) return;
+  if (!allReports.length) return;
 
-  const { voters, outgoing, commit_index, knows_members } = all[0];
-  const members = knows_members === false ? [] : all[0].members;
-  const nodes = members.toSorted().map((name) => nodeOf(name, live));
+  const { voters, outgoing, commit_index, knows_members } = allReports[0];
+  const members = knows_members === false ? [] : allReports[0].members;
+  const nodes = members.toSorted().map((name) => buildNodeState(name, liveReports));
   for (const node of nodes) {
     node.votes = voters.includes(node.name) || outgoing.includes(node.name);
     node.lag = node.last_applied == null ? null : Math.max(0, commit_index - node.last_applied);
     node.state = !node.isUp ? "unreachable" : node.votes ? node.role : "learner";
   }
-  const leader = nodes
-    .filter((node) => node.state === "leader")
-    .sort((one, other) => other.term - one.term)[0];
+  const leader = nodes.filter((node) => node.state === "leader").sort((a, b) => b.term - a.term)[0];
   const working = nodes.filter(
     (node) => node.isUp && leader && node.leader === leader.name && !leader.unheard.includes(node.name),
   );
-  const spareOf = (names) =>
+  const countSpareVoters = (names) =>
     working.filter((node) => names.includes(node.name)).length - Math.floor(names.length / 2) - 1;
-  const spare = Math.min(spareOf(voters), outgoing.length ? spareOf(outgoing) : Infinity);
+  const spareVoters = Math.min(
+    countSpareVoters(voters),
+    outgoing.length ? countSpareVoters(outgoing) : Infinity,
+  );
   const rank = (source) =>
     source.failure || !source.at ? 2 : working.some((node) => node.name === source.node) ? 0 : 1;
   for (const [url, { node, failure }] of sources)
     if (failure && node && !members.includes(node)) sources.delete(url);
-  const best = [...sources.values()]
-    .filter((each) => each.isNode)
-    .sort((one, other) => rank(one) - rank(other));
-  const own = sources.get(home);
-  const lost = own?.failure && live.length ? { own: own.node, instead: best[0].node } : null;
-  Object.assign(cluster, { nodes, leader, working, spare, lost, urls: best.map((each) => each.url) });
-  sample(live);
+  const rankedSources = [...sources.values()]
+    .filter((source) => source.isVerified)
+    .sort((a, b) => rank(a) - rank(b));
+  const servingSource = sources.get(servingNodeUrl);
+  const failover =
+    servingSource?.failure && liveReports.length
+      ? { from: servingSource.node, to: rankedSources[0].node }
+      : null;
+  Object.assign(cluster, {
+    nodes,
+    leader,
+    working,
+    spareVoters,
+    failover,
+    urls: rankedSources.map((source) => source.url),
+  });
+  recordSample(liveReports);
 }
 
-function nodeOf(name, live) {
-  const own = reports.get(name);
-  const isSilent = (peer) => peer.age_ms === null || peer.age_ms >= SILENT_MS;
-  const isHeard = (peer) => peer.connected && !isSilent(peer);
+function buildNodeState(name, liveReports) {
+  const directReport = reports.get(name);
+  const isSilent = (peer) => peer.age_ms === null || peer.age_ms >= SILENCE_TIMEOUT_MS;
+  const isReachable = (peer) => peer.connected && !isSilent(peer);
   // A node that has lost its data isn't the member with its name.
-  if (live.includes(own) && own.knows_members !== false) {
+  if (liveReports.includes(directReport) && directReport.knows_members !== false) {
     return {
-      ...own,
+      ...directReport,
       name,
       isUp: true,
       // A link is broken if either direction is. From a silent peer, nothing arrives.
-      unheard: own.peers.filter((peer) => !isHeard(peer)).map((peer) => peer.node),
-      silent: own.peers.filter(isSilent).map((peer) => peer.node),
+      unheard: directReport.peers.filter((peer) => !isReachable(peer)).map((peer) => peer.node),
+      silent: directReport.peers.filter(isSilent).map((peer) => peer.node),
     };
   }
-  const [told] = live
-    .flatMap((by) =>
-      by.peers
+  const [indirectReport] = liveReports
+    .flatMap((reporter) =>
+      reporter.peers
         .filter((peer) => peer.node === name)
-        .map((peer) => ({ ...peer, via: by.node, at: by.at - (peer.age_ms ?? by.at) })),
+        .map((peer) => ({ ...peer, via: reporter.node, at: reporter.at - (peer.age_ms ?? reporter.at) })),
     )
-    .sort((one, other) => isHeard(other) - isHeard(one) || other.at - one.at);
-  const before = cluster.nodes.find((node) => node.name === name);
-  const isUp = Boolean(told && isHeard(told));
-  return { ...(isUp ? told : (before ?? told)), name, isUp, unheard: [], silent: [] };
+    .sort((a, b) => isReachable(b) - isReachable(a) || b.at - a.at);
+  const previousState = cluster.nodes.find((node) => node.name === name);
+  const isUp = Boolean(indirectReport && isReachable(indirectReport));
+  return {
+    ...(isUp ? indirectReport : (previousState ?? indirectReport)),
+    name,
+    isUp,
+    unheard: [],
+    silent: [],
+  };
 }
 
 /**
  * Adds a sample for the charts. Writes are counted by revisions. Each node measures the latency of the writes
  * that it has received.
  */
-function sample(live) {
-  const at = live.length ? cluster.heardAt : Date.now();
-  if (counters && at - counters.at < 950) return;
-  const growth = (name) =>
-    live.map((now) =>
-      Math.max(0, now[name] - (counters.live.find((old) => old.node === now.node) ?? now)[name]),
+function recordSample(liveReports) {
+  const at = liveReports.length ? cluster.lastResponseAt : Date.now();
+  if (previousCounters && at - previousCounters.at < 950) return;
+  const deltas = (name) =>
+    liveReports.map((report) =>
+      Math.max(
+        0,
+        report[name] -
+          (previousCounters.liveReports.find((previous) => previous.node === report.node) ?? report)[name],
+      ),
     );
-  const total = (name) => growth(name).reduce((sum, each) => sum + each, 0);
-  const revision = Math.max(counters?.revision ?? 0, ...live.map((each) => each.revision));
-  if (counters) {
-    const writes = live.length ? ((revision - counters.revision) * 1000) / (at - counters.at) : null;
-    const latency = total("commits") ? (total("commit_s") * 1000) / total("commits") : null;
+  const totalDelta = (name) => deltas(name).reduce((sum, delta) => sum + delta, 0);
+  const revision = Math.max(previousCounters?.revision ?? 0, ...liveReports.map((report) => report.revision));
+  if (previousCounters) {
+    const writes = liveReports.length
+      ? ((revision - previousCounters.revision) * 1000) / (at - previousCounters.at)
+      : null;
+    const latency = totalDelta("commits") ? (totalDelta("commit_s") * 1000) / totalDelta("commits") : null;
     cluster.samples = [...cluster.samples, { at, writes, latency }].filter(
-      (each) => at - each.at < SAMPLES * 1000,
+      (sample) => at - sample.at < CHART_WINDOW_S * 1000,
     );
   }
-  counters = { at, live, revision };
+  previousCounters = { at, liveReports, revision };
 }
 
 connect([]);
-repeat(POLL_MS, null, pollAll);
-repeat(4 * POLL_MS, null, checkGroups);
+pollWhileVisible(POLL_INTERVAL_MS, null, pollAll);
+pollWhileVisible(4 * POLL_INTERVAL_MS, null, checkGroups);

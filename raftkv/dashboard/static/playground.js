@@ -5,11 +5,11 @@ import { faultsView } from "./faults.js";
 import { failedJobsBadge, jobsView } from "./jobs.js";
 import { keysView } from "./keys.js";
 import { operationsView } from "./operations.js";
-import { start } from "./shell.js";
+import { startApp } from "./shell.js";
 import { storiesView } from "./stories.js";
 import { tracesView } from "./traces.js";
 
-start({
+startApp({
   playground: { title: "Playground", show: faultsView, isIndependent: true },
   stories: { title: "Stories", show: storiesView, isIndependent: true },
   traces: { title: "Traces", show: tracesView, isIndependent: true, isRecorded: true },
@@ -18,6 +18,6 @@ start({
   coordination: { title: "Coordination", show: coordinationView },
   operations: {
     title: "Operations",
-    show: (place, signal) => operationsView(place, signal, { hasFixedMembers: true }),
+    show: (container, signal) => operationsView(container, signal, { hasFixedMembers: true }),
   },
 });

@@ -1,11 +1,22 @@
 // The frame around every view: navigation, the cluster's health, signing in, and the theme.
 
 import { request } from "./api.js";
-import { fromText, fromUrl } from "./bytes.js";
-import { button, card, field, fill, form, h, notice, quiet, repeat, update } from "./dom.js";
-import { health } from "./health.js";
+import { encodeUtf8, percentDecode } from "./bytes.js";
+import {
+  button,
+  card,
+  field,
+  form,
+  h,
+  mutedText,
+  notice,
+  patchChildren,
+  pollWhileVisible,
+  setChildren,
+} from "./dom.js";
+import { healthBanner } from "./health.js";
 import { session } from "./http.js";
-import { cluster, follow, reconnect } from "./model.js";
+import { cluster, reconnect, subscribe } from "./model.js";
 
 const $ = (selector) => document.querySelector(selector);
 const root = document.documentElement;
@@ -17,8 +28,8 @@ const BADGE_REFRESH_MS = 5000;
  * the view. A view with `isIndependent` needs no node to respond, and a view with `isRecorded` isn't about
  * the running cluster. An optional `loadBadge()` resolves to an element for the view's tab, or to null.
  */
-export function start(views) {
-  let [shown, leaving, isOutdated] = [null, null, false];
+export function startApp(views) {
+  let [currentViewKey, viewController, needsReload] = [null, null, false];
   let badges = { user: null, elements: {}, polling: null };
 
   /** Restarts polling when the user changes, because badges depend on permissions. */
@@ -31,7 +42,7 @@ export function start(views) {
     if (!user) return;
     for (const [name, { loadBadge }] of Object.entries(views)) {
       if (!loadBadge) continue;
-      repeat(BADGE_REFRESH_MS, badges.polling.signal, async () => {
+      pollWhileVisible(BADGE_REFRESH_MS, badges.polling.signal, async () => {
         // The view itself reports errors. The next `draw` shows the badge.
         elements[name] = await loadBadge().catch(() => null);
       });
@@ -39,20 +50,20 @@ export function start(views) {
   }
 
   function draw() {
-    const [wanted, query = ""] = location.hash.slice(1).split("?");
-    const name = Object.hasOwn(views, wanted) ? wanted : Object.keys(views)[0];
+    const [requestedName, query = ""] = location.hash.slice(1).split("?");
+    const name = Object.hasOwn(views, requestedName) ? requestedName : Object.keys(views)[0];
     const [view, { denied, user }] = [views[name], cluster];
     pollBadges();
-    const links = Object.entries(views).map(([each, { title }]) =>
+    const links = Object.entries(views).map(([viewName, { title }]) =>
       h(
         "a",
-        { href: `#${each}`, "aria-current": each === name && "page" },
+        { href: `#${viewName}`, "aria-current": viewName === name && "page" },
         title,
-        badges.elements[each] && [" ", badges.elements[each].cloneNode(true)],
+        badges.elements[viewName] && [" ", badges.elements[viewName].cloneNode(true)],
       ),
     );
-    update($("nav"), !denied && links);
-    update(
+    patchChildren($("nav"), !denied && links);
+    patchChildren(
       $("#account"),
       button("Theme", switchTheme),
       !denied &&
@@ -61,34 +72,34 @@ export function start(views) {
           session.authorization && button("Sign out", () => signIn(null)),
         ],
     );
-    const reload =
-      isOutdated &&
+    const reloadNotice =
+      needsReload &&
       notice(
         "",
         "A member has an address that is new to this page. Reload it, so that it can continue there, too.",
       );
-    update($("#health"), !denied && !view.isRecorded && [health(), reload]);
+    patchChildren($("#health"), !denied && !view.isRecorded && [healthBanner(), reloadNotice]);
 
-    const identity = denied ? "sign in" : JSON.stringify([name, query, view.isIndependent || user]);
-    if (identity === shown) return;
-    leaving?.abort();
-    [shown, leaving] = [identity, new AbortController()];
+    const viewKey = denied ? "sign in" : JSON.stringify([name, query, view.isIndependent || user]);
+    if (viewKey === currentViewKey) return;
+    viewController?.abort();
+    [currentViewKey, viewController] = [viewKey, new AbortController()];
     document.title = `${denied ? "Sign in" : view.title} · raftkv`;
-    fill($("#view"), denied && signInForms(denied));
-    const parameters = Object.fromEntries(query.split("&").map((pair) => pair.split("=").map(fromUrl)));
-    if (!denied && (user || view.isIndependent)) view.show($("#view"), leaving.signal, parameters);
+    setChildren($("#view"), denied && signInForms(denied));
+    const parameters = Object.fromEntries(query.split("&").map((pair) => pair.split("=").map(percentDecode)));
+    if (!denied && (user || view.isIndependent)) view.show($("#view"), viewController.signal, parameters);
   }
 
   root.dataset.theme = localStorage.getItem("theme") ?? "";
   addEventListener(
     "securitypolicyviolation",
-    ({ effectiveDirective }) => (isOutdated ||= effectiveDirective === "connect-src"),
+    ({ effectiveDirective }) => (needsReload ||= effectiveDirective === "connect-src"),
   );
   addEventListener("hashchange", () => {
     draw();
     $("#view").focus({ preventScroll: true });
   });
-  follow(undefined, draw);
+  subscribe(undefined, draw);
 }
 
 function switchTheme() {
@@ -99,39 +110,39 @@ function switchTheme() {
 }
 
 /** The credentials are kept until the tab is closed. */
-function remember(authorization) {
+function storeCredentials(authorization) {
   session.authorization = authorization;
   if (authorization) sessionStorage.setItem("authorization", authorization);
   else sessionStorage.removeItem("authorization");
 }
 
 function signIn(authorization) {
-  remember(authorization);
+  storeCredentials(authorization);
   reconnect();
 }
 
 function signInForms(denied) {
-  async function attempt(Authorization) {
+  async function trySignIn(Authorization) {
     await request("/v1/overview", {}, { headers: { Authorization } });
     signIn(Authorization);
   }
   const input = (label, name, type, autocomplete) =>
     field(label, h("input", { name, type, autocomplete, required: "" }), { class: "wide" });
-  const byPassword = [
+  const passwordFields = [
     input("User", "user", "text", "username"),
     input("Password", "password", "password", "current-password"),
   ];
   const reason = session.authorization
     ? notice("warn", denied.message)
-    : quiet("This cluster requires credentials.");
-  remember(null);
+    : mutedText("This cluster requires credentials.");
+  storeCredentials(null);
   const forms = [
-    form("Sign in", byPassword, ({ user, password }) =>
-      attempt(`Basic ${btoa(fromText(`${user}:${password}`))}`),
+    form("Sign in", passwordFields, ({ user, password }) =>
+      trySignIn(`Basic ${btoa(encodeUtf8(`${user}:${password}`))}`),
     ),
     h("h3", {}, "Or use an access token"),
     form("Use token", input("Token", "token", "password", "off"), ({ token }) =>
-      attempt(`Bearer ${fromText(token.trim())}`),
+      trySignIn(`Bearer ${encodeUtf8(token.trim())}`),
     ),
   ];
   return h("div", { class: "narrow" }, card("Sign in", reason, forms));

@@ -1,85 +1,99 @@
 // Guided stories. Each runs on a new cluster of real processes (playground/stories.py).
 
-import { nodeTable, shards, timeline } from "./cluster.js";
-import { command, pictureWithFaults, playground } from "./control.js";
-import { button, card, columns, fill, h, notice, quiet, report, row, update } from "./dom.js";
-import { network } from "./drawings.js";
-import { loadCounts } from "./faults.js";
-import { follow } from "./model.js";
-import { player } from "./player.js";
+import { nodeTable, shardsCard, timeline } from "./cluster.js";
+import { clusterDiagramWithFaults, playground, sendCommand } from "./control.js";
+import {
+  button,
+  card,
+  columns,
+  h,
+  mutedText,
+  notice,
+  patchChildren,
+  row,
+  runAndReport,
+  setChildren,
+} from "./dom.js";
+import { networkDiagram } from "./drawings.js";
+import { writeOutcomeTable } from "./faults.js";
+import { subscribe } from "./model.js";
+import { playbackControls } from "./player.js";
 
-const STORY_MS = 120_000;
+const STORY_DURATION_MS = 120_000;
 
-export function storiesView(place, signal) {
-  const [failure, content] = [h("div", { role: "alert" }), h("div", { class: "stack" })];
-  const act = (name, fields) => report(failure, () => command(name, fields));
-  let [shown, draw, leaving] = [];
-  fill(place, failure, content);
-  follow(signal, () => {
+export function storiesView(container, signal) {
+  const [errorBox, content] = [h("div", { role: "alert" }), h("div", { class: "stack" })];
+  const runCommand = (name, fields) => runAndReport(errorBox, () => sendCommand(name, fields));
+  let [currentStory, draw, storyController] = [];
+  setChildren(container, errorBox, content);
+  subscribe(signal, () => {
     const name = playground.story?.name ?? "";
-    if (name !== shown) {
-      leaving?.abort();
-      [shown, leaving] = [name, new AbortController()];
-      fill(content);
+    if (name !== currentStory) {
+      storyController?.abort();
+      [currentStory, storyController] = [name, new AbortController()];
+      setChildren(content);
       draw = name
-        ? stage(content, AbortSignal.any([signal, leaving.signal]), act)
-        : () => update(content, choices(act));
+        ? mountStory(content, AbortSignal.any([signal, storyController.signal]), runCommand)
+        : () => patchChildren(content, storyMenu(runCommand));
     }
     draw();
   });
 }
 
-function choices(act) {
-  const choice = ({ name, title, summary }) =>
+function storyMenu(runCommand) {
+  const storyCard = ({ name, title, summary }) =>
     card(
       title,
       h("p", {}, summary),
-      button("Begin", () => act("story", { name }), { class: "main", "aria-label": `Begin: ${title}` }),
+      button("Begin", () => runCommand("story", { name }), {
+        class: "main",
+        "aria-label": `Begin: ${title}`,
+      }),
     );
   return [
-    quiet("Each takes two minutes, and replaces the playground's cluster and its keys with a new one."),
-    columns(playground.stories.map(choice)),
+    mutedText("Each takes two minutes, and replaces the playground's cluster and its keys with a new one."),
+    columns(playground.stories.map(storyCard)),
   ];
 }
 
 /** Draws the clients of a story that is about them rather than about the nodes. */
-function clients() {
+function clientDiagram() {
   const { figures, arrows } = playground.scene ?? {};
   if (!figures) return null;
-  const legend = quiet("Solid arrow: the write is accepted. Dotted arrow: it is rejected.");
-  return card("Clients", network(figures, arrows), legend);
+  const legend = mutedText("Solid arrow: the write is accepted. Dotted arrow: it is rejected.");
+  return card("Clients", networkDiagram(figures, arrows), legend);
 }
 
 /** Sets up the stage of a story, and returns a function that redraws it. */
-function stage(place, signal, act) {
-  const [scene, text, writes, rest] = [
+function mountStory(container, signal, runCommand) {
+  const [scene, narration, writes, details] = [
     h("div"),
     h("div", { class: "story", "aria-live": "polite" }),
     h("div"),
     h("div", { class: "stack" }),
   ];
   const { title, steps } = playground.story;
-  const controls = player(
+  const controls = playbackControls(
     signal,
-    () => STORY_MS / steps,
-    () => act("next"),
+    () => STORY_DURATION_MS / steps,
+    () => runCommand("next"),
     () => !playground.story || playground.story.texts.length === steps || Boolean(playground.story.failure),
   );
-  fill(
-    place,
+  setChildren(
+    container,
     columns(
       scene,
       card(
         title,
-        text,
+        narration,
         row(
           controls,
-          button("All stories", () => act("reset")),
+          button("All stories", () => runCommand("reset")),
         ),
         writes,
       ),
     ),
-    rest,
+    details,
   );
   controls[0].focus();
   return () => {
@@ -87,17 +101,22 @@ function stage(place, signal, act) {
     const position = texts.length
       ? `Step ${texts.length} of ${steps}${texts.length === steps ? ". The end." : ""}`
       : "Starting the nodes …";
-    update(text, quiet(position), h("p", {}, texts.at(-1)), failure && notice("bad", failure));
-    update(scene, clients() ?? shards() ?? pictureWithFaults());
-    update(writes, playground.load.acknowledged > 0 && loadCounts());
-    const earlier = card(
+    patchChildren(
+      narration,
+      mutedText(position),
+      h("p", {}, texts.at(-1)),
+      failure && notice("bad", failure),
+    );
+    patchChildren(scene, clientDiagram() ?? shardsCard() ?? clusterDiagramWithFaults());
+    patchChildren(writes, playground.load.acknowledged > 0 && writeOutcomeTable());
+    const previousSteps = card(
       "So far",
       h(
         "ol",
         {},
-        texts.slice(0, -1).map((each) => h("li", {}, each)),
+        texts.slice(0, -1).map((text) => h("li", {}, text)),
       ),
     );
-    update(rest, nodeTable(), columns(timeline(), earlier));
+    patchChildren(details, nodeTable(), columns(timeline(), previousSteps));
   };
 }

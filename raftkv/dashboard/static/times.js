@@ -1,6 +1,6 @@
 // Shows durations, and times as their distance from now.
 
-import { h, number } from "./dom.js";
+import { formatNumber, h } from "./dom.js";
 
 const UNITS = [
   ["days", 86_400],
@@ -8,16 +8,16 @@ const UNITS = [
   ["min", 60],
 ];
 
-export function duration(seconds) {
+export function formatDuration(seconds) {
   const [unit, size] = UNITS.find(([, size]) => seconds >= 2 * size) ?? ["s", 1];
-  return `${number(Math.floor(seconds / size))} ${unit}`;
+  return `${formatNumber(Math.floor(seconds / size))} ${unit}`;
 }
 
 /** Shows a time in ISO format, if there is one, as in "5 min ago". Its tooltip has the local time. */
-export function relativeTime(text) {
-  if (!text) return null;
-  const time = new Date(text);
+export function relativeTime(isoTime) {
+  if (!isoTime) return null;
+  const time = new Date(isoTime);
   const seconds = (time - Date.now()) / 1000;
-  const distance = seconds > 0 ? `in ${duration(seconds)}` : `${duration(Math.abs(seconds))} ago`;
-  return h("span", { class: "whole", title: time.toLocaleString() }, distance);
+  const label = seconds > 0 ? `in ${formatDuration(seconds)}` : `${formatDuration(Math.abs(seconds))} ago`;
+  return h("span", { class: "whole", title: time.toLocaleString() }, label);
 }

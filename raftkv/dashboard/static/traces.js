@@ -5,24 +5,24 @@ import {
   card,
   columns,
   field,
-  fill,
   h,
+  mutedText,
   notice,
-  quiet,
-  report,
+  patchChildren,
   row,
-  scrolling,
-  update,
+  runAndReport,
+  scrollArea,
+  setChildren,
 } from "./dom.js";
-import { network } from "./drawings.js";
+import { networkDiagram } from "./drawings.js";
 import { send } from "./http.js";
-import { player } from "./player.js";
+import { playbackControls } from "./player.js";
 
 const STEP_MS = 1500;
-const EARLIER_STEPS = 100;
+const MAX_TIMELINE_STEPS = 100;
 
-export function tracesView(place, signal) {
-  const [failure, scene, text, earlier] = [
+export function tracesView(container, signal) {
+  const [errorBox, scene, narration, timeline] = [
     h("div", { role: "alert" }),
     h("div"),
     h("div", { class: "story", "aria-live": "polite" }),
@@ -30,107 +30,110 @@ export function tracesView(place, signal) {
   ];
   let [stories, story, steps] = [[], null, []];
 
-  function choose() {
-    story = stories[choice.selectedIndex];
-    steps = story.steps.filter((step) => detail.value === "all" || !step.message);
-    position.max = steps.length;
-    go(0);
+  function selectTrace() {
+    story = stories[traceSelect.selectedIndex];
+    steps = story.steps.filter((step) => detailSelect.value === "all" || !step.message);
+    slider.max = steps.length;
+    goToStep(0);
   }
-  function go(to) {
-    position.value = to;
-    const done = steps.slice(0, position.valueAsNumber);
-    const isEnd = done.length === steps.length;
-    update(
+  function goToStep(stepNumber) {
+    slider.value = stepNumber;
+    const playedSteps = steps.slice(0, slider.valueAsNumber);
+    const isEnd = playedSteps.length === steps.length;
+    patchChildren(
       scene,
       card(
         story.title || "Trace",
-        pictureAfter(story, done, isEnd),
+        traceDiagram(story, playedSteps, isEnd),
         Object.keys(story.last_logs).length > 0 &&
-          quiet("Boxes: the entries of a log, with their terms. Filled ones are committed."),
+          mutedText("Boxes: the entries of a log, with their terms. Filled ones are committed."),
       ),
     );
-    update(
-      text,
-      quiet(`Step ${done.length} of ${steps.length}${isEnd ? ". The end." : ""}`),
-      h("p", {}, done.length > 0 && sentence(done.at(-1))),
+    patchChildren(
+      narration,
+      mutedText(`Step ${playedSteps.length} of ${steps.length}${isEnd ? ". The end." : ""}`),
+      h("p", {}, playedSteps.length > 0 && describeStep(playedSteps.at(-1))),
       isEnd && story.failure && notice("bad", story.failure),
     );
-    const lines = done
-      .slice(-EARLIER_STEPS)
+    const lines = playedSteps
+      .slice(-MAX_TIMELINE_STEPS)
       .reverse()
-      .map((step) => h("li", {}, h("time", {}, `${(step.at_ms / 1000).toFixed(3)} s`), " ", sentence(step)));
-    update(
-      earlier,
-      card("Timeline", scrolling("Steps, newest first", h("ol", { class: "timeline" }, lines))),
+      .map((step) =>
+        h("li", {}, h("time", {}, `${(step.at_ms / 1000).toFixed(3)} s`), " ", describeStep(step)),
+      );
+    patchChildren(
+      timeline,
+      card("Timeline", scrollArea("Steps, newest first", h("ol", { class: "timeline" }, lines))),
     );
   }
-  async function add(options) {
+  async function loadTraces(options) {
     stories = [...(await (await send("/playground/traces", options)).json()).stories, ...stories];
-    fill(
-      choice,
+    setChildren(
+      traceSelect,
       stories.map(({ title }) => h("option", {}, title)),
     );
-    choose();
+    selectTrace();
   }
 
-  const choice = h("select", { onchange: choose });
-  const detail = h(
+  const traceSelect = h("select", { onchange: selectTrace });
+  const detailSelect = h(
     "select",
-    { onchange: choose },
+    { onchange: selectTrace },
     h("option", { value: "all" }, "Events and messages"),
     h("option", {}, "Only events"),
   );
-  const position = h("input", { type: "range", min: 0, oninput: () => go(position.value) });
-  const file = h("input", {
+  const slider = h("input", { type: "range", min: 0, oninput: () => goToStep(slider.value) });
+  const fileInput = h("input", {
     type: "file",
     onchange: () =>
-      file.files[0] && report(failure, () => add({ method: "POST", body: file.files[0], timeout: 60_000 })),
+      fileInput.files[0] &&
+      runAndReport(errorBox, () => loadTraces({ method: "POST", body: fileInput.files[0], timeout: 60_000 })),
   });
   const controls = row(
-    button("Back", () => go(position.valueAsNumber - 1)),
-    player(
+    button("Back", () => goToStep(slider.valueAsNumber - 1)),
+    playbackControls(
       signal,
       () => STEP_MS,
-      () => go(position.valueAsNumber + 1),
-      () => position.valueAsNumber >= steps.length,
+      () => goToStep(slider.valueAsNumber + 1),
+      () => slider.valueAsNumber >= steps.length,
     ),
-    field("Step", position, { class: "wide" }),
+    field("Step", slider, { class: "wide" }),
   );
-  const hint = quiet(
+  const hint = mutedText(
     "Record one with raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.",
   );
-  fill(
-    place,
+  setChildren(
+    container,
     card(
       "Recorded traces",
-      row(field("Trace", choice), field("Show", detail), field("Open a file", file)),
+      row(field("Trace", traceSelect), field("Show", detailSelect), field("Open a file", fileInput)),
       hint,
-      failure,
+      errorBox,
     ),
-    columns(scene, card("What happens", text, controls)),
-    earlier,
+    columns(scene, card("What happens", narration, controls)),
+    timeline,
   );
-  report(failure, add);
+  runAndReport(errorBox, loadTraces);
 }
 
-function sentence({ node, text, message, others }) {
-  const isReply = Object.values(others).some((each) => each !== null);
+function describeStep({ node, text, message, others }) {
+  const isReply = Object.values(others).some((isAccepted) => isAccepted !== null);
   return message
     ? `${node} ${isReply ? "←" : "→"} ${Object.keys(others).join(", ")}, ${message}: ${text}`
     : text;
 }
 
-function pictureAfter(story, done, isEnd) {
-  const logs = isEnd ? story.last_logs : (done.at(-1)?.logs ?? story.first_logs);
+function traceDiagram(story, playedSteps, isEnd) {
+  const logs = isEnd ? story.last_logs : (playedSteps.at(-1)?.logs ?? story.first_logs);
   const nodes = story.lanes.map((name) => {
-    const state = done.findLast((step) => step.node === name && step.state)?.state ?? "running";
+    const state = playedSteps.findLast((step) => step.node === name && step.state)?.state ?? "running";
     return { name, state: logs[name]?.leads ? "leader" : state, log: logs[name] };
   });
-  const { node, others = {} } = done.at(-1) ?? {};
+  const { node, others = {} } = playedSteps.at(-1) ?? {};
   const links = Object.entries(others).map(([other, isAccepted]) =>
     isAccepted === null
       ? { from: node, to: other, tone: "" }
       : { from: other, to: node, tone: isAccepted ? "good" : "bad" },
   );
-  return network(nodes, links);
+  return networkDiagram(nodes, links);
 }

@@ -19,7 +19,7 @@ SETUP = """async (now) => {
   Date.now = () => now;
   Object.defineProperty(document, "hidden", { value: true });
   window.fetch = (url) => new Promise((resolve) => (requests[new URL(url).host] = resolve));
-  const { connect, follow } = await import("/model.js");
+  const { connect, subscribe } = await import("/model.js");
   const { timeline } = await import("/cluster.js");
   connect(["http://a", "http://b", "http://c"]);
   window.respond = async ([report, receivedAt]) => {
@@ -28,7 +28,7 @@ SETUP = """async (now) => {
     requests[host](Response.json(report));
     delete requests[host];
     let draws = 0;
-    await new Promise((resolve) => follow(undefined, () => draws++ && resolve()));
+    await new Promise((resolve) => subscribe(undefined, () => draws++ && resolve()));
     const lines = [...timeline().querySelectorAll("li")].reverse();
     return lines.map((line) => line.textContent.slice("hh:mm:".length));
   };

@@ -61,5 +61,5 @@ def test_raftkv_status_has_no_warnings_of_its_own() -> None:
 
 def test_the_dashboard_has_no_warnings_of_its_own() -> None:
     code = (PACKAGE / "dashboard/static/health.js").read_text()
-    read = set(re.findall(r"\b(?:node|leader|one)\??\.(\w+)", code))
+    read = set(re.findall(r"\b(?:node|leader)\??\.(\w+)", code))
     assert READ_BY_BOTH - {"leader"} <= read <= READ_BY_BOTH | READ_BY_DASHBOARD
