@@ -1,4 +1,4 @@
-// The view of users, roles and tokens, for administrators. Changes that take access away need confirmation.
+// The Access view, for administrators: users, roles and tokens. Deleting or revoking requires confirmation.
 
 import { read, request, staleNotice } from "./api.js";
 import { displayBytes, getBytesField } from "./bytes.js";
@@ -20,7 +20,7 @@ import {
 } from "./dom.js";
 import { cluster } from "./model.js";
 
-// Each table shows at most this many rows.
+// Maximum number of rows per table.
 const MAX_ROWS = 200;
 const ACTIONS = ["read", "write", "watch"];
 const LIMITS = { requests_per_s: "Requests per second", connections: "Connections", watches: "Watches" };
@@ -41,7 +41,7 @@ const resourcePath = (kind, name) => `/v1/${kind}/${encodeURIComponent(name)}`;
 const formatTime = (seconds) => new Date(seconds * 1000).toLocaleString();
 const lockoutWarning = (affectsCurrentUser) => affectsCurrentUser && " This may take away your own access.";
 
-/** Reads a user or role, or null if there is none. It is never stale, because a change is based on it. */
+/** Fetch a user or role, or null if it is missing. Never read stale data, because updates build on it. */
 async function fetchLatest(kind, name) {
   try {
     return await (await request(resourcePath(kind, name))).json();
@@ -81,7 +81,7 @@ export function accountsView(container) {
     }
   }
 
-  /** Sends a change. Resolves to `describe`'s text about it, and names the groups that don't know it yet. */
+  /** Send a change. Resolve to the message from `describe`, plus any groups that haven't confirmed it. */
   async function sendChange(method, path, json, describe) {
     const response = await request(path, {}, { method, json }).finally(refresh);
     const result = await response.json();
@@ -100,7 +100,7 @@ export function accountsView(container) {
   refresh();
 }
 
-/** Builds a card with a table, the result of its buttons, and a form. */
+/** Build a card with a table, a status area for the table's buttons, and the form `editor`. */
 function editableListCard(title, editor) {
   const [list, result] = [h("div"), h("div", { role: "status" })];
   return {

@@ -1,4 +1,4 @@
-// The view of what `raftkv top` and `raftkv slow` show: who makes the load, and which requests were slow.
+// The Activity view: the top sources of load and the slow requests, like `raftkv top` and `raftkv slow`.
 
 import { request } from "./api.js";
 import {
@@ -45,7 +45,7 @@ export function activityView(container, signal) {
 }
 
 function renderActivity({ nodes, users, clients, prefixes, slow, warnings: allWarnings }) {
-  // The top of the page already has the warnings of the nodes that it can ask.
+  // Skip the warnings of reachable nodes, which the health banner already shows.
   const bannerWarnings = cluster.nodes.flatMap((node) => Object.values((node.isUp && node.warnings) || {}));
   const warnings = allWarnings.filter((text) => !bannerWarnings.includes(text));
   const total = Object.values(nodes).reduce((sum, count) => sum + count, 0);

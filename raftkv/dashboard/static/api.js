@@ -1,16 +1,18 @@
-// Sends requests to a working node of the cluster, and retries them at the next node if that is safe.
+// REST API client: sends each request to a healthy node, and fails over to the next node when that is safe.
 
 import { buildQuery } from "./bytes.js";
 import { formatNumber, notice, sleep } from "./dom.js";
 import { RequestError, parseJson, send } from "./http.js";
 import { cluster, nodeUrls } from "./model.js";
 
-// A read that no node responds to is retried for this long.
+// How long to retry a read while no node responds.
 const READ_RETRY_WINDOW_MS = 10_000;
 
 /**
- * Returns the path and the query of a request. Proxies and browsers may change an unusual key or name in a
- * path, so it is moved to the query. Each one must be a single, percent-encoded segment of `path`.
+ * Return a request's path and query string.
+ *
+ * Proxies and browsers may rewrite unusual keys or names in a path, so these are moved to the query string.
+ * Each key or name must be a single percent-encoded segment of `path`.
  */
 function buildRequestTarget(path, query) {
   const isPathSafe = (segment) => /^[\w.~-]*[\w~-]$/.test(segment);
@@ -22,6 +24,11 @@ function buildRequestTarget(path, query) {
   return `/v1/named/${pathSegments.join("/")}?${names.join("&")}&${buildQuery(query)}`;
 }
 
+/**
+ * Send a request, and fail over if a node is unreachable or shutting down.
+ *
+ * A request that may have been applied is resent only if it has an idempotency key.
+ */
 export async function request(path, query = {}, options = {}) {
   let failure = new RequestError({ detail: "No node is known" });
   for await (const url of nodeUrls()) {
@@ -37,7 +44,7 @@ export async function request(path, query = {}, options = {}) {
   throw failure;
 }
 
-/** Reads a JSON document. Without a quorum, it comes from one node's copy: see `staleness`. */
+/** Read a JSON document. Without a quorum, fall back to a stale read (see `staleNotice`). */
 export async function read(path, query = {}) {
   for (const deadline = Date.now() + READ_RETRY_WINDOW_MS; ; await sleep(300)) {
     try {
@@ -61,6 +68,7 @@ async function readOnce(path, query) {
   return { ...parseJson(await response.text()), stale: age && { node, age } };
 }
 
+/** Return a warning if this result of `read` is stale. */
 export const staleNotice = ({ stale }) =>
   stale &&
   notice(
@@ -68,7 +76,7 @@ export const staleNotice = ({ stale }) =>
     `Stale: this is the copy of ${stale.node}, which last heard from a leader ${formatNumber(stale.age / 1000)} s ago.`,
   );
 
-/** Sends a write with an idempotency key, so that it is applied once even if a node fails meanwhile. */
+/** Send a write with an idempotency key, so that a failover can't apply it twice. */
 export async function write(method, path, query, { body, headers } = {}) {
   const idempotentHeaders = {
     ...headers,
@@ -77,7 +85,7 @@ export async function write(method, path, query, { body, headers } = {}) {
   return parseJson(await (await request(path, query, { method, body, headers: idempotentHeaders })).text());
 }
 
-/** Passes on lists of events until `signal` aborts. It resumes on another node without losing any. */
+/** Pass event batches to `onEvents` until `signal` aborts. No events are lost in a failover. */
 export async function watch(prefix, signal, onEvents, onInterrupted) {
   const headers = { Accept: "application/x-ndjson" };
   while (!signal.aborted) {

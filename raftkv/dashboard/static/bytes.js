@@ -1,4 +1,5 @@
-// Keys and values are any bytes. Here they are strings with one character for each byte, which sort like keys.
+// Byte string helpers. Keys and values are arbitrary bytes, represented as strings with one character per
+// byte, so that string comparison matches the key order.
 
 export const toUint8Array = (bytes) => Uint8Array.from(bytes, (byte) => byte.charCodeAt(0));
 export const encodeUtf8 = (text) =>
@@ -8,13 +9,13 @@ export const percentEncode = (bytes) => String(bytes).replace(/[^\w.-]/g, (byte)
 export const percentDecode = (text) =>
   text.replace(/%([0-9a-f]{2})/gi, (_, code) => String.fromCharCode(parseInt(code, 16)));
 
-/** Returns the bytes in the field `name` or `name_base64` of a response, or null if it has neither. */
+/** Return the bytes in a response's `name` or `name_base64` field, or null if it has neither. */
 export function getBytesField(fields, name) {
   if (fields[name] != null) return encodeUtf8(fields[name]);
   return `${name}_base64` in fields ? atob(fields[`${name}_base64`]) : null;
 }
 
-/** Decodes bytes as text, or returns null if they aren't readable text. */
+/** Decode UTF-8. Return null if the bytes are invalid UTF-8 or look like binary data. */
 export function decodeText(bytes) {
   if (/[\x00-\x08\x0e-\x1f]/.test(bytes)) return null;
   try {
@@ -27,10 +28,10 @@ export function decodeText(bytes) {
 export const displayBytes = (bytes) =>
   decodeText(bytes) ?? bytes.replace(/[^ -~]/g, (byte) => `\\x${toHex(byte)}`);
 
-/** This string sorts after every key. */
+/** A sentinel that sorts after every key. */
 export const KEYSPACE_END = "\u0100";
 
-/** Returns the first key that sorts after all keys with this prefix. */
+/** Return the exclusive end of the key range that has this prefix. */
 export function prefixEnd(prefix) {
   const stem = prefix.replace(/\xff+$/, "");
   return stem ? stem.slice(0, -1) + String.fromCharCode(stem.charCodeAt(stem.length - 1) + 1) : KEYSPACE_END;

@@ -1,4 +1,4 @@
-// Reads the state of the `raftkv playground` process, and sends it commands (playground/server.py).
+// Client for the playground's control API (playground/server.py): polls its state and sends commands.
 
 import { clusterDiagram } from "./cluster.js";
 import { pollWhileVisible } from "./dom.js";
@@ -9,7 +9,7 @@ export const playground = { nodes: [], cuts: [], load: {}, stories: [], story: n
 
 async function applyState(response) {
   const state = await response.json();
-  // A newer state has already arrived.
+  // Ignore a response that arrives out of order.
   if (state.at < playground.at) return;
   if (state.run !== playground.run) connect(state.nodes.map((node) => node.url));
   Object.assign(playground, state);
@@ -27,7 +27,7 @@ export const clusterDiagramWithFaults = () =>
     playground.cuts,
   );
 
-// Failures are ignored, because the health line says that the playground has ended.
+// Ignore errors, because the health banner already shows that the playground has stopped.
 pollWhileVisible(500, null, () =>
   send("/playground/state")
     .then(applyState)

@@ -1,4 +1,4 @@
-// The view of locks, semaphores, elections, rate limiters, services and leases.
+// The Coordination view: locks, semaphores, elections, rate limiters, services and leases.
 
 import { read } from "./api.js";
 import {
@@ -14,9 +14,9 @@ import { badge, card, field, form, formatNumber, h, mutedText, noWrap, setChildr
 import { liveCard, resultTable } from "./live.js";
 import { hasPermission } from "./model.js";
 
-// The instances of this many services are shown without a click.
+// Number of services whose instances are listed inline. The other services get a link.
 const MAX_SERVICES = 5;
-// Only this many rate limiters are shown, because each needs its own requests.
+// Kept small, because each rate limiter shown needs a separate request.
 const MAX_LIMITERS = 5;
 const MAX_LIMITER_KEYS = 500;
 
@@ -54,7 +54,7 @@ export function coordinationView(container, signal, { name, lease }) {
 
 const QUEUE_HEADINGS = ["Place", "Value", "Fencing token", "Lease"];
 
-/** Returns the cells of each holder and waiter of a lock or an election. `title` is what a holder is called. */
+/** Return a table row for each holder and waiter of a lock or election. `title` is the label for holders. */
 const queueRows = ({ queue, holders = 1 }, title) =>
   queue.map((entry, index) => [
     index < holders ? badge("good", title) : badge("warn", `waiting, no. ${index + 1 - holders}`),
@@ -82,7 +82,7 @@ async function electionTable(name) {
   return resultTable(response, "Queues of elections", ["Name", ...QUEUE_HEADINGS], rows, response.more);
 }
 
-/** The prefixes of rate limiters, each with its name, and the response that has listed them. */
+/** Resolve to [response, limiters], where each rate limiter is [name, key prefix]. */
 async function limiterPrefixes(nameFilter) {
   const kind = "rate-limiters";
   if (nameFilter) return [{}, [[displayBytes(nameFilter), `${kind}/{${nameFilter}}/`]]];
@@ -93,7 +93,7 @@ async function limiterPrefixes(nameFilter) {
   return [response, prefixes.map((prefix) => [displayBytes(prefix.slice(kind.length + 2, -2)), prefix])];
 }
 
-// The keys of a rate limiter are described in client/recipes/rate_limiter.py. They end with its window.
+// See client/recipes/rate_limiter.py for the key layout. The window key sorts last, hence the reverse scan.
 async function rateLimiterTable(nameFilter) {
   const [response, limiters] = await limiterPrefixes(nameFilter);
   async function windowRows([name, prefix]) {

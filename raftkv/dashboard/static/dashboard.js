@@ -1,4 +1,4 @@
-// The page that a node serves. Start reading here.
+// Entry point of the dashboard that each node serves. Start reading here.
 
 import { accountsView } from "./accounts.js";
 import { activityView } from "./activity.js";

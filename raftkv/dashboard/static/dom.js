@@ -1,4 +1,4 @@
-// Building blocks of the page. Text is never parsed as HTML, so keys and values can't inject any.
+// DOM helpers and basic widgets. Text is never parsed as HTML, so keys and values can't inject markup.
 
 const SVG_TAGS = new Set(["svg", "g", "circle", "line", "path", "rect", "text"]);
 const EVENT_HANDLERS = ["onclick", "onsubmit", "onchange", "oninput"];
@@ -9,7 +9,7 @@ const toDomNodes = (children) =>
     .filter((child) => child || child === 0)
     .map((child) => (child instanceof Node ? child : new Text(child)));
 
-/** Creates an element. Attributes and children that are false, null or undefined are left out. */
+/** Create an element. Attributes and children that are false, null or undefined are omitted. */
 export function h(tag, attributes = {}, ...children) {
   const element = SVG_TAGS.has(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
@@ -22,19 +22,21 @@ export function h(tag, attributes = {}, ...children) {
   return element;
 }
 
-/** Replaces the content of `parent`. */
+/** Replace the children of `parent`. */
 export const setChildren = (parent, ...children) => parent.replaceChildren(...toDomNodes(children));
 
 /**
- * Like `fill`, but changes only what differs, so that focus, selection and scrolling stay. An element isn't
- * reused for another `data-subject`, so a button that has the focus keeps its target when rows move.
+ * Like `setChildren`, but patch only the differences, to preserve focus, selection and scroll position.
+ *
+ * An element is never reused for a different `data-subject`, so that a focused button can't act on another
+ * record when rows move.
  */
 export function patchChildren(parent, ...children) {
   const newNodes = toDomNodes(children);
   while (parent.childNodes.length > newNodes.length) parent.lastChild.remove();
   newNodes.forEach((newNode, index) => {
     const oldNode = parent.childNodes[index];
-    // An option is cloned, so that it isn't selected.
+    // Clone an <option>, so that its selected state isn't carried over.
     if (!oldNode)
       return parent.append(newNode instanceof HTMLOptionElement ? newNode.cloneNode(true) : newNode);
     if (oldNode.nodeName !== newNode.nodeName || oldNode.dataset?.subject !== newNode.dataset?.subject)
@@ -58,8 +60,9 @@ export const card = (title, ...content) => h("section", {}, h("h2", {}, title), 
 export const columns = (...content) => h("div", { class: "columns" }, content);
 export const row = (...content) => h("div", { class: "row" }, content);
 export const mutedText = (...content) => h("p", { class: "quiet" }, content);
+/** Return a colored label. A `tone` is a CSS color class, such as "good", "warn" or "bad". */
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
-/** Shows a lease id, a token or a revision, which must not be broken across lines. */
+/** Prevent line breaks in a value such as a lease id, token or revision. */
 export const noWrap = (...content) => h("span", { class: "whole" }, content);
 export const notice = (tone, ...content) => h("div", { class: `notice ${tone}` }, content);
 export const button = (text, onclick, attributes) =>
@@ -85,7 +88,7 @@ export function table(label, headings, rows) {
   return scrollArea(label, h("table", {}, h("thead", {}, headerRow), h("tbody", {}, body)));
 }
 
-/** Shows in `place` the text that `work` returns, or why it failed. */
+/** Run `action`, and show its returned message or its error in `container`. */
 export async function runAndReport(container, action) {
   try {
     const text = await action();
@@ -95,7 +98,11 @@ export async function runAndReport(container, action) {
   }
 }
 
-/** Returns a form that calls `submit` with its values by name, one call at a time, and reports the result. */
+/**
+ * Return a form that passes its values, keyed by field name, to `submit` and shows the result.
+ *
+ * Further submissions are ignored while one is in progress.
+ */
 export function form(label, fields, submit, ...extraButtons) {
   const result = h("div", { role: "status" });
   const submitButton = h("button", { class: "main" }, label);
@@ -109,7 +116,7 @@ export function form(label, fields, submit, ...extraButtons) {
   return h("form", { onsubmit }, row(fields, submitButton, extraButtons), result);
 }
 
-/** Asks the user to confirm what will happen. Resolves to whether the user agrees. */
+/** Show a modal confirmation dialog. Resolve to true if the user confirms. */
 export function confirmDialog(question, consequences, tone = "") {
   const dialog = h(
     "dialog",
@@ -131,7 +138,7 @@ export function confirmDialog(question, consequences, tone = "") {
   });
 }
 
-/** Calls `work` with pauses of `ms`, while the page is visible, until `signal` aborts. */
+/** Call `action` repeatedly until `signal` aborts. Calls are skipped while the page is hidden. */
 export async function pollWhileVisible(intervalMs, signal, action) {
   while (!signal?.aborted) {
     if (!document.hidden) await action();

@@ -1,8 +1,7 @@
-// Draws nodes with their links, charts, and the ring of shards. The text beside each picture says the same.
+// SVG drawings: network diagram, line chart and shard ring. The page also gives their information as text.
 
 import { h } from "./dom.js";
 
-// This is the radius of a node's circle.
 const NODE_RADIUS = 42;
 const TONE_COUNT = 6;
 const MAX_LOG_ENTRIES = 6;
@@ -14,8 +13,9 @@ const pointOnCircle = (fraction, radius) => [
 ];
 
 /**
- * Draws `nodes`, each {name, state, detail, fault, log}, and `links`, each {from, to, tone}. A link whose
- * tone is "idle" has no arrow.
+ * Draw `nodes` ({name, state, detail, fault, log}) in a circle, connected by `links` ({from, to, tone}).
+ *
+ * A link with the tone "idle" has no arrowhead.
  */
 export function networkDiagram(nodes, links) {
   const radius = nodes.length > 1 ? Math.max(130, nodes.length * 26) : 0;
@@ -66,7 +66,7 @@ function arrow([x, y], [toX, toY], tone) {
   );
 }
 
-/** Draws the last entries of a log, each with its term. Committed entries are filled. */
+/** Draw a log's last entries as boxes labeled with their terms. Committed entries are filled. */
 function logEntries({ terms, committed }) {
   const first = Math.max(0, terms.length - MAX_LOG_ENTRIES);
   return terms.slice(first).map((term, index, { length }) => {
@@ -81,7 +81,7 @@ function logEntries({ terms, committed }) {
   });
 }
 
-/** Draws a line chart. Each point is [x from 0 to 1, value]. */
+/** Draw a line chart. Each point is [x from 0 to 1, value]. */
 export function lineChart(label, points) {
   const maxValue = Math.max(1e-9, ...points.map(([, value]) => value));
   const line = points.map(([x, value]) => `${x * 100} ${98 - (value / maxValue) * 92}`);
@@ -93,7 +93,7 @@ export function lineChart(label, points) {
   );
 }
 
-/** Draws each shard in the colour of its group. A moving shard has a mark in its next group's colour. */
+/** Draw each shard in its group's color. A moving shard also has a mark in its target group's color. */
 export function shardRing({ groups, shards }) {
   // The first group has shorter marks, so that another group stands out even with a single shard.
   const isFirstGroup = (name) => name === groups[0].name;

@@ -1,24 +1,24 @@
-// Merges the nodes' events into one timeline. Each event gets its time once, when it first arrives.
+// Merges the nodes' events into one timeline. An event's timestamp is fixed when the event first arrives.
 
 const MAX_EVENTS = 1000;
 const ROUNDING_MS = 2;
-// A node whose clock differs more than this from the browser's doesn't become the reference.
+// Maximum offset from the browser's clock for a node's clock to become the reference clock.
 const MAX_REFERENCE_OFFSET_MS = 60_000;
 
 export class EventLog {
-  /** Oldest first. Besides the fields of /v1/overview, each has `id`, `node`, and `at` in Unix ms. */
+  /** Events, oldest first: the fields from /v1/overview, plus `id`, `node` and `at` (Unix time in ms). */
   events = [];
   #seen = new Set();
   #monotonicClocks = new Map();
-  // Times are shown by the wall clock of the first node that responds. Without one, by the browser's.
+  // Timestamps use the wall clock of the first eligible node that responds, or else the browser's clock.
   #referenceNode = null;
   #referenceClock = null;
 
-  /** Adds the new events of an overview. `sentAt` and `receivedAt` are the browser's times of the request. */
+  /** Add an overview's new events. `sentAt` and `receivedAt` time the request on the browser's clock. */
   add({ node, clock_ms, wall_ms, events }, sentAt, receivedAt) {
     const clock = measureClock(clock_ms, sentAt, receivedAt, this.#monotonicClocks.get(node));
     this.#monotonicClocks.set(node, clock);
-    // Nodes of 0.3.0 send no `wall_ms`, so comparisons with it are false.
+    // 0.3.0 nodes don't send `wall_ms`, so comparisons with it are false.
     if (Math.abs(wall_ms - receivedAt) < MAX_REFERENCE_OFFSET_MS) {
       this.#referenceNode ??= node;
       if (node === this.#referenceNode)
@@ -32,7 +32,8 @@ export class EventLog {
       const estimate = event.at_ms - clock.offset + reference.offset;
       const clocksAgree = Math.abs(event.wall_ms - estimate) <= clock.error + reference.error;
       const at = clocksAgree ? event.wall_ms : estimate;
-      // Earlier polls may have missed this event. Numbers restart with the node, so compare within a report.
+      // Earlier polls may have missed this event, so insert it by sequence number. The numbers reset when a
+      // node restarts, so only events in the same report are compared.
       const next = this.events.findIndex((other) => reported.has(other.id) && other.number > event.number);
       this.events.splice(next < 0 ? this.events.length : next, 0, { ...event, id, node, at });
     }
@@ -41,8 +42,9 @@ export class EventLog {
 }
 
 /**
- * Returns how far a clock is ahead of the browser's, as `offset` ± `error` in ms. A more precise `previous`
- * measurement is kept, unless the new one contradicts it.
+ * Estimate how far a clock is ahead of the browser's, as `offset` ± `error` in ms.
+ *
+ * Keep the `previous` measurement if it is more precise, unless the new measurement contradicts it.
  */
 function measureClock(reading, sentAt, receivedAt, previous) {
   const offset = reading - (sentAt + receivedAt) / 2;
@@ -51,7 +53,7 @@ function measureClock(reading, sentAt, receivedAt, previous) {
   return isConsistent && previous.error < error ? previous : { offset, error };
 }
 
-/** Sorts by time, but keeps the order of each node's events, and puts no event before its cause. */
+/** Sort by time, but preserve each node's event order, and never put an event before its cause. */
 function sortCausally(events) {
   const queues = new Map(events.map(({ node }) => [node, []]));
   for (const event of events) queues.get(event.node).push(event);
@@ -69,7 +71,7 @@ function sortCausally(events) {
 
 const eventKey = ({ kind, term, peer }) => `${kind} ${term} ${peer}`;
 
-/** Returns the key of the event on another node that may have caused this one, or null. */
+/** Return the key of the event on another node that may have caused this one, or null. */
 function causeKey({ kind, term, peer, node }) {
   if (kind === "follows") return eventKey({ kind: "elected", term, peer });
   if (kind === "candidate") return eventKey({ kind: "transfer", term: term - 1, peer: node });

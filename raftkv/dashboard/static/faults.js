@@ -1,4 +1,4 @@
-// The playground's main view: buttons that break things, and a load that shows what clients notice.
+// The playground's main view: fault injection, and a write load that shows how the faults affect clients.
 
 import { charts, nodeTable, shardsCard, timeline } from "./cluster.js";
 import { clusterDiagramWithFaults, playground, sendCommand } from "./control.js";

@@ -1,4 +1,4 @@
-// The sentence at the top of the page: whether the cluster works, what is wrong, and what to do.
+// The health banner at the top of the page: whether the cluster works, what is wrong, and how to fix it.
 
 import { formatCount, h, notice } from "./dom.js";
 import { cluster } from "./model.js";
@@ -21,14 +21,16 @@ export function healthBanner() {
 }
 
 /**
- * Returns the warnings of `raftkv status`: see server/warnings.py. If several nodes report a condition, the
- * leader's text is used.
+ * Return the nodes' warnings, which `raftkv status` also shows (see server/warnings.py).
+ *
+ * If several nodes report the same condition, the leader's text takes precedence.
  */
 function collectWarnings() {
   const nodes = [...cluster.nodes, cluster.leader].filter((node) => node?.isUp);
   return Object.values(Object.assign({}, ...nodes.map((node) => node.warnings))).map((text) => `${text}.`);
 }
 
+/** Return the banner's content as [tone, title, ...details]. */
 function assessHealth() {
   const { nodes, leader, working, spareVoters, failure, lastResponseAt } = cluster;
   if (failure?.code === "wrong_cluster")

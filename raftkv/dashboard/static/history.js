@@ -1,4 +1,4 @@
-// The views of the history: the versions of a key with their times and users, and the keys that were deleted.
+// History panels: a key's versions with their timestamps and users, and the list of deleted keys.
 
 import { request } from "./api.js";
 import { getBytesField } from "./bytes.js";
@@ -6,7 +6,6 @@ import { button, card, h, mutedText, row, runAndReport, setChildren, table } fro
 import { parseJson } from "./http.js";
 import { diffBlock, formatValue, valueBlock } from "./values.js";
 
-// Each click shows this many more versions.
 const VERSIONS_PER_PAGE = 5;
 const DELETED_KEYS_PER_PAGE = 100;
 const REMOVAL_MESSAGES = {
@@ -18,8 +17,9 @@ const fetchPage = async (path, query) => parseJson(await (await request(path, qu
 const timestamp = (time) => h("time", { datetime: time, title: time }, new Date(time).toLocaleString());
 
 /**
- * Returns a button that calls `load`, one call at a time, until that resolves to false. Also returns the
- * element in which it reports failures.
+ * Create a "load more" button that calls `load`, one call at a time, and hides once that resolves to false.
+ *
+ * The returned `controls` contain the button and an element that shows errors.
  */
 function pager(text, load) {
   const errorBox = h("div", { role: "alert" });
@@ -34,12 +34,13 @@ function pager(text, load) {
 }
 
 /**
- * Shows the versions of a key. `revertOf(item)` returns a function that makes this version the current
- * version, or nothing if that isn't possible.
+ * Return a card that lists a key's versions, newest first.
+ *
+ * `makeRevertHandler(item)` returns a function that restores that version, or null if it can't be restored.
  */
 export function historyPanel(key, makeRevertHandler) {
   const list = h("div");
-  // A version waits for the next older version, because the difference between the two is shown.
+  // Each version is buffered until its predecessor has loaded, because it is shown as a diff against it.
   const buffered = [];
   let lastPage = null;
 
@@ -87,7 +88,9 @@ export function historyPanel(key, makeRevertHandler) {
   return card("History", list, controls);
 }
 
-/** Lists deleted keys, but only on request, because the nodes search their disks for them. */
+/**
+ * Return a card that lists deleted keys. It loads only on request, because the nodes must scan their disks.
+ */
 export function deletedKeysPanel(prefix, link) {
   const [list, rows] = [h("div", { role: "status" }), []];
   let cursor, since;

@@ -1,11 +1,11 @@
-// Sends one request to one node, with the credentials of the user who signed in.
+// Low-level HTTP: sends a single request to a single node, with the signed-in user's credentials.
 
-/** The URL of the node that has served this page. Behind a reverse proxy, it may have a path. */
+/** Base URL of the node that served this page. Behind a reverse proxy, it may include a path. */
 export const servingNodeUrl = new URL("..", import.meta.url).href.slice(0, -1);
 
 export const session = { authorization: sessionStorage.getItem("authorization"), cluster: null };
 
-/** A failed request. `status` is 0 without a response. `code` and `outcome` are as in the REST API. */
+/** A failed request. `status` is 0 if no response arrived. `code` and `outcome` are as in the REST API. */
 export class RequestError extends Error {
   constructor({ detail, status = 0, code = "", outcome = "not_applied" }) {
     const outcomeWarning =
@@ -17,12 +17,16 @@ export class RequestError extends Error {
   }
 }
 
-/** Sends a request, and resolves to a successful response. The response must begin within `timeout` ms. */
+/**
+ * Send a request, and resolve to the successful response or throw a RequestError.
+ *
+ * `timeout` (in ms) covers the wait for the response headers, not the body.
+ */
 export async function send(url, { method = "GET", headers = {}, body, json, signal, timeout = 7000 } = {}) {
   const timeoutController = new AbortController();
   const timeoutId = setTimeout(() => timeoutController.abort(), timeout);
   const allHeaders = {
-    // With this header, the browser doesn't ask for a password itself.
+    // This header prevents the browser's built-in password prompt.
     "X-Requested-With": "dashboard",
     ...(session.authorization && { Authorization: session.authorization }),
     ...(session.cluster && { "Raftkv-Cluster": session.cluster }),
@@ -50,8 +54,10 @@ export async function send(url, { method = "GET", headers = {}, body, json, sign
 }
 
 /**
- * Fails unless a node of the cluster is at `url`. It sends no credentials, because through a tunnel any
- * program may be there.
+ * Throw unless `url` belongs to a node of this cluster.
+ *
+ * No credentials are sent, because if the page is accessed through a tunnel, an unrelated program may be
+ * listening at that address.
  */
 export async function verifyClusterId(url, signal) {
   const response = await fetch(`${url}/livez`, { signal }).catch(() => null);
@@ -60,7 +66,7 @@ export async function verifyClusterId(url, signal) {
     throw new RequestError({ detail: "There was no response", code: clusterId ? "wrong_cluster" : "" });
 }
 
-/** Like JSON.parse, but lease ids, tokens and revisions from 2^53 on become strings, to stay exact. */
+/** Parse JSON. Lease ids, fencing tokens and revisions of 2^53 or more become strings, to avoid rounding. */
 export const parseJson = (text) =>
   JSON.parse(
     text.replace(/([{,]"(?:lease|fencing_token|\w*revision)":)(-?\d{16,})/g, (match, name, digits) =>

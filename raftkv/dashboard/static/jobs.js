@@ -1,4 +1,4 @@
-// The view of jobs. It has three levels: all queues and schedules, the jobs of one queue, and one job.
+// The Jobs view, with three levels: all queues and schedules, one queue's jobs, and one job's details.
 
 import { read, staleNotice } from "./api.js";
 import {
@@ -39,7 +39,7 @@ const MAX_BADGE_PAGES = 10;
 const MAX_GROUP_ROWS = 20;
 const PREVIEW_CHARACTERS = 100;
 
-// These are the lists of a queue, by their `state` in the API. `headings` are keys of COLUMNS.
+// A queue's tabs, keyed by the API's job `state`. `headings` are keys of COLUMNS.
 const STATES = {
   waiting: { title: "Waiting", tone: "", headings: ["Due", "Priority"] },
   delayed: { title: "Delayed", tone: "", headings: ["Due", "Priority"] },
@@ -65,7 +65,7 @@ const truncate = (text) =>
 const displayState = ({ state, attempts }) =>
   attempts && ["waiting", "delayed"].includes(state) ? "retrying" : state;
 
-/** Resolves to a badge with the number of failed jobs that the user may read, or to null if there are none. */
+/** Resolve to a badge with the number of failed jobs that the user may read, or to null if there are none. */
 export async function failedJobsBadge() {
   let failed = 0;
   let cursor = null;
@@ -81,7 +81,7 @@ export async function failedJobsBadge() {
 export function jobsView(container, signal, { queue: name, state, job, cursor, schedules }) {
   const queue = name ? new Queue(name) : null;
   const outcome = h("div", { role: "status", class: "outcome" });
-  /** Returns a button that reports the result of `work`. Its name for screen readers ends with `subject`. */
+  /** Return a button that runs `action` and shows the result. `subject` is appended to its ARIA label. */
   function actionButton(label, subject, action, tone) {
     const onProgress = (text) => setChildren(outcome, notice("", text));
     const onclick = () =>
@@ -288,7 +288,7 @@ async function jobDetails(queue, id, actionButton) {
   ];
 }
 
-/** Describes a job that has left its queue. Only a Django task leaves a result. */
+/** Render a job that is no longer in its queue. Only Django tasks have a stored result. */
 async function finishedJobDetails(queue, id) {
   const missing = (reason) => mutedText(`This job isn't in the queue. ${reason}`);
   const key = queue.resultKey(id);
@@ -302,7 +302,7 @@ async function finishedJobDetails(queue, id) {
   const result = task && JSON.parse(item.value);
   if (!result?.finished_at)
     return missing("No result is stored: it was cancelled, or its result has expired or wasn't kept.");
-  // Workers of 0.2.0 also store the results of failed tasks.
+  // 0.2.0 workers also store the results of failed tasks.
   const state = result.status === "SUCCESSFUL" ? badge("good", "Succeeded") : badge("bad", "Failed");
   const cells = [state, relativeTime(result.finished_at), result.worker_ids?.at(-1)];
   return [
@@ -315,9 +315,9 @@ async function finishedJobDetails(queue, id) {
   ];
 }
 
-/** Returns {name, parameters} as texts if the job is a task of Django, or else null. */
+/** Return the strings {name, parameters} if the job is a Django task, or else null. */
 function parseDjangoTask(job) {
-  // Numbers keep their digits, because a rounded id would name another record.
+  // Preserve the exact digits of numbers, because a rounded id would refer to a different record.
   const preserveDigits = (_, value, context) =>
     typeof value === "number" && context ? JSON.rawJSON(context.source) : value;
   try {

@@ -1,4 +1,5 @@
-// The view of one key: its value, its history, and an editor that never overwrites an unseen change.
+// The panel for a single key: its value, its history and an editor. Writes use compare-and-swap, so they
+// never overwrite a change that the user hasn't seen.
 
 import { read, staleNotice, write } from "./api.js";
 import { decodeText, displayBytes, encodeUtf8, getBytesField, percentEncode, toUint8Array } from "./bytes.js";
@@ -22,14 +23,14 @@ import { historyPanel } from "./history.js";
 import { cluster, hasPermission } from "./model.js";
 import { diffBlock, formatValue, jsonError, valueBlock } from "./values.js";
 
-// These are the unsaved edits, by user and key. They outlast the view, for example when a token expires.
+// Unsaved edits, by user and key. They survive when the view is closed, for example because a token expires.
 const drafts = new Map();
 
 const keyPath = (key) => `/v1/kv/${percentEncode(key)}`;
 const textArea = (label, text) =>
   field(label, h("textarea", { name: "value", rows: 10, spellcheck: "false" }, text), { class: "wide" });
 
-/** Reads a key. A key that doesn't exist has the mod_revision 0. */
+/** Read a key. A missing key has `mod_revision` 0. */
 async function loadKey(key) {
   try {
     const item = await read(keyPath(key), { format: "json" });
@@ -40,7 +41,7 @@ async function loadKey(key) {
   }
 }
 
-/** Writes a value, and keeps the lease and the content type of `item`. */
+/** Write a value if the key is still at the revision of `item`, preserving its lease and content type. */
 function saveKey(key, item, bytes) {
   const headers = item.content_type ? { "Content-Type": item.content_type } : {};
   return write(
@@ -51,7 +52,11 @@ function saveKey(key, item, bytes) {
   );
 }
 
-/** Asks the user first if `bytes` should be JSON but aren't. `item` is the version that they replace. */
+/**
+ * Resolve to whether to save `bytes`, asking for confirmation if JSON is expected but they don't parse.
+ *
+ * `item` is the version being replaced.
+ */
 async function confirmIfInvalidJson(key, item, bytes) {
   const looksLikeJson = (value) => /^\s*[{[]/.test(value);
   const expectsJson =
@@ -124,7 +129,7 @@ export function keyPanel(container, key, onChanged) {
   }
 
   function edit(baseItem, draft) {
-    // A text area would change the line ends.
+    // Edit values that contain "\r" as base64, because a text area would normalize the line endings.
     const text = baseItem.bytes.includes("\r") ? null : decodeText(baseItem.bytes);
     const conflict = h("div", { role: "alert" });
     async function submit({ value }) {
@@ -168,7 +173,7 @@ export function keyPanel(container, key, onChanged) {
     editor.focus();
   }
 
-  /** A key with a lease can't be reverted. */
+  /** Return a handler that restores `oldItem`, or null if it can't (for example, if the key has a lease). */
   function makeRevertHandler(baseItem, oldItem) {
     const hasLease = baseItem.lease || oldItem.lease;
     if (hasLease || oldItem.mod_revision === baseItem.mod_revision || !hasPermission("write", key))

@@ -1,4 +1,4 @@
-// The view of the keys: folders, search, and changes as they happen.
+// The Keys view: browsing by folder, search and live changes.
 
 import { read, staleNotice, watch } from "./api.js";
 import { buildQuery, displayBytes, encodeUtf8, getBytesField, prefixEnd } from "./bytes.js";
@@ -23,7 +23,7 @@ import { keyPanel, newKeyPanel } from "./key.js";
 import { cluster, hasPermission, permittedRanges } from "./model.js";
 import { rollbackPanel } from "./rollback.js";
 
-// Each click shows this many more keys.
+// Keys added per click on "More". Also the maximum number of live changes shown.
 const PAGE_SIZE = 200;
 const MAX_SCANNED_PER_CLICK = 50_000;
 
@@ -76,7 +76,7 @@ export function keysView(container, signal, { prefix = "", key, search = "" }) {
   );
 }
 
-/** Yields pages with the `names` of keys and folders, from the parts of the prefix that the user may read. */
+/** Yield pages of {folders, keys} from the ranges under `prefix` that the user may read. */
 async function* fetchKeyPages(prefix, isFlat) {
   const end = prefixEnd(prefix);
   const readableRanges = permittedRanges("read").map(([from, to]) => ({

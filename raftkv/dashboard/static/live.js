@@ -1,9 +1,11 @@
-// Cards that read their content from the cluster every second.
+// Auto-refreshing cards, with helpers for their tables and pagination.
 
 import { staleNotice } from "./api.js";
 import { card, h, mutedText, notice, patchChildren, pollWhileVisible, row, table } from "./dom.js";
 
-/** Returns a card that shows `fixed`, and then what `load` resolves to, until `signal` aborts. */
+/**
+ * Return a card with `staticContent` and the result of `load`, reloaded every second until `signal` aborts.
+ */
 export function liveCard(title, signal, load, ...staticContent) {
   const [errorBox, content] = [h("div"), h("div", { class: "records" })];
   pollWhileVisible(1000, signal, async () => {
@@ -20,14 +22,14 @@ export function liveCard(title, signal, load, ...staticContent) {
   return card(title, errorBox, staticContent, content);
 }
 
-/** Shows `rows` as a table, and warns if the response `found` is stale. */
+/** Render `rows` as a table, with a warning if `response` is stale. */
 export const resultTable = (response, label, headings, rows, hasMore) => [
   h("div", {}, staleNotice(response)),
   rows.length ? table(label, headings, rows) : mutedText("There are none."),
   hasMore && mutedText("There are more than these."),
 ];
 
-/** Returns the links below the page at `cursor`. `hrefOf` returns the address for a cursor, or for null. */
+/** Return pagination links. `buildHref` maps a cursor (null for the first page) to a URL. */
 export const pageLinks = (cursor, nextCursor, buildHref) =>
   (cursor || nextCursor) &&
   row(

@@ -1,5 +1,10 @@
-// What the page knows about the cluster. It asks every node itself, so it needs no particular one. What it
-// can't learn from a node, it takes from that node's reports to the others.
+// The page's model of the cluster state.
+//
+// The page polls every node directly, so it doesn't depend on any single node. If it can't reach a node, it
+// uses the status that this node has sent to its peers.
+//
+// A "source" is a polled URL with its polling state. It is verified if it was passed to `connect`, or has
+// responded as a node of this cluster. A "report" is a node's latest response to /v1/overview.
 
 import { KEYSPACE_END, getBytesField } from "./bytes.js";
 import { pollWhileVisible } from "./dom.js";
@@ -9,15 +14,23 @@ import { send, servingNodeUrl, session, verifyClusterId } from "./http.js";
 const POLL_INTERVAL_MS = 500;
 const SILENCE_TIMEOUT_MS = 1500;
 const REDRAW_DELAY_MS = 40;
-export const CHART_WINDOW_S = 120; // one for each second
+export const CHART_WINDOW_S = 120; // one sample per second
 
 const changes = new EventTarget();
 const isLoopback = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
 let sources, reports, previousCounters, redrawTimer;
 
+/**
+ * The state that the views render. The less obvious fields:
+ * - `working`: the leader, and the nodes that follow it and are connected to it.
+ * - `spareVoters`: how many more voters may fail. Negative without a leader or quorum.
+ * - `urls`: the verified node URLs, healthiest first.
+ * - `failure`: a polling error, if no node is delivering reports. `denied`: the same, if it is a 401 or 403.
+ * - `failover`: the node names {from, to}, if the serving node is unreachable and another is used.
+ */
 export const cluster = {};
 
-/** Forgets everything, and begins with the nodes at `urls`. */
+/** Reset all state, and start polling the nodes at `urls`. */
 export function connect(urls) {
   sources = new Map(urls.map((url) => [url, { url, isVerified: true }]));
   reports = new Map();
@@ -43,7 +56,7 @@ export function connect(urls) {
   pollAll();
 }
 
-/** Forgets what the last user could see, but not where the nodes are. */
+/** Discard the previous user's data, but keep the node URLs and the cluster id. */
 export function reconnect() {
   const [unverified, clusterId] = [
     [...sources.values()].filter((source) => !source.isVerified),
@@ -55,13 +68,13 @@ export function reconnect() {
   pollAll();
 }
 
-/** Calls `draw` now, and whenever something may have changed. */
+/** Call `draw` now and whenever the state may have changed, until `signal` aborts. */
 export function subscribe(signal, draw) {
   changes.addEventListener("change", draw, { signal });
   draw();
 }
 
-/** Redraws after a moment, so that nodes that respond later don't seem to lag behind the first. */
+/** Redraw after a short delay, so that nodes whose responses arrive slightly later don't appear to lag. */
 export function scheduleRedraw() {
   redrawTimer ??= setTimeout(() => {
     redrawTimer = null;
@@ -70,17 +83,18 @@ export function scheduleRedraw() {
   }, REDRAW_DELAY_MS);
 }
 
-/** Returns the ranges of keys, [start, end], on which the user has `action`. */
+/** Return the key ranges, as [start, end], in which the user may perform `action`. */
 export const permittedRanges = (action) =>
   cluster.user.permissions[action].map((range) => [
     getBytesField(range, "start"),
     getBytesField(range, "end") ?? KEYSPACE_END,
   ]);
 
+/** Return whether the user may perform `action` on the range [start, end), or on the single key `start`. */
 export const hasPermission = (action, start, end = `${start}\0`) =>
   permittedRanges(action).some(([from, to]) => from <= (start || "\0") && end <= to);
 
-/** Yields the URLs to send a request to, best first. Nodes that haven't responded yet come last. */
+/** Yield the node URLs to try, healthiest first. Nodes that haven't responded yet come last. */
 export async function* nodeUrls() {
   const { urls } = cluster;
   yield* urls;
@@ -110,7 +124,7 @@ async function poll(source) {
     source.latencyMs = Date.now() - sentAt;
   } catch (error) {
     source.failure = Object.assign(error, { url: source.url });
-    // The connection may just be slow.
+    // The connection may just be slow, so use the long default timeout for the next poll.
     source.latencyMs = null;
   }
   source.isBusy = false;
@@ -127,7 +141,8 @@ function recordReport(source, report, sentAt) {
   session.cluster = report.cluster_id;
   cluster.eventLog.add(report, sentAt, at);
   for (const { node, url } of report.peers) {
-    // NB: the loopback address of a node on another machine is some other program here. It gets no password.
+    // NB: a remote node's loopback address points to an unrelated program on the browser's machine, which
+    // must not receive the user's credentials.
     const isUsable = url && (isLoopback(location.href) || !isLoopback(url));
     const isKnown = sources.has(url) || [...sources.values()].some((other) => other.node === node);
     if (isUsable && !isKnown) sources.set(url, { url, node });
@@ -143,7 +158,7 @@ async function loadShards(source) {
   if (shards && sources.get(source.url) === source) cluster.shards = shards;
 }
 
-/** Checks the other groups through a node, because the page may not ask them itself. */
+/** Check the other groups' availability through a node, because the page may not contact them directly. */
 async function checkGroups() {
   const { shards, urls, denied } = cluster;
   if (!shards || denied) return;
@@ -153,6 +168,7 @@ async function checkGroups() {
   if (overview && cluster.shards) cluster.silentGroups = overview.silent_groups;
 }
 
+/** Recompute `cluster` from the latest reports. */
 function updateClusterState() {
   const allReports = [...reports.values()].sort((a, b) => b.commit_index - a.commit_index);
   const liveReports = allReports.filter(
@@ -204,17 +220,19 @@ function updateClusterState() {
   recordSample(liveReports);
 }
 
+/** Return a member's state from its own report, or else from its peers' reports. */
 function buildNodeState(name, liveReports) {
   const directReport = reports.get(name);
   const isSilent = (peer) => peer.age_ms === null || peer.age_ms >= SILENCE_TIMEOUT_MS;
   const isReachable = (peer) => peer.connected && !isSilent(peer);
-  // A node that has lost its data isn't the member with its name.
+  // A node that has lost its data doesn't count as the member of the same name.
   if (liveReports.includes(directReport) && directReport.knows_members !== false) {
     return {
       ...directReport,
       name,
       isUp: true,
-      // A link is broken if either direction is. From a silent peer, nothing arrives.
+      // `unheard`: peers whose link is broken in either direction. `silent`: peers from which nothing
+      // arrives.
       unheard: directReport.peers.filter((peer) => !isReachable(peer)).map((peer) => peer.node),
       silent: directReport.peers.filter(isSilent).map((peer) => peer.node),
     };
@@ -238,8 +256,10 @@ function buildNodeState(name, liveReports) {
 }
 
 /**
- * Adds a sample for the charts. Writes are counted by revisions. Each node measures the latency of the writes
- * that it has received.
+ * Record a chart sample, about once per second.
+ *
+ * The write rate is derived from the revision. The latency is averaged across nodes, because each node
+ * measures only the writes that it receives.
  */
 function recordSample(liveReports) {
   const at = liveReports.length ? cluster.lastResponseAt : Date.now();

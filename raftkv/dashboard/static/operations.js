@@ -1,4 +1,5 @@
-// The view for administrators. Each operation says what it will do, and asks first.
+// The Operations view, for administrators: leadership transfer, backups and membership changes. Each
+// operation explains its effect and requires confirmation.
 
 import { request } from "./api.js";
 import {

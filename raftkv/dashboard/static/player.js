@@ -1,10 +1,12 @@
-// Plays the steps of a story or a trace by itself, at a speed that the user chooses.
+// Playback controls for stories and traces: single steps, or autoplay at a selectable speed.
 
 import { button, field, h, pollWhileVisible } from "./dom.js";
 
 /**
- * Returns the controls. `advance` goes to the next step, and `isOver` returns whether there is none. At
- * normal speed, a step takes `stepMs`.
+ * Return the Next, Play and Speed controls.
+ *
+ * `advance()` moves to the next step, `isFinished()` returns whether no steps remain, and `stepMs()` returns
+ * a step's duration at normal speed.
  */
 export function playbackControls(signal, stepMs, advance, isFinished) {
   let [isPlaying, isBusy, lastStepAt] = [false, false, Date.now()];

@@ -1,4 +1,4 @@
-// The page that `raftkv playground` serves: the dashboard, with faults, load, stories and traces.
+// Entry point for `raftkv playground`: the dashboard with fault injection, load, stories and traces.
 
 import { coordinationView } from "./coordination.js";
 import { faultsView } from "./faults.js";

@@ -1,4 +1,4 @@
-// The card of schedules in the view of jobs.
+// The Schedules card in the Jobs view.
 
 import { read, write } from "./api.js";
 import { buildQuery, displayBytes, getBytesField, prefixEnd } from "./bytes.js";
@@ -11,7 +11,7 @@ const SCHEDULES_PER_PAGE = 50;
 const HEADINGS = ["Schedule", "When", "Last run", "Result", "Next run", "Actions"];
 const TONES = { succeeded: "good", running: "good", enqueued: "", failed: "bad" };
 
-/** Returns the card with the page at `cursor`. `action` makes a button, as in jobs.js. */
+/** Return a card with the page of schedules at `cursor`. `actionButton` is defined in jobs.js. */
 export const schedulesCard = (signal, cursor, actionButton) =>
   liveCard("Schedules", signal, async () => {
     const page = await read("/v1/schedules", { limit: SCHEDULES_PER_PAGE, cursor });
@@ -25,7 +25,7 @@ export const schedulesCard = (signal, cursor, actionButton) =>
 function scheduleCells(schedule, actionButton) {
   const [name, run] = [getBytesField(schedule, "name"), schedule.last_run];
   const prefix = `schedules/{${name}}/`;
-  // A scheduler would write its schedule again.
+  // A running scheduler would recreate its deleted schedule.
   const mayDelete = !schedule.has_scheduler && hasPermission("write", prefix, prefixEnd(prefix));
   return [
     [
@@ -45,7 +45,7 @@ function scheduleCells(schedule, actionButton) {
   ];
 }
 
-/** Names the task that a run has enqueued. It is a link if the names leave no doubt about the task's queue. */
+/** Return the name of the task that a run enqueued, as a link if its queue can be derived unambiguously. */
 function taskLink(name, { task, task_id: job }) {
   if (!job) return task;
   const [, namespace] = name.match(/^([^.]+)\.[^.]+$/) ?? [];

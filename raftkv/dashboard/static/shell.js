@@ -1,4 +1,4 @@
-// The frame around every view: navigation, the cluster's health, signing in, and the theme.
+// The application shell around every view: routing, navigation, the health banner, sign-in and the theme.
 
 import { request } from "./api.js";
 import { encodeUtf8, percentDecode } from "./bytes.js";
@@ -23,16 +23,20 @@ const root = document.documentElement;
 const BADGE_REFRESH_MS = 5000;
 
 /**
- * Starts the page. `views` is {name: {title, show(place, signal, query), isIndependent, isRecorded}}. The
- * address selects a view as #name?query, and the default is the first. `signal` aborts when the user leaves
- * the view. A view with `isIndependent` needs no node to respond, and a view with `isRecorded` isn't about
- * the running cluster. An optional `loadBadge()` resolves to an element for the view's tab, or to null.
+ * Start the application. The URL fragment, #name?query, selects a view; the first view is the default.
+ *
+ * `views` maps each name to an object with:
+ * - `title`: the tab's label.
+ * - `show(container, signal, query)`: renders the view. `signal` aborts when the user leaves the view.
+ * - `isIndependent`: true if the view works even when no node responds.
+ * - `isRecorded`: true if the view shows a recording instead of the running cluster.
+ * - `loadBadge()` (optional): resolves to an element for the view's tab, or to null.
  */
 export function startApp(views) {
   let [currentViewKey, viewController, needsReload] = [null, null, false];
   let badges = { user: null, elements: {}, polling: null };
 
-  /** Restarts polling when the user changes, because badges depend on permissions. */
+  /** Restart badge polling if the user has changed, because badges depend on permissions. */
   function pollBadges() {
     const user = !cluster.denied && cluster.user ? JSON.stringify(cluster.user) : null;
     if (user === badges.user) return;
@@ -43,7 +47,7 @@ export function startApp(views) {
     for (const [name, { loadBadge }] of Object.entries(views)) {
       if (!loadBadge) continue;
       pollWhileVisible(BADGE_REFRESH_MS, badges.polling.signal, async () => {
-        // The view itself reports errors. The next `draw` shows the badge.
+        // Ignore errors, because the view reports them. The next `draw` shows the badge.
         elements[name] = await loadBadge().catch(() => null);
       });
     }
@@ -109,7 +113,7 @@ function switchTheme() {
   localStorage.setItem("theme", (root.dataset.theme = isDark ? "light" : "dark"));
 }
 
-/** The credentials are kept until the tab is closed. */
+/** Store the credentials until the tab is closed, or clear them if `authorization` is null. */
 function storeCredentials(authorization) {
   session.authorization = authorization;
   if (authorization) sessionStorage.setItem("authorization", authorization);

@@ -1,4 +1,4 @@
-// Guided stories. Each runs on a new cluster of real processes (playground/stories.py).
+// The Stories view: guided scenarios, each on a new cluster of real processes (playground/stories.py).
 
 import { nodeTable, shardsCard, timeline } from "./cluster.js";
 import { clusterDiagramWithFaults, playground, sendCommand } from "./control.js";
@@ -56,7 +56,7 @@ function storyMenu(runCommand) {
   ];
 }
 
-/** Draws the clients of a story that is about them rather than about the nodes. */
+/** Draw the clients if the story is about clients rather than nodes. Otherwise return null. */
 function clientDiagram() {
   const { figures, arrows } = playground.scene ?? {};
   if (!figures) return null;
@@ -64,7 +64,7 @@ function clientDiagram() {
   return card("Clients", networkDiagram(figures, arrows), legend);
 }
 
-/** Sets up the stage of a story, and returns a function that redraws it. */
+/** Build the current story's layout in `container`, and return a function that redraws it. */
 function mountStory(container, signal, runCommand) {
   const [scene, narration, writes, details] = [
     h("div"),

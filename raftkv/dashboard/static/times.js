@@ -1,4 +1,4 @@
-// Shows durations, and times as their distance from now.
+// Formatting of durations and relative times.
 
 import { formatNumber, h } from "./dom.js";
 
@@ -13,7 +13,7 @@ export function formatDuration(seconds) {
   return `${formatNumber(Math.floor(seconds / size))} ${unit}`;
 }
 
-/** Shows a time in ISO format, if there is one, as in "5 min ago". Its tooltip has the local time. */
+/** Render an optional ISO timestamp like "5 min ago", with the local time as a tooltip. */
 export function relativeTime(isoTime) {
   if (!isoTime) return null;
   const time = new Date(isoTime);

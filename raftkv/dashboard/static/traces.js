@@ -1,4 +1,4 @@
-// Recorded simulations, step by step. The format is that of sim/world/story.py.
+// The Traces view: replays recorded simulations step by step. sim/world/story.py defines the format.
 
 import {
   button,

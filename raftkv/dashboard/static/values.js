@@ -1,4 +1,4 @@
-// Shows values as JSON, text or a hex dump, and the differences between two of them.
+// Renders a value as JSON, text or a hex dump, and the diff between two values.
 
 import { decodeText, toHex } from "./bytes.js";
 import { h, mutedText, scrollArea } from "./dom.js";
@@ -7,7 +7,7 @@ const MAX_LINES = 2000;
 const CONTEXT_LINES = 2;
 const JSON_TOKENS = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
 
-/** Formats a value for display, and returns {kind, lines}. */
+/** Format a value for display, as {kind, lines}. */
 export function formatValue(bytes) {
   const text = decodeText(bytes);
   if (text === null) return { kind: "binary", lines: (bytes.match(/.{1,8}/gs) ?? []).map(hexDumpLine) };
@@ -19,7 +19,7 @@ export function formatValue(bytes) {
   }
 }
 
-/** Returns why `bytes` isn't JSON, or null if it is JSON. */
+/** Return the parser's error message, or null if `bytes` is valid JSON. */
 export function jsonError(bytes) {
   try {
     return (JSON.parse(decodeText(bytes) ?? "\0"), null);
@@ -31,7 +31,7 @@ export function jsonError(bytes) {
 const hexDumpLine = (bytes, index) =>
   `${(index * 8).toString(16).padStart(4, "0")}  ${[...bytes].map(toHex).join(" ").padEnd(23)}  ${bytes.replace(/[^ -~]/g, ".")}`;
 
-/** Indents JSON as text, because JSON.stringify would round large numbers, and reorder or drop fields. */
+/** Indent JSON token by token, because reserializing would round large numbers and reorder or drop fields. */
 function indentJson(json) {
   let depth = 0;
   const newline = (depthChange) => `\n${"  ".repeat(Math.min(20, (depth += depthChange)))}`;
@@ -71,8 +71,9 @@ export function diffBlock(before, after) {
 }
 
 /**
- * Returns the differences as [sign, line], by the longest common subsequence. With more than MAX_LINES
- * changed lines, the result may not be the shortest.
+ * Return a diff as [sign, line] entries, based on the longest common subsequence (LCS).
+ *
+ * Only MAX_LINES lines after the common prefix are searched, so a longer diff may not be minimal.
  */
 function diffLines(oldLines, newLines) {
   let prefixLength = 0;
