@@ -38,7 +38,7 @@ from raftkv.client.requests import Consistency
 from raftkv.errors import FatalNodeError, RaftkvError, Unauthenticated
 
 # Maximum number of attempts to download a set of parts that covers every shard.
-ATTEMPTS = 10
+MAX_ATTEMPTS = 10
 
 _CHUNK_BYTES = 1 << 20
 
@@ -202,7 +202,7 @@ class _ShardedStoreDownloader:
         self, consistency: Consistency, path: Path, sink: _BackupSink, progress: Progress | None
     ) -> dict[str, Any]:
         """Download until the parts cover every shard, write the tar file, and return its description."""
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             groups = self._discover_groups()
             with ExitStack() as stack:
                 files = {name: stack.enter_context(sink.create_temporary_file()) for name in groups}
@@ -226,7 +226,8 @@ class _ShardedStoreDownloader:
                 write_tar(parts, cast(IO[bytes], sink))
                 return description
         raise BackupError(
-            f"the groups' snapshots didn't cover the store in {ATTEMPTS} attempts: {last_error}. No backup "
+            f"the groups' snapshots didn't cover the store in {MAX_ATTEMPTS} attempts: {last_error}. No "
+            "backup "
             "was made. Check the groups with raftkv shards, and try again"
         )
 

@@ -167,8 +167,8 @@ class _SnapshotHasher(SnapshotChecker):
         self.hash = hashlib.sha256()
         self.custom_hash = hashlib.sha256()
 
-    def _append_custom_state(self, piece: bytes) -> None:
-        self.custom_hash.update(piece)
+    def _append_custom_state(self, payload: bytes) -> None:
+        self.custom_hash.update(payload)
 
     def _append_row(self, key: bytes, row: bytes) -> None:
         super()._append_row(key, row)

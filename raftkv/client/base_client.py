@@ -39,8 +39,8 @@ class BaseClient:
     def _known_cluster(self) -> ClusterIdTracker:
         return self._executor.cluster
 
-    def _new_retry_state(self, what: str) -> RetryState:
-        return self._executor.new_retry_state(what)
+    def _new_retry_state(self, description: str) -> RetryState:
+        return self._executor.new_retry_state(description)
 
     def _get_lease_group(self, lease: int) -> str:
         """Identify the group that owns the lease, as far as this client knows, by its first endpoint."""

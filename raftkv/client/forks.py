@@ -56,7 +56,7 @@ class _ForkRegistry:
         # The process that owns all client state. In a child, this remains the parent until the reset
         # completes.
         self.owner_pid = os.getpid()
-        self._reset_begun_by_pid = self.owner_pid
+        self._reset_started_by_pid = self.owner_pid
 
         # One lock per process, because a lock inherited through a fork may never be released.
         self._locks_by_pid: dict[int, AbstractContextManager[object]] = {}
@@ -65,9 +65,9 @@ class _ForkRegistry:
         """Reset all client state in the child process ``pid``. Concurrent callers wait for the reset."""
         with self._locks_by_pid.setdefault(pid, create_native_lock()):
             # Another thread may have done the reset, or this may be a reentrant call from the reset itself.
-            if self._reset_begun_by_pid == pid:
+            if self._reset_started_by_pid == pid:
                 return
-            self._reset_begun_by_pid = pid
+            self._reset_started_by_pid = pid
             _gate.reset()
             for listener in list(self.listeners):
                 listener.after_fork()
@@ -78,7 +78,7 @@ class _ForkRegistry:
             self.owner_pid = pid
 
 
-_state = _ForkRegistry()
+_registry = _ForkRegistry()
 _gate = ForkGate()
 
 # Background threads use these to mark when a fork must wait for them.
@@ -90,7 +90,7 @@ def register_fork_listener(listener: ForkListener) -> None:
     """Call ``listener.after_fork()`` in each forked child. The listener is held by a weak reference."""
     # Run any pending reset first, or it would later mistake this new object for an inherited one.
     reset_if_forked()
-    _state.listeners.add(listener)
+    _registry.listeners.add(listener)
 
 
 def call_after_fork(callback: Callable[[], object]) -> None:
@@ -99,13 +99,13 @@ def call_after_fork(callback: Callable[[], object]) -> None:
     Callbacks run in registration order, after all ``after_fork`` methods. They may start threads, but must
     not wait for them.
     """
-    _state.callbacks.append(callback)
+    _registry.callbacks.append(callback)
 
 
 def reset_if_forked() -> None:
     """Discard all inherited client state, if this process is a forked child that hasn't done so yet."""
-    if (pid := os.getpid()) != _state.owner_pid:
-        _state.reset_once(pid)
+    if (pid := os.getpid()) != _registry.owner_pid:
+        _registry.reset_once(pid)
 
 
 def is_uwsgi_master() -> bool:

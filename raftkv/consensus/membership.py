@@ -291,7 +291,7 @@ def enter_joint(current: Membership, target: Membership) -> Membership:
         return target
     addresses = dict(current.addresses) | dict(target.addresses)
     incarnations = dict(current.incarnations) | dict(target.incarnations)
-    return _copy_membership(target, outgoing=current.voters, addresses=addresses, runs=incarnations)
+    return _copy_membership(target, outgoing=current.voters, addresses=addresses, incarnations=incarnations)
 
 
 def leave_joint(membership: Membership) -> Membership:
@@ -339,7 +339,7 @@ def _register_incarnation(current: Membership, change: RegisterIncarnation) -> M
         raise ChangeRejected(f"{node} can't be registered: {reason}")
     addresses = dict(current.addresses) | {node: change.address}
     return _copy_membership(
-        current, addresses=addresses, runs=dict(current.incarnations) | {node: incarnation}
+        current, addresses=addresses, incarnations=dict(current.incarnations) | {node: incarnation}
     )
 
 
@@ -362,7 +362,7 @@ def _copy_membership(
     outgoing: Iterable[NodeId] | None = None,
     learners: Iterable[Learner] | None = None,
     addresses: dict[NodeId, str] | None = None,
-    runs: dict[NodeId, Incarnation] | None = None,
+    incarnations: dict[NodeId, Incarnation] | None = None,
 ) -> Membership:
     """Return a copy of ``current`` with the given fields replaced.
 
@@ -380,7 +380,7 @@ def _copy_membership(
     )
     members = {*new_voters, *old_voters, *[learner.node for learner in new_learners]}
     address_by_node = dict(current.addresses) if addresses is None else addresses
-    incarnation_by_node = dict(current.incarnations) if runs is None else runs
+    incarnation_by_node = dict(current.incarnations) if incarnations is None else incarnations
     return Membership(
         new_voters,
         old_voters,

@@ -51,7 +51,7 @@ class RangeView:
         end: bytes | None,
         is_hidden: Callable[[bytes], bool] | None = None,
         *,
-        check: Callable[[], None] = lambda: None,
+        check_ownership: Callable[[], None] = lambda: None,
         archive: Archive | None = None,
     ) -> None:
         """Create a view of ``[start, end)`` that omits the keys for which ``is_hidden`` is true.
@@ -59,7 +59,7 @@ class RangeView:
         ``check`` must raise if the keys have moved to another group, because the history doesn't record shard
         moves.
         """
-        self._check_ownership = check
+        self._check_ownership = check_ownership
         self.revision = revision
         self._store = store
         self._hidden_key_filter = is_hidden

@@ -40,11 +40,11 @@ class StreamingBackup(Iterator[bytes], Protocol):
     def keys(self) -> int: ...
 
     @property
-    def kept_bytes(self) -> int:
+    def retained_bytes(self) -> int:
         """The size of the old rows that are retained because they changed before the backup read them."""
         ...
 
-    def rest(self) -> Awaitable[None]:
+    def throttle(self) -> Awaitable[None]:
         """Yield the event loop to other tasks. Await this after each chunk."""
         ...
 

@@ -40,7 +40,7 @@ T = TypeVar("T")
 class LogWriter(Storage, Protocol):
     """The writer of the write-ahead log. See ``storage.disk.WalWriterThread`` for the methods."""
 
-    def drop_before(self, index: Index, then: Callable[[], None]) -> None: ...
+    def drop_before(self, index: Index, on_done: Callable[[], None]) -> None: ...
 
     def discard_before(self, index: Index) -> None: ...
 
@@ -83,7 +83,7 @@ class PeerTransport(Transport, Protocol):
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
     ) -> str: ...
 
-    async def query_archive(self, peer: NodeId, question: bytes) -> bytes:
+    async def query_archive(self, peer: NodeId, request: bytes) -> bytes:
         """Send an encoded request to the peer's archive, and return the response. Raises ``OSError``."""
         ...
 
@@ -109,7 +109,7 @@ class FrontEnd(Protocol):
         """Stop accepting new connections. Idempotent."""
         ...
 
-    async def drain(self, within_s: float) -> None:
+    async def drain(self, timeout_s: float) -> None:
         """Wait until all pending requests have completed, or the timeout expires."""
         ...
 
@@ -162,7 +162,7 @@ class NodeEnvironment(Protocol):
         """
         ...
 
-    def create_peer_transport(self, own: Hello, events: PeerCallbacks) -> PeerTransport:
+    def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> PeerTransport:
         """Create the peer transport from this node's handshake message, whose ``receiver`` is empty."""
         ...
 

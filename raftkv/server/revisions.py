@@ -21,7 +21,7 @@ class RevisionWaiters:
 
     def __init__(self, get_revision: Callable[[], int], max_waiting: int = MAX_WAITING) -> None:
         """Create an empty queue. ``get_revision`` returns the state machine's current revision."""
-        self._revision = get_revision
+        self._get_revision = get_revision
         self._max_waiting = max_waiting
         self._loop = asyncio.get_running_loop()
         self._sequence = count()
@@ -41,7 +41,7 @@ class RevisionWaiters:
 
         Raises ``RevisionNotReached``, ``ShardMoved``, ``TooManyRequests`` or ``ShuttingDown``.
         """
-        if self._revision() >= revision:
+        if self._get_revision() >= revision:
             return
         if len(self) >= self._max_waiting:
             raise TooManyRequests(
@@ -54,10 +54,11 @@ class RevisionWaiters:
                 await waiter
         except TimeoutError:
             raise RevisionNotReached(
-                f"this node is at revision {self._revision()} and did not get to {revision} in time; it is "
+                f"this node is at revision {self._get_revision()} and did not get to {revision} in time; "
+                "it is "
                 "behind or partitioned, or no such revision has been acknowledged",
                 retry_after_ms=1000,
-                extra={"revision": self._revision()},
+                extra={"revision": self._get_revision()},
             ) from None
         finally:
             if waiter.cancelled():
@@ -73,7 +74,7 @@ class RevisionWaiters:
 
     def after_turn(self) -> None:
         """Wake the reads whose revision has been reached."""
-        current_revision = self._revision() if self._waiting else 0
+        current_revision = self._get_revision() if self._waiting else 0
         while self._waiting and self._waiting[0][0] <= current_revision:
             waiter = heapq.heappop(self._waiting)[2]
             if waiter.done():

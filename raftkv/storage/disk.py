@@ -138,11 +138,11 @@ class WalWriterThread:
         if not (self._statistics.failed or self._closed):
             self._queue.put((write, on_durable))
 
-    def drop_before(self, index: Index, then: _Callback) -> None:
+    def drop_before(self, index: Index, on_done: _Callback) -> None:
         """Queue the removal of old segments (``Wal.drop_before``), to run once earlier writes are durable."""
         if not (self._statistics.failed or self._closed):
             self._removable_index = max(self._removable_index, index)
-            self._queue.put((index, then))
+            self._queue.put((index, on_done))
 
     def discard_before(self, index: Index) -> None:
         """Remove the segments up to ``index``, even though no snapshot covers them.

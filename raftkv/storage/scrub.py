@@ -55,7 +55,7 @@ def scrub(
     segments = [directory / name for _, name in parse_segment_names(_list_directory(files, directory))]
     for path, next_path in pairwise(segments):
         if path < active_path:
-            checks[path] = partial(_check_full_segment, files, path, next_path)
+            checks[path] = partial(_check_sealed_segment, files, path, next_path)
     checks[active_path] = partial(_check_last_segment, files, active_path, durable_bytes)
     for path in snapshots.list_paths():
         checks[path] = partial(_check_snapshot, snapshots, path)
@@ -93,7 +93,7 @@ def _check_manifest(files: FileSystem, directory: Path) -> Iterator[int]:
     yield 0
 
 
-def _check_full_segment(files: FileSystem, path: Path, next_path: Path) -> Iterator[int]:
+def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Iterator[int]:
     """Verify a sealed segment, and check that no batch is missing between it and the next segment."""
     data = files.read(path)
     scan = SegmentScan(path, data, decode_header(data, path), is_last=False)

@@ -383,7 +383,7 @@ class Wal:
         for write in writes:
             if write.hard_state is not None:
                 self._hard_state = write.hard_state
-                records += self._encode_state()
+                records += self._encode_hard_state_records()
             if write.boundary is not None:
                 records.append(encode_boundary(salt, write.boundary))
             records += [encode_entry(salt, entry) for entry in write.entries]
@@ -391,7 +391,7 @@ class Wal:
             return b""
         return self._encode_batch([*records, *self._encode_repeated_state()], self._size_bytes)
 
-    def _encode_state(self) -> list[bytes]:
+    def _encode_hard_state_records(self) -> list[bytes]:
         """Encode the hard state (term and vote), followed by a LOST record if a repair is in progress.
 
         Recovery takes a HARD_STATE record without a LOST record to mean that no entries are missing. The LOST
@@ -407,7 +407,11 @@ class Wal:
 
     def _encode_repeated_state(self) -> list[bytes]:
         """Encode the copy of the hard state that ends each batch if ``repeats_state`` is set."""
-        return self._encode_state() if self._repeats_state and self._hard_state is not NO_HARD_STATE else []
+        return (
+            self._encode_hard_state_records()
+            if self._repeats_state and self._hard_state is not NO_HARD_STATE
+            else []
+        )
 
     @property
     def _salt(self) -> int:
@@ -513,7 +517,7 @@ class Wal:
         self._path = self._directory / self._header.name
         records = [encode_boot_record(salt, self.incarnation)]
         if self._hard_state is not NO_HARD_STATE:
-            records += self._encode_state()
+            records += self._encode_hard_state_records()
         if last_position.index:
             records.append(encode_position(salt, last_position))
         self._write_segment_atomically(

@@ -198,7 +198,7 @@ class _LinearizationSearch:
     def __init__(
         self, operations: list[Operation], model: Model, deadline_s: float, cache_bytes: int
     ) -> None:
-        self.known = sorted(
+        self.completed = sorted(
             (op for op in operations if op.outcome is RecordedOutcome.OK), key=lambda op: (op.end, op.call)
         )
         self.unknown = sorted(
@@ -211,18 +211,18 @@ class _LinearizationSearch:
         self._max_cached = max(1, cache_bytes // (_ENTRY_BYTES + len(self.unknown) // 8))
         # ``_earliest_call[i]`` is the earliest call time in ``known[i:]``. A scan of the list can stop at
         # ``i`` if even that call is too late.
-        calls = accumulate((op.call for op in reversed(self.known)), min)
+        calls = accumulate((op.call for op in reversed(self.completed)), min)
         self._earliest_call = [*calls][::-1]
         # The chain: completed operations sorted by revision, with each write before the reads of its
         # revision.
         chain = sorted(
             (op.revision, not op.has_changed_store, op.call, index)
-            for index, op in enumerate(self.known)
+            for index, op in enumerate(self.completed)
             if model.by_revision and op.revision is not None
         )
-        self._chain = [self.known[index] for *_, index in chain]
+        self._chain = [self.completed[index] for *_, index in chain]
         # Each completed operation's position in the chain, or None if it isn't in the chain.
-        self._rank: list[int | None] = [None] * len(self.known)
+        self._rank: list[int | None] = [None] * len(self.completed)
         for rank, (*_, index) in enumerate(chain):
             self._rank[index] = rank
         self._previous_equal = self._previous_equal_writes()
@@ -236,10 +236,10 @@ class _LinearizationSearch:
         An unknown write that can take effect now can also take effect later, so the search only needs to try
         the earliest unused one of several equivalent writes. Values that were never observed count as equal.
         """
-        items = [op.result.item for op in self.known if isinstance(op.result, ReadResult)]
+        items = [op.result.item for op in self.completed if isinstance(op.result, ReadResult)]
         observed_values = {item.value for item in items if item is not None}
         observed_values |= {
-            op.action.expected for op in (*self.known, *self.unknown) if isinstance(op.action, Cas)
+            op.action.expected for op in (*self.completed, *self.unknown) if isinstance(op.action, Cas)
         }
         last_mask_by_effect: dict[tuple[Action, bool], int] = {}
         previous_masks = []
@@ -254,7 +254,7 @@ class _LinearizationSearch:
         return previous_masks
 
     def _reset_linked_list(self) -> None:
-        sentinel = len(self.known)
+        sentinel = len(self.completed)
         self._next = [*range(1, sentinel + 1), 0]
         self._previous = [sentinel, *range(sentinel)]
 
@@ -270,13 +270,13 @@ class _LinearizationSearch:
         if not isinstance(self._model, Register):
             return False
         reads_by_state = defaultdict[Hashable, list[int]](list)
-        for index, operation in enumerate(self.known):
+        for index, operation in enumerate(self.completed):
             if isinstance(operation.result, ReadResult) and operation.result.item is not None:
                 observed_state = (operation.result.item.value,)
                 reads_by_state[observed_state].append(index)
         self._reset_linked_list()
         state: Hashable = self._model.initial
-        for _ in self.known:
+        for _ in self.completed:
             for index, next_state in self._iter_candidates(state, _NOTHING_LINEARIZED, try_unknown=False):
                 if self._can_reads_follow(index, reads_by_state[next_state]):
                     break
@@ -288,18 +288,18 @@ class _LinearizationSearch:
 
     def _can_reads_follow(self, index: int, reads: list[int]) -> bool:
         """Return whether no other operation must come between the one at ``index`` and its ``reads``."""
-        if not self.known[index].has_changed_store:
+        if not self.completed[index].has_changed_store:
             return True
-        other = self._next[len(self.known)]
+        other = self._next[len(self.completed)]
         while other == index or other in reads:
             other = self._next[other]
-        return other == len(self.known) or all(
-            self.known[read].call <= self.known[other].end for read in reads
+        return other == len(self.completed) or all(
+            self.completed[read].call <= self.completed[other].end for read in reads
         )
 
     def run(self, max_unknown_streak: int) -> bool:
         """Return whether an order exists with at most ``max_unknown_streak`` consecutive unknown writes."""
-        completed_count = remaining = len(self.known)
+        completed_count = remaining = len(self.completed)
         self._reset_linked_list()
         state: Hashable = self._model.initial
         cache: set[tuple[_LinearizedSet, Hashable]] = set()
@@ -341,8 +341,8 @@ class _LinearizationSearch:
     def _mark_linearized(self, linearized: _LinearizedSet, index: int) -> _LinearizedSet:
         """Return ``linearized`` with ``index`` added. Call this before unlinking ``index``."""
         first, window, unknown_bits, chain_position = linearized
-        if index >= len(self.known):
-            unknown_bits |= 1 << (index - len(self.known))
+        if index >= len(self.completed):
+            unknown_bits |= 1 << (index - len(self.completed))
             return first, window, unknown_bits, chain_position
         new_first = self._next[index] if index == first else first
         if self._rank[index] is not None:
@@ -359,16 +359,16 @@ class _LinearizationSearch:
         set.
         """
         step = self._model.step
-        completed_count = len(self.known)
+        completed_count = len(self.completed)
         _, _, unknown_bits, chain_position = linearized
         state_changes = []
         for index in self._iter_eligible_operations():
             if self._rank[index] in (None, chain_position):
-                next_state = step(state, self.known[index])
+                next_state = step(state, self.completed[index])
                 # An operation that writes nothing gains nothing from being postponed, so it is the only
                 # candidate. That doesn't apply to a put of the current value, which would change the state if
                 # it came after a delete.
-                if next_state == state and not self.known[index].has_changed_store:
+                if next_state == state and not self.completed[index].has_changed_store:
                     yield index, next_state
                     return
                 if next_state is not None:
@@ -378,7 +378,7 @@ class _LinearizationSearch:
             return
         next_in_chain = self._chain[chain_position] if chain_position < len(self._chain) else None
         first = self._next[completed_count]
-        earliest_return = self.known[first].end if first < completed_count else math.inf
+        earliest_return = self.completed[first].end if first < completed_count else math.inf
         for index, operation in enumerate(self.unknown):
             if operation.call > earliest_return:
                 return
@@ -394,11 +394,11 @@ class _LinearizationSearch:
 
     def _iter_eligible_operations(self) -> Iterator[int]:
         """Yield the index of each linked operation that was called by the earliest remaining return."""
-        sentinel = len(self.known)
+        sentinel = len(self.completed)
         index = self._next[sentinel]
-        earliest_return = self.known[index].end if index < sentinel else math.inf
+        earliest_return = self.completed[index].end if index < sentinel else math.inf
         while index < sentinel and self._earliest_call[index] <= earliest_return:
-            if self.known[index].call <= earliest_return:
+            if self.completed[index].call <= earliest_return:
                 yield index
             index = self._next[index]
 
@@ -406,9 +406,9 @@ class _LinearizationSearch:
         """If the current order is the longest yet, save it and the stuck operations for the report."""
         if self.stuck and len(stack) <= len(self.longest_order):
             return
-        operations = [*self.known, *self.unknown]
+        operations = [*self.completed, *self.unknown]
         self.longest_order = tuple(operations[frame[0]] for frame in stack)
-        stuck = [self.known[index] for index in self._iter_eligible_operations()]
+        stuck = [self.completed[index] for index in self._iter_eligible_operations()]
         # Include the next operation of the chain, which may have been called too late to be eligible.
         chain_position = linearized[3]
         self.stuck = tuple(dict.fromkeys([*stuck, *self._chain[chain_position : chain_position + 1]]))

@@ -140,7 +140,7 @@ class _HistoryReplayer:
         """Apply the write at ``revision``. ``operation`` is None for an ``ObservedPut``."""
         if operation is None:
             put = self._gaps.puts[revision]
-            item = self._infer_new_version(put.key, put.item, revision, put.source)
+            item = self._check_and_complete_item(put.key, put.item, revision, put.source)
             self._set_key_state(put.key, item, revision, put.source)
             return
         action = operation.action
@@ -157,10 +157,10 @@ class _HistoryReplayer:
             self._set_key_state(action.key, None, revision, operation)
         elif isinstance(result, WriteResult):
             item = Item(action.value, None, revision, result.version)
-            item = self._infer_new_version(action.key, item, revision, operation)
+            item = self._check_and_complete_item(action.key, item, revision, operation)
             self._set_key_state(action.key, item, revision, operation)
 
-    def _infer_new_version(self, key: bytes, item: Item, revision: int, operation: Operation) -> Item:
+    def _check_and_complete_item(self, key: bytes, item: Item, revision: int, operation: Operation) -> Item:
         """Check the version of a newly put ``item``, and infer its missing fields from the prior state."""
         state = self._get_key_state(key)
         previous = state.item
@@ -201,7 +201,7 @@ class _HistoryReplayer:
                 condition = getattr(action, "condition", None)
                 may_have_changed = self._gaps.may_hide_write(key, state.since, revision)
                 if not may_have_changed and (
-                    condition is None or _condition_holds(condition, state.item, unknown=False)
+                    condition is None or _condition_holds(condition, state.item, if_unknown=False)
                 ):
                     raise self._make_violation(operation, state, "rejected, although its condition held")
             case ListResult():
@@ -279,12 +279,12 @@ def _merge_items(expected: Item | None, observed: Item | None) -> Item | None:
     return merged if merged == observed.fill_missing_from(expected) else None
 
 
-def _condition_holds(condition: Condition | None, item: Item | None, *, unknown: bool = True) -> bool:
+def _condition_holds(condition: Condition | None, item: Item | None, *, if_unknown: bool = True) -> bool:
     """Return whether ``condition`` holds for ``item``, or ``unknown`` if its mod revision wasn't observed."""
     if condition is None:
         return True
     mod = 0 if item is None else item.mod_revision
-    return unknown if mod is None else condition.holds(mod)
+    return if_unknown if mod is None else condition.holds(mod)
 
 
 def _is_in_page_range(page: List, key: bytes) -> bool:

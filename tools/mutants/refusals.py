@@ -112,7 +112,7 @@ def all_are_refused(seed: int) -> SimulationReport:
         await everything_that_lasts(sim)
         await asyncio.sleep(3 * _PERIOD_S)
         for process in sim._run.processes.values():
-            sim._run.faults._refusal(process)
+            sim._run.faults._inject_refusal(process)
 
     try:
         test()

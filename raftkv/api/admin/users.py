@@ -35,7 +35,7 @@ from raftkv.errors import BadRequest, NotFound, TimedOut
 routes = RouteTable("accounts", served_by="home_cluster")
 
 _MIN_PASSWORD_CHARS = 8
-_MAX_LIMIT = 1_000_000_000
+_MAX_USER_LIMIT = 1_000_000_000
 
 
 def account_name_param(
@@ -64,7 +64,7 @@ def account_name_param(
 _USER_NAME = account_name_param("name", "UserName", "The user's name")
 AccountName = Annotated[str, extra_schema(pattern=f"^{NAME_PATTERN}$")]
 _Password = Annotated[str, extra_schema(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_PASSWORD_CHARS)]
-_LimitValue = Annotated[int, Meta(ge=0, le=_MAX_LIMIT)] | UnsetType
+_LimitValue = Annotated[int, Meta(ge=0, le=_MAX_USER_LIMIT)] | UnsetType
 
 
 class AccountChangeResponse(ApiDocument, kw_only=True):

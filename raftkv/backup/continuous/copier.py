@@ -94,7 +94,7 @@ class ClusterCopier:
         self.confirmed_index: int | None = None
 
         self._confirmed_lock = threading.Lock()
-        self._written_s = -inf
+        self._segment_written_at_s = -inf
 
         # The snapshot that is being stored in the background. The result is its size in bytes.
         self._snapshot_future: Future[int] | None = None
@@ -157,7 +157,7 @@ class ClusterCopier:
                 self._snapshot_future = None
                 raise
         if force_segment and self.is_restorable:
-            self._written_s = -inf
+            self._segment_written_at_s = -inf
         has_more = self._copy_log(self._last_copied)
         if self._snapshot_future is None and self._is_snapshot_due():
             self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, Future())
@@ -190,10 +190,10 @@ class ClusterCopier:
                 f"{self._bucket.url}. Were its disks rolled back? Keep this backup, and start a new one at "
                 "another path"
             )
-        if excerpt.entries or requested_s - self._written_s >= IDLE_SEGMENT_INTERVAL_S:
+        if excerpt.entries or requested_s - self._segment_written_at_s >= IDLE_SEGMENT_INTERVAL_S:
             write_segment(self._bucket, self._chain, excerpt, excerpt.until_ms)
             self._last_copied = excerpt.last
-            self._written_s = requested_s
+            self._segment_written_at_s = requested_s
             if excerpt.entries:
                 self._log_bytes += len(data)
             with self._confirmed_lock:

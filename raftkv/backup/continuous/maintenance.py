@@ -64,7 +64,7 @@ class BackupMaintenance:
         self._clock = clock
         # Object sizes by name, from the last listing.
         self._sizes: dict[str, int] = {}
-        self._listed_s = -inf
+        self._listed_at_s = -inf
         self._is_pruned = True
         self._corrupt_objects = frozenset[str]()
         self._read_due_s: dict[str, float] = {}
@@ -73,7 +73,7 @@ class BackupMaintenance:
     def detect_missing_objects(self, *, force: bool = False) -> None:
         """List the bucket if a listing is due, and warn about objects that have disappeared."""
         interval_s = min(_MAX_LISTING_AGE_S, len(self._sizes) / _LISTED_PER_S)
-        if not force and not self.is_full and self._clock() < self._listed_s + interval_s:
+        if not force and not self.is_full and self._clock() < self._listed_at_s + interval_s:
             return
         sizes = self.check_latest_restore_points()
         if self._find_missing_objects(sizes):
@@ -86,10 +86,10 @@ class BackupMaintenance:
                 "be lost. Make sure that no other program or lifecycle rule deletes objects there"
             )
         self._sizes = sizes
-        self._listed_s = self._clock()
+        self._listed_at_s = self._clock()
         self._is_pruned = False
         self._corrupt_objects &= frozenset(sizes)
-        self._read_due_s = {name: self._read_due_s.get(name, self._listed_s) for name in sizes}
+        self._read_due_s = {name: self._read_due_s.get(name, self._listed_at_s) for name in sizes}
 
     def check_latest_restore_points(self) -> dict[str, int]:
         """Request a new snapshot for each cluster whose latest restore point is lost.

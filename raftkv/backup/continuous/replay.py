@@ -81,10 +81,10 @@ class _ReplayedCluster:
     table: ShardOwnerTable | None
 
     # For each shard, the index of the entry that last changed ``local_shards``, or of a later entry.
-    changed_at: list[int]
+    shard_change_indexes: list[int]
 
     # For each cluster id, the index of the entry that added the cluster to ``table``, or of a later entry.
-    listed_at: dict[str, int]
+    cluster_added_indexes: dict[str, int]
 
 
 @contextmanager
@@ -276,7 +276,7 @@ class _BackupReplayer:
                     # The store may be older than this group, so suggest a time before the group was added.
                     if error.earlier_ms is None:
                         error.earlier_ms = _find_last_restore_point(
-                            home.chain, target_ms, home.listed_at[cluster_id]
+                            home.chain, target_ms, home.cluster_added_indexes[cluster_id]
                         )
                     raise
             ordered_parts = [
@@ -443,13 +443,13 @@ def _record_shard_state(part: _ReplayedCluster, machine: KvMachine, index: int) 
     if machine.shards is not None:
         for shard, (old, new) in enumerate(zip(part.local_shards, machine.shards.local_shards, strict=True)):
             if (old.stage, old.epoch) != (new.stage, new.epoch):
-                part.changed_at[shard] = index
+                part.shard_change_indexes[shard] = index
         part.group = machine.shards.group
         part.local_shards = list(machine.shards.local_shards)
     if (item := machine.store.get(TABLE_KEY)) is not None:
         part.table = ShardOwnerTable.decode(item.value)
         for group in part.table.groups.values():
-            part.listed_at.setdefault(group.cluster_id, index)
+            part.cluster_added_indexes.setdefault(group.cluster_id, index)
 
 
 def _find_replay_cutoffs(parts: Sequence[_ReplayedCluster]) -> dict[str, int]:
@@ -466,7 +466,7 @@ def _find_replay_cutoffs(parts: Sequence[_ReplayedCluster]) -> dict[str, int]:
             part = parts[
                 max(range(len(parts)), key=lambda i: (states[i].epoch, states[i].stage is ShardStage.NONE))
             ]
-            index = part.changed_at[shard]
+            index = part.shard_change_indexes[shard]
             cutoffs[part.chain.cluster_id] = min(index, cutoffs.get(part.chain.cluster_id, index))
     return cutoffs
 

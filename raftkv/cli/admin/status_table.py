@@ -25,7 +25,7 @@ COLUMNS = (
 )
 NUMERIC_COLUMNS = frozenset({"TERM", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"})
 WIDE_ONLY_COLUMNS = frozenset({"APPLIED", "LAST", "REVISION", "CONSENSUS"})
-WIDE_CHARACTERS = 120
+MIN_WIDE_SCREEN_WIDTH = 120
 ROLE_STYLES = {
     "leader": "bold green",
     "old leader": "yellow",
@@ -66,7 +66,7 @@ def render_live_view(
 
 def render_rich_table(views: Sequence[ObservedNode], now_s: float, width: int) -> Table:
     """Return the table for a screen of ``width`` characters. A narrow screen gets fewer columns."""
-    columns = [name for name in COLUMNS if width >= WIDE_CHARACTERS or name not in WIDE_ONLY_COLUMNS]
+    columns = [name for name in COLUMNS if width >= MIN_WIDE_SCREEN_WIDTH or name not in WIDE_ONLY_COLUMNS]
     leader = find_leader(views)
     table = Table(box=None, pad_edge=False, header_style="bold", expand=False)
     for column in columns:

@@ -46,7 +46,7 @@ EXIT_TIMED_OUT = 124
 # Delay between SIGTERM and SIGKILL for a job that has already used up its grace period.
 _KILL_DELAY_S = 1.0
 
-_ERROR_BYTES = 1024
+_MAX_START_ERROR_BYTES = 1024
 
 _WATCHDOG_COMMAND = (sys.executable, "-I", "-S", watchdog.__file__)
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -110,7 +110,7 @@ class Watchdog:
         The exit code can't show this, because the command itself may exit with 126 or 127.
         """
         try:
-            return os.read(self._errors_reader, _ERROR_BYTES).decode(errors="replace")
+            return os.read(self._errors_reader, _MAX_START_ERROR_BYTES).decode(errors="replace")
         except BlockingIOError:
             return None
 

@@ -39,7 +39,7 @@ def spawn_tracked_process(start: Callable[[], subprocess.Popen[bytes]]) -> subpr
 
 
 @cache
-def reap_orphans() -> None:
+def start_orphan_reaper() -> None:
     """Start the background reaper thread if this process inherits orphans. Repeated calls do nothing."""
     if _is_init_or_subreaper():
         run_in_daemon_thread(_reap_forever)

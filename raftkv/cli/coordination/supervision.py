@@ -18,7 +18,7 @@ import click
 
 from raftkv.base.gc_threshold import restore_gc_threshold
 from raftkv.base.platforms import require_unix
-from raftkv.cli.coordination.orphans import reap_orphans
+from raftkv.cli.coordination.orphans import start_orphan_reaper
 from raftkv.cli.options import combine_options, parse_time_limit
 from raftkv.cli.signals import SigtermHandler, exit_on_sigterm, has_seen_sigterm
 
@@ -73,7 +73,7 @@ def init_supervisor(stop: Callable[[], object] | None = None) -> None:
         exit_on_sigterm()
     else:
         signal.signal(signal.SIGTERM, SigtermHandler(stop))
-    reap_orphans()
+    start_orphan_reaper()
     restore_gc_threshold()
 
 

@@ -56,12 +56,12 @@ def playground(*, nodes: int, consensus: str, port: int, trace: BinaryIO | None,
         del os.environ[name]
     try:
         with suppress(asyncio.CancelledError):
-            asyncio.run(_run_playground(settings, opens=opens))
+            asyncio.run(_run_playground(settings, open_browser=opens))
     except (PlaygroundError, OSError) as error:
         raise CliError(f"can't start the playground: {error}") from None
 
 
-async def _run_playground(settings: PlaygroundSettings, *, opens: bool) -> None:
+async def _run_playground(settings: PlaygroundSettings, *, open_browser: bool) -> None:
     from raftkv.playground.server import run_playground  # noqa: PLC0415
 
     task = asyncio.current_task()
@@ -78,7 +78,7 @@ async def _run_playground(settings: PlaygroundSettings, *, opens: bool) -> None:
         url = f"http://{HOST}:{settings.port}/ui{'#traces' if settings.traces else ''}"
         click.echo(f"The playground is at {url}")
         click.echo(f"Its nodes are real. Try: curl {cluster.nodes['n1'].url}/v1/cluster\nCtrl-C stops them.")
-        if opens:
+        if open_browser:
             # Opening the browser may block, so it gets its own thread.
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
         await asyncio.Event().wait()

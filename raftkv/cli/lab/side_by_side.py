@@ -14,7 +14,7 @@ from raftkv.sim.explain.compare import ComparisonScenario
 from raftkv.sim.explain.diagram import SequenceDiagram
 from raftkv.sim.explain.recording import ProtocolRecording
 
-MAX_LINE = 100  # characters in a line of prose
+MAX_PROSE_WIDTH = 100  # characters in a line of prose
 
 # The minimum terminal width, in columns, at which two diagrams fit side by side.
 MIN_WIDTH = 76
@@ -45,11 +45,11 @@ def render_comparison(
 ) -> RenderableType:
     """Render the complete comparison for a terminal that is ``width`` columns wide."""
     parts = (
-        Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_LINE),
+        Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_PROSE_WIDTH),
         _render_legend(),
         _render_diagrams(recordings, width),
         _render_stats(recordings),
-        Constrain(Text.assemble(("Explanation: ", "bold"), scenario.explanation), MAX_LINE),
+        Constrain(Text.assemble(("Explanation: ", "bold"), scenario.explanation), MAX_PROSE_WIDTH),
     )
     return Group(*(line for part in parts for line in (part, "")))
 

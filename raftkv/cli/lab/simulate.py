@@ -19,7 +19,7 @@ from raftkv.cli.output import CliError, is_stdout_terminal
 if TYPE_CHECKING:
     from raftkv.sim.report import SimulationReport
 
-SHOWN_FAILURES = 5
+MAX_SHOWN_FAILURES = 5
 
 
 @click.command()
@@ -182,7 +182,7 @@ def _simulate_seeds(
                     _show_minimized_failure(
                         shrink(report, play_only=play_seed), len(report.faults), repeat_options, echo
                     )
-            if (report.failure is not None and len(totals.failed_seeds) <= SHOWN_FAILURES) or trace:
+            if (report.failure is not None and len(totals.failed_seeds) <= MAX_SHOWN_FAILURES) or trace:
                 echo(report.trace)
                 echo(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
     return totals

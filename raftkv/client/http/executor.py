@@ -75,7 +75,13 @@ class RequestExecutor:
         self.timeout_s = positive_timeout_s(timeout)
         self.tls = tls
         self.sender = RequestSender(
-            runtime, transport, endpoints, learn=learn, websocket=websocket, tls=tls, credentials=credentials
+            runtime,
+            transport,
+            endpoints,
+            discover=learn,
+            websocket=websocket,
+            tls=tls,
+            credentials=credentials,
         )
         self.availability = self.sender.availability
         self.discovery = self.sender.discovery

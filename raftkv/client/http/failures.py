@@ -105,10 +105,10 @@ class FailureTracker:
         if _rank_error(error) >= min_rank:
             self._best_response_error = error
 
-    def record_reasons(self, endpoints: EndpointPool, *, is_late_and_short: bool) -> None:
+    def record_reasons(self, endpoints: EndpointPool, *, is_near_deadline: bool) -> None:
         """Save the endpoints' failure reasons, to report them if no node responds."""
         # An attempt just before the deadline may have simply run out of time, so keep the earlier reasons.
-        if not (is_late_and_short and self._reasons):
+        if not (is_near_deadline and self._reasons):
             self._reasons = endpoints.failure_summary
 
     def may_be_applied(self, running: int) -> bool:

@@ -72,8 +72,8 @@ class Permit:
 
     __slots__ = ("_semaphore", "_wake")
 
-    def __init__(self, limit: FifoSemaphore) -> None:
-        self._semaphore = limit
+    def __init__(self, semaphore: FifoSemaphore) -> None:
+        self._semaphore = semaphore
         self._wake: Callable[[], object] | None = None
 
     def __enter__(self) -> Self:

@@ -67,7 +67,7 @@ class RequestSender:
         transport: ClientTransport,
         endpoints: EndpointPool,
         *,
-        learn: bool,
+        discover: bool,
         websocket: bool,
         tls: TlsSettings,
         credentials: Credentials,
@@ -77,7 +77,7 @@ class RequestSender:
         self.credentials = credentials
         self.cluster = ClusterIdTracker()
         self.availability = AvailabilityTracker()
-        self.discovery = EndpointDiscovery(runtime, endpoints, self.send_once, enabled=learn)
+        self.discovery = EndpointDiscovery(runtime, endpoints, self.send_once, enabled=discover)
         self.limits = ConcurrencyLimits(runtime, self.discovery.get_group_name)
         get_tls_context = TlsContextLoader(tls).get_context
         self.sockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)

@@ -215,7 +215,7 @@ class _MonitoredBlock:
         self.overdue_reasons: list[ActivityStopped | TimeLimitExceeded] = []
 
         # Whether the monitor task has finished handling this block.
-        self.is_checked = False
+        self.is_handled = False
         self._finish_permits = AtomicCounter(1)
 
     def try_finish(self) -> bool:
@@ -356,7 +356,7 @@ class StoppableActivity:
             self.worker_tasks.discard(worker)
             finished_in_time = block.try_finish()
         if not finished_in_time:
-            await self.changed.wait_until(lambda: block.is_checked)
+            await self.changed.wait_until(lambda: block.is_handled)
 
     def _start_monitoring(self, block: _MonitoredBlock) -> None:
         # Publish the block before reading ``_next_check_at``. Then either the monitor sees the new block, or
@@ -369,7 +369,7 @@ class StoppableActivity:
             self.changed.notify()
 
     def _get_deadline(self, block: _MonitoredBlock | None) -> float:
-        return inf if block is None or block.is_checked else min(block.deadline, self._grace_deadline)
+        return inf if block is None or block.is_handled else min(block.deadline, self._grace_deadline)
 
     async def _run_monitor(self) -> None:
         """Sleep until the latest block's deadline and handle it, repeating until the activity finishes."""
@@ -392,7 +392,7 @@ class StoppableActivity:
                 if block.on_overdue is not None:
                     await block.on_overdue(reason)
         finally:
-            block.is_checked = True
+            block.is_handled = True
             self.changed.notify()
 
     async def _wait_done_or_overdue(

@@ -54,8 +54,8 @@ class EventLoopRuntime:
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
 
-    def spawn_periodic(self, step: PeriodicStep, pause: StepDelay) -> asyncio.Task[None]:
-        return self.spawn(self._run_periodic_loop(step, pause, Instant()))
+    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepDelay) -> asyncio.Task[None]:
+        return self.spawn(self._run_periodic_loop(step, initial_delay, Instant()))
 
     async def _run_periodic_loop(
         self, step: PeriodicStep, initial_delay: StepDelay, spawned_at: Instant

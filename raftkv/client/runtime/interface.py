@@ -94,7 +94,7 @@ class Runtime(Protocol):
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
-    def spawn_periodic(self, step: PeriodicStep, pause: StepDelay) -> Task[None]:
+    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepDelay) -> Task[None]:
         """Run ``step`` in the background after an initial delay, and after each delay that it returns."""
 
     def current_task(self) -> object:

@@ -22,7 +22,7 @@ from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay
 from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_boot_s
 
 # Per pool.
-MAX_THREADS = 16
+MAX_THREADS_PER_POOL = 16
 
 # The pool key for steps whose deadline has passed.
 _OVERDUE_POOL = object()
@@ -125,7 +125,7 @@ class PeriodicScheduler:
         self._ready = dict(ready)
         worker_counts = Counter(self._workers.copy().values())
         for pool_key, tasks in ready.items():
-            for _ in range(min(len(tasks), MAX_THREADS - worker_counts[pool_key])):
+            for _ in range(min(len(tasks), MAX_THREADS_PER_POOL - worker_counts[pool_key])):
                 self._start_worker(pool_key)
 
     def _start_worker(self, pool_key: Hashable) -> None:

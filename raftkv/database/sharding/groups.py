@@ -341,7 +341,7 @@ def _make_rpc_stub(
 
     async def call(client: GroupClient, /, *arguments: P.args, **options: P.kwargs) -> T:
         deadline = cast(float, options["deadline"])
-        result = await client._api.call(method.__name__, *arguments, deadline=deadline)
+        result = await client._channel.call(method.__name__, *arguments, deadline=deadline)
         return cast(T, result) if decode_result is None else decode_result(result)
 
     return call
@@ -363,7 +363,7 @@ class GroupClient:
     """
 
     def __init__(self, channel: GroupRpcChannel) -> None:
-        self._api = channel
+        self._channel = channel
 
     state = _make_rpc_stub(GroupRpcHandler.state, GroupState._make)
     table = _make_rpc_stub(GroupRpcHandler.table)

@@ -54,7 +54,7 @@ class DiscoveredCluster(NamedTuple):
     urls: tuple[str, ...]
     state: GroupState
     # None if the cluster isn't a group of a sharded store.
-    affiliation: GroupMembership | None
+    membership: GroupMembership | None
     table: ShardOwnerTable | None
     # Whether the cluster isn't a group, and has no keys or leases.
     is_empty: bool
@@ -62,11 +62,11 @@ class DiscoveredCluster(NamedTuple):
     @property
     def is_live(self) -> bool:
         """Whether the cluster is a group of a running store."""
-        return self.affiliation is not None and self.affiliation.status is GroupStatus.MEMBER
+        return self.membership is not None and self.membership.status is GroupStatus.MEMBER
 
     @property
     def is_removed(self) -> bool:
-        return self.affiliation is not None and self.affiliation.status is GroupStatus.REMOVED
+        return self.membership is not None and self.membership.status is GroupStatus.REMOVED
 
 
 class ConfirmationResult(NamedTuple):
@@ -236,7 +236,7 @@ class RestoreConfirmation:
         self, home: DiscoveredCluster, others: Sequence[DiscoveredCluster]
     ) -> ShardOwnerTable | None:
         """Return this store's latest table, preferring the tables of live groups to those from backups."""
-        home_ids = self._ancestors if home.affiliation is None else [home.affiliation.group_id]
+        home_ids = self._ancestors if home.membership is None else [home.membership.group_id]
         ranked_tables = []
         for cluster in (home, *others):
             table = cluster.table
@@ -271,7 +271,7 @@ class RestoreConfirmation:
                     "--replace. For a separate store, restore all groups, and name them with "
                     "--group NAME=URLS"
                 )
-            if unsharded := [name for name, cluster in clusters.items() if cluster.affiliation is None]:
+            if unsharded := [name for name, cluster in clusters.items() if cluster.membership is None]:
                 raise ChangeRefused(
                     f"nothing was changed: the cluster for {unsharded[0]} was not restored from a backup of "
                     "this store. To use it anyway, add --replace"
@@ -285,7 +285,7 @@ class RestoreConfirmation:
 
         ``home_id`` is the id of the local cluster.
         """
-        membership = cluster.affiliation
+        membership = cluster.membership
         group = old_table.groups.get(name)
         cluster_id = cluster.state.cluster_id
         if cluster_id in old_table.fenced or (
@@ -327,13 +327,13 @@ class RestoreConfirmation:
         home_id = clusters[old_table.home].state.cluster_id
         store_id = self._choose_store_id(old_table, clusters)
         revision = max(cluster.state.restored_revision for cluster in clusters.values())
-        if any(cluster.affiliation is None for name, cluster in clusters.items() if name != old_table.home):
+        if any(cluster.membership is None for name, cluster in clusters.items() if name != old_table.home):
             # An empty cluster starts at an unused revision, as it would after a restore.
             revision = choose_unused_revision(max(revision, old_table.version), time.time())
         for name, cluster in clusters.items():
             step: ShardingStep
-            if cluster.affiliation is not None:
-                step = steps.Follow(store_id, cluster.affiliation.home, revision)
+            if cluster.membership is not None:
+                step = steps.Follow(store_id, cluster.membership.home, revision)
             elif name == old_table.home:
                 step = steps.TakeOver(old_table.encode())
             else:
@@ -376,7 +376,7 @@ class RestoreConfirmation:
         # Include the groups' previous home clusters, because one whose confirmation was interrupted is in no
         # table.
         former_ids |= {
-            cluster.affiliation.home for cluster in clusters.values() if cluster.affiliation is not None
+            cluster.membership.home for cluster in clusters.values() if cluster.membership is not None
         }
         replaced = sorted(former_ids - {"", *_collect_cluster_ids(groups), *old_table.fenced})
         fenced = (*old_table.fenced, *replaced) if self._replace else ()
@@ -432,7 +432,7 @@ def _probe_deadline(deadline: float) -> float:
 
 def _check_is_home_cluster(home: DiscoveredCluster, addresses: Mapping[str, Sequence[str]]) -> None:
     """Raise ``NotFound`` or ``ChangeRefused`` unless this cluster can act as the home cluster."""
-    membership = home.affiliation
+    membership = home.membership
     table = home.table
     if membership is None:
         if not addresses:

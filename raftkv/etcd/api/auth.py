@@ -38,7 +38,7 @@ async def authenticate(call: EtcdCall, request: Message) -> Fields:
         raise failed_precondition_error("authentication is not enabled")
     try:
         source = call.connection.client, request.name
-        token, call.database = await call.context.logins.log_in(
+        token, call.database = await call.context.authenticator.log_in(
             source, request.password, call.context.timeout_s
         )
     except Unauthenticated:

@@ -148,8 +148,8 @@ class ServerContext:
         self.database = port.database
         self.service = port.database.service
         self.limits = port.limits
-        self.logins = port.authenticator
-        self.traffic = port.request_metrics
+        self.authenticator = port.authenticator
+        self.request_metrics = port.request_metrics
         self.audit = port.audit
         self.budget = port.connections.budget
         self.cluster_id = derive_etcd_id(self.service.cluster_id)
@@ -268,7 +268,7 @@ class EtcdCall:
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
         """Record the call and its ``operation`` in the audit log, if enabled, and in ``RequestStats``."""
         audit = self.context.audit
-        stats = self.context.traffic.stats
+        stats = self.context.request_metrics.stats
         method = self.method
         weight = stats.sample_request(self.started_s)
         if (audit is not None or weight is not None) and not method.is_probe:
@@ -312,17 +312,17 @@ class EtcdCall:
         # never reads from a partly applied log.
         if not self.method.reports_status:
             return True
-        return self.context.logins.etcd_needs_account_lookup(self.token, self.connection.transport)
+        return self.context.authenticator.etcd_needs_account_lookup(self.token, self.connection.transport)
 
     def may_be_newly_created(self) -> bool:
         if self.token:
             return looks_like_token(self.token.removeprefix("Bearer "))
-        return self.context.logins.etcd_needs_account_lookup(self.token, self.connection.transport)
+        return self.context.authenticator.etcd_needs_account_lookup(self.token, self.connection.transport)
 
     async def authenticate(self, deadline: float) -> UserDatabase:
         """Authenticate by token, or else by client certificate. Set and return the user's ``database``."""
         if self.token:
-            database = await self.context.logins.authenticate_etcd_token(self.token, deadline)
+            database = await self.context.authenticator.authenticate_etcd_token(self.token, deadline)
         else:
             database = self._authenticate_certificate()
         self.database = database
@@ -332,7 +332,7 @@ class EtcdCall:
         if self.connection.transport is None:
             raise ConnectionResetError("the client is gone")
         try:
-            database = self.context.logins.authenticate_certificate(self.connection.transport)
+            database = self.context.authenticator.authenticate_certificate(self.connection.transport)
         except Unauthenticated as error:
             # etcd treats such a certificate as a user without permissions.
             raise PermissionDenied(error.detail) from None
@@ -552,13 +552,13 @@ class EtcdCall:
         await self.write(chunks)
         self.reservation.add_response_bytes(-self.reservation.response_bytes)
 
-    async def write(self, pieces: Sequence[Chunk]) -> None:
+    async def write(self, chunks: Sequence[Chunk]) -> None:
         """Write one encoded message, with backpressure. Raises ConnectionError if the client is gone."""
-        remaining_bytes = sum(map(len, pieces))
+        remaining_bytes = sum(map(len, chunks))
         slicer = TimeSlicer()
         part: list[bytes] = []
         part_bytes = 0
-        for chunk in pieces:
+        for chunk in chunks:
             if part_bytes >= PART_BYTES and chunk:
                 remaining_bytes -= part_bytes
                 await self._write_pausable_part(part, remaining_bytes)
@@ -604,7 +604,7 @@ class EtcdCall:
             )
             self.reservation.release_reservation()
 
-    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
+    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``left_bytes`` of the message remain.
 
         An implementation sets ``is_mid_message``, and returns when the client has read nearly everything.

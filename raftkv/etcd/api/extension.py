@@ -34,7 +34,7 @@ class EtcdApi:
     def __init__(self, port: ClientPortContext) -> None:
         # None until the first request.
         self.gateway: JsonGateway | None = None
-        self._port = port
+        self._port_context = port
         self._import_future: asyncio.Future[None] | None = None
 
     def has_path(self, path: str) -> bool:
@@ -49,7 +49,7 @@ class EtcdApi:
             return None
         from raftkv.etcd.api.grpc import GrpcConnection  # noqa: PLC0415 - optional
 
-        return GrpcConnection(gateway.server, self._port.connections, client)
+        return GrpcConnection(gateway.server, self._port_context.connections, client)
 
     def drain(self) -> None:
         if self.gateway is not None:
@@ -63,7 +63,7 @@ class EtcdApi:
         from raftkv.etcd.api.gateway import JsonGateway  # noqa: PLC0415
 
         if self.gateway is None:
-            self.gateway = JsonGateway(self._port)
+            self.gateway = JsonGateway(self._port_context)
         return self.gateway
 
 

@@ -217,9 +217,9 @@ class _HttpCall(EtcdCall):
     def release_request_memory(self) -> None:
         self._exchange.memory.release_charged_bytes()
 
-    async def write(self, pieces: Sequence[Chunk]) -> None:
+    async def write(self, chunks: Sequence[Chunk]) -> None:
         await super().write(
-            [b'{"result":', *pieces, self._message_suffix] if self.method.server_streaming else pieces
+            [b'{"result":', *chunks, self._message_suffix] if self.method.server_streaming else chunks
         )
         self.connection.may_pause = self.method.is_long_running
 
@@ -227,21 +227,21 @@ class _HttpCall(EtcdCall):
         super().pause()
         self.connection.may_pause = self.paused_bytes > 0
 
-    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
+    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         is_continuation = self.is_mid_message
-        self.is_mid_message = left_bytes > 0
+        self.is_mid_message = remaining_bytes > 0
         if self._stream is None:
             self.connection.is_watcher = self.method.is_long_running
             self._stream = web.StreamResponse(headers=_JSON_HEADERS | {"X-Accel-Buffering": "no"})
             if not self.method.server_streaming:
-                self._stream.content_length = sum(map(len, pieces)) + left_bytes
+                self._stream.content_length = sum(map(len, chunks)) + remaining_bytes
             await self._exchange.send_headers(self._stream)
         if self.method.server_streaming:
             await self._exchange.write_chunk(
-                self._stream, pieces, left_bytes, is_continuation=is_continuation
+                self._stream, chunks, remaining_bytes, is_continuation=is_continuation
             )
         else:
-            await self._stream.write(b"".join(pieces))
+            await self._stream.write(b"".join(chunks))
 
     def finish(self, response: list[bytes], error: GrpcError | None) -> None:
         self._response = response
@@ -277,17 +277,17 @@ class _WebSocketCall(_HttpCall):
                 self.is_half_closed = not self.method.client_streaming
         raise GrpcError(StatusCode.CANCELED, "context canceled")
 
-    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
+    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         is_continuation = self.is_mid_message
-        self.is_mid_message = left_bytes > 0
-        size_bytes = sum(map(len, pieces))
-        if (size_bytes <= LARGE_BYTES and not (is_continuation or left_bytes)) or self._socket.closed:
-            await self._socket.send_frame(b"".join(pieces), WSMsgType.TEXT)
+        self.is_mid_message = remaining_bytes > 0
+        size_bytes = sum(map(len, chunks))
+        if (size_bytes <= LARGE_BYTES and not (is_continuation or remaining_bytes)) or self._socket.closed:
+            await self._socket.send_frame(b"".join(chunks), WSMsgType.TEXT)
         else:
             # aiohttp can only send whole messages, so write the fragments directly. Each part must be a
             # complete frame, because aiohttp may send a pong between any two parts.
-            header = _make_frame_header(size_bytes, is_first=not is_continuation, is_last=not left_bytes)
-            self.connection.require_open_transport().writelines([header, *pieces])
+            header = _make_frame_header(size_bytes, is_first=not is_continuation, is_last=not remaining_bytes)
+            self.connection.require_open_transport().writelines([header, *chunks])
             await self.connection.wait_until_writable()
 
 

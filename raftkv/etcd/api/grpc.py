@@ -84,26 +84,26 @@ class GrpcConnection(asyncio.Protocol):
         # Calls that are waiting for the client to read more of their response.
         self.blocked_calls: set[_GrpcCall] = set()
         self.server = server
-        self._clients = registry
+        self._registry = registry
         self._receive_buffer = bytearray()
         self._authority_rewriter = AuthorityHeaderRewriter()
         self._loop = asyncio.get_running_loop()
         self._last_active_s = self._loop.time()
-        self._is_paused = False
+        self._is_writing_paused = False
         self._is_flush_scheduled = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
-        self._clients.register(self, transport)
+        self._registry.register(self, transport)
         self.http2.initiate_connection(_SETTINGS)
         self.http2.set_local_window_size(_WINDOW_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        self._clients.unregister(self)
+        self._registry.unregister(self)
         if self.usage is not None:
             self.usage.on_disconnect(self)
-        self._clients.schedule_cleanup(self.cancel_for_shutdown)
+        self._registry.schedule_cleanup(self.cancel_for_shutdown)
 
     # -- reading -------------------------------------------------------------------------------------------
 
@@ -150,13 +150,13 @@ class GrpcConnection(asyncio.Protocol):
         for event in self.http2.events():
             event_type = type(event)
             if event_type is ngh2.RequestReceived:
-                self._start_call(event.stream_id, dict(event.headers), has_ended=event.end_stream)
+                self._start_call(event.stream_id, dict(event.headers), is_half_closed=event.end_stream)
             elif event_type is ngh2.DataReceived and (call := self.calls.get(event.stream_id)):
                 call.on_data_received(event.data, is_last=event.end_stream)
             elif event_type is ngh2.StreamClosed and (call := self.calls.get(event.stream_id)):
                 call.cancel()
 
-    def _start_call(self, stream_id: int, headers: dict[Any, Any], *, has_ended: bool) -> None:
+    def _start_call(self, stream_id: int, headers: dict[Any, Any], *, is_half_closed: bool) -> None:
         server = self.server
         method = GRPC_METHODS.get(headers.get(b":path", b""))
         if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
@@ -175,7 +175,7 @@ class GrpcConnection(asyncio.Protocol):
             call = _GrpcCall(server.context, method, self)
             self.calls[stream_id] = call
             call.stream_id = stream_id
-            call.is_half_closed = has_ended
+            call.is_half_closed = is_half_closed
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.forwarded_for = headers.get(b"x-forwarded-for", b"")
             call.needs_leader = headers.get(b"hasleader") == b"true"
@@ -205,33 +205,33 @@ class GrpcConnection(asyncio.Protocol):
         if self.transport is None or self.transport.is_closing():
             return
         try:
-            data = b"" if self._is_paused else self.http2.data_to_send(_WRITE_BYTES)
+            data = b"" if self._is_writing_paused else self.http2.data_to_send(_WRITE_BYTES)
         except ngh2.NGH2Error:
             self.transport.abort()
             return
         self.transport.write(data)
         self._handle_events()
-        self.count_unread()
+        self.update_unread_bytes()
         for call in self.blocked_calls:
             call.wake()
         if len(data) == _WRITE_BYTES:
             self.flush_soon()
-        elif not (self._is_paused or self.http2.want_read or self.http2.want_write):
+        elif not (self._is_writing_paused or self.http2.want_read or self.http2.want_write):
             self.transport.close()
 
-    def count_unread(self) -> None:
+    def update_unread_bytes(self) -> None:
         """Report to the connection registry how many response bytes the client hasn't read yet."""
         if self.transport is not None and not self.transport.is_closing():
-            self._clients.set_unread_bytes(self, self.queued_bytes + self.transport.get_write_buffer_size())
+            self._registry.set_unread_bytes(self, self.queued_bytes + self.transport.get_write_buffer_size())
 
-    def note_progress(self) -> None:
-        self._clients.record_read_progress(self)
+    def record_read_progress(self) -> None:
+        self._registry.record_read_progress(self)
 
     def pause_writing(self) -> None:
-        self._is_paused = True
+        self._is_writing_paused = True
 
     def resume_writing(self) -> None:
-        self._is_paused = False
+        self._is_writing_paused = False
         self.flush_soon()
 
     # -- the ``ClientConnection`` interface ----------------------------------------------------------------
@@ -373,17 +373,17 @@ class _GrpcCall(EtcdCall):
             http2.send_data(self.stream_id, prefix + chunk)
             prefix = b""
         if size_bytes > _CALL_BYTES:
-            self.connection.count_unread()
+            self.connection.update_unread_bytes()
 
-    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
+    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         connection = self.connection
         try:
-            self._queue_response_data(pieces, left_bytes)
+            self._queue_response_data(chunks, remaining_bytes)
             connection.flush_soon()
             while (queued_bytes := connection.http2.queued_body_size(self.stream_id)) > QUEUED_BYTES:
                 connection.blocked_calls.add(self)
                 await self._wait_for_client_read(queued_bytes)
-                connection.note_progress()
+                connection.record_read_progress()
         except ngh2.NGH2Error:
             raise ConnectionResetError("the client is gone") from None
         finally:

@@ -162,7 +162,9 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
             enqueue_result = await enqueue_task
             if not has_lease:
                 await call.context.database.execute(Revoke(lease), deadline=call.deadline)
-            elif (holder := await _leave_wait_queue(call, query, key)) and call.context.traffic.is_draining:
+            elif (
+                holder := await _leave_wait_queue(call, query, key)
+            ) and call.context.request_metrics.is_draining:
                 # The lock was acquired during shutdown. Report success, because an error would hide from the
                 # client that it holds the lock.
                 call.database.open_range(query.start, query.end)

@@ -48,7 +48,7 @@ _MAX_REVISIONS = 1_000  # per message
 _MESSAGE_BYTES = 1 << 20
 
 # Upper bound on an event's size, excluding its keys and rows.
-_EVENT_BYTES = 100
+_EVENT_OVERHEAD_BYTES = 100
 
 # Memory per change that is waiting to be encoded.
 _REFERENCE_BYTES = 32
@@ -60,7 +60,7 @@ _MAX_REQUESTS = 1_000
 _MAX_PULLS = 16
 
 # Messages up to this size are sent even if the byte budget (``--max-buffer-bytes``) is exhausted.
-_SMALL_BYTES = 16 << 10
+_BUDGET_EXEMPT_BYTES = 16 << 10
 _MAX_COMPACTED_IDS = 100
 _POLL_S = 0.05
 
@@ -364,7 +364,7 @@ class _WatchStream:
         context = call.context
 
         # A sample suffices, because this many changes always exceed ``LARGE_BYTES``.
-        sample = changes[: LARGE_BYTES // _EVENT_BYTES + 1]
+        sample = changes[: LARGE_BYTES // _EVENT_OVERHEAD_BYTES + 1]
         total_bytes = sum(map(_estimate_event_bytes, sample))
         call.unsent_bytes = total_bytes * len(changes) // max(1, len(sample))
         if total_bytes > LARGE_BYTES:
@@ -374,7 +374,7 @@ class _WatchStream:
             and _event_cache_key(call, changes[0], with_previous) not in context.event_cache
         ):
             await call.reservation.wait_and_reserve(min(total_bytes, PAGE_BYTES))
-        while total_bytes > _SMALL_BYTES and context.budget.is_exhausted:
+        while total_bytes > _BUDGET_EXEMPT_BYTES and context.budget.is_exhausted:
             await asyncio.sleep(_POLL_S)
             await wait_for_time_slice()
         max_bytes = context.limits.max_request_bytes if subscription.allows_fragments else float("inf")
@@ -434,7 +434,7 @@ def _estimate_event_bytes(change: Change, *, with_previous: bool = True) -> int:
     """Return an upper bound on the size of a change's event."""
     _, key, old, new = change
     previous_bytes = len(old or b"") if with_previous else 0
-    return 2 * len(key) + previous_bytes + len(new or b"") + _EVENT_BYTES
+    return 2 * len(key) + previous_bytes + len(new or b"") + _EVENT_OVERHEAD_BYTES
 
 
 def _event_cache_key(call: EtcdCall, change: Change, with_previous: bool) -> Hashable:

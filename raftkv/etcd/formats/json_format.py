@@ -68,18 +68,18 @@ class JsonCodec:
 
     separator = b","
 
-    def decode(self, kind: Descriptor, data: bytes) -> Message:
+    def decode(self, descriptor: Descriptor, data: bytes) -> Message:
         """Decode the first JSON value in ``data``, ignoring the rest. Empty input is an empty message."""
         # Estimate the number of values by counting commas and opening brackets.
         if len(data) > _MAX_VALUES and len(data) - len(data.translate(None, b",[{")) > _MAX_VALUES:
             raise ValueError("etcdserver: request is too large")
         try:
             try:
-                return self.from_document(kind, msgspec.json.decode(data))
+                return self.from_document(descriptor, msgspec.json.decode(data))
             except ValueError:
                 # Fall back to the slower parser, which allows trailing text and preserves float literals.
                 return self.from_document(
-                    kind, _parse_first_value(data.decode("utf-8", "replace").strip() or "{}")
+                    descriptor, _parse_first_value(data.decode("utf-8", "replace").strip() or "{}")
                 )
         except RecursionError:
             raise ValueError("exceeded max depth") from None
@@ -88,15 +88,17 @@ class JsonCodec:
         """Convert already parsed JSON to a message."""
         return get_message_class(descriptor)(**_read_message(descriptor, document))
 
-    def encode(self, kind: Descriptor, fields: Fields) -> bytes:
-        return msgspec.json.encode(_write_message(kind, fields))
+    def encode(self, descriptor: Descriptor, fields: Fields) -> bytes:
+        return msgspec.json.encode(_write_message(descriptor, fields))
 
-    def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
+    def encode_chunks(
+        self, descriptor: Descriptor, fields: Fields, make_chunk: ChunkFactory
+    ) -> Iterator[Chunk]:
         yield b"{"
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
         for field_index, (name, value) in enumerate(present):
-            field = kind.fields_by_name[name]
-            write = _get_field_writers(kind)[name]
+            field = descriptor.fields_by_name[name]
+            write = _get_field_writers(descriptor)[name]
             yield b'%b"%b":%b' % (
                 b"," if field_index else b"",
                 name.encode(),
@@ -105,24 +107,24 @@ class JsonCodec:
             if is_nested_response(field, value):
                 for index, response in enumerate(value if field.is_repeated else [value]):
                     yield b"," if index else b""
-                    yield from self.encode_chunks(field.message_type, response, make)
+                    yield from self.encode_chunks(field.message_type, response, make_chunk)
             elif field.is_repeated:
                 repeated = LazyRepeatedField.from_values(value)
                 for index, part in enumerate(repeated.parts):
                     yield b"," if index else b""
-                    yield make(partial(_encode_repeated_part, write, repeated, part))
+                    yield make_chunk(partial(_encode_repeated_part, write, repeated, part))
             else:
                 yield msgspec.json.encode(write(value))
             yield b"]" if field.is_repeated else b""
         yield b"}"
 
-    def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
-        return self.encode(kind.fields_by_name[name].message_type, fields)
+    def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
+        return self.encode(descriptor.fields_by_name[name].message_type, fields)
 
     def encode_with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+        self, descriptor: Descriptor, fields: Fields, name: str, elements: list[Chunk]
     ) -> list[Chunk]:
-        head = b'%b,"%b":[' % (self.encode(kind, fields)[:-1], name.encode())
+        head = b'%b,"%b":[' % (self.encode(descriptor, fields)[:-1], name.encode())
         separated = [chunk for element in elements for chunk in (self.separator, element)]
         return [head, *separated[1:], b"]}"]
 

@@ -28,8 +28,8 @@ Descriptor = Any
 Fields = dict[str, Any]
 """The fields of a message, ordered by field number. Fields that are None are omitted."""
 
-_SLICE_ITEMS = 200
-_SLICE_BYTES = 256 << 10
+_BATCH_ITEMS = 200
+_BATCH_BYTES = 256 << 10
 
 # NB: not the default pool, because a program that embeds a node may also use an etcd client library, which
 # registers the same message names.
@@ -123,20 +123,22 @@ class MessageCodec(Protocol):
     # The delimiter between the elements of a repeated field.
     separator: bytes
 
-    def decode(self, kind: Descriptor, data: bytes) -> Message:
+    def decode(self, descriptor: Descriptor, data: bytes) -> Message:
         """Decode a message. Raises ValueError if ``data`` is invalid."""
         ...
 
-    def encode(self, kind: Descriptor, fields: Fields) -> bytes: ...
+    def encode(self, descriptor: Descriptor, fields: Fields) -> bytes: ...
 
-    def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
+    def encode_chunks(
+        self, descriptor: Descriptor, fields: Fields, make_chunk: ChunkFactory
+    ) -> Iterator[Chunk]:
         """Encode a large message in chunks. Each chunk takes about a millisecond, and may be empty.
 
         Repeated fields may be given as ``LazyRepeatedField``.
         """
         ...
 
-    def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+    def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
         """Encode one element of the repeated field ``name``.
 
         The result can be reused in many messages through ``encode_with_elements``.
@@ -144,7 +146,7 @@ class MessageCodec(Protocol):
         ...
 
     def encode_with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+        self, descriptor: Descriptor, fields: Fields, name: str, elements: list[Chunk]
     ) -> list[Chunk]:
         """Encode ``fields``, followed by the pre-encoded ``elements`` of the repeated field ``name``.
 
@@ -162,15 +164,15 @@ class ProtobufCodec:
         # The last response header, and its encoding as the first field of a message.
         self._last_header: tuple[Fields | None, bytes] = None, b""
 
-    def decode(self, kind: Descriptor, data: bytes) -> Message:
+    def decode(self, descriptor: Descriptor, data: bytes) -> Message:
         try:
-            return get_message_class(kind).FromString(data)
+            return get_message_class(descriptor).FromString(data)
         except DecodeError as error:
             raise ValueError(f"grpc: error unmarshalling request: {error}") from None
 
-    def encode(self, kind: Descriptor, fields: Fields) -> bytes:
+    def encode(self, descriptor: Descriptor, fields: Fields) -> bytes:
         """Encode a message. The encoded header is cached, because all responses at a revision share it."""
-        message_class = get_message_class(kind)
+        message_class = get_message_class(descriptor)
         header = fields.get("header")
         if header is None:
             encoded: bytes = message_class(**fields).SerializeToString()
@@ -185,23 +187,27 @@ class ProtobufCodec:
             encoded += message_class(**other_fields).SerializeToString()
         return encoded
 
-    def encode_chunks(self, kind: Descriptor, fields: Fields, make: ChunkFactory) -> Iterator[Chunk]:
+    def encode_chunks(
+        self, descriptor: Descriptor, fields: Fields, make_chunk: ChunkFactory
+    ) -> Iterator[Chunk]:
         """Encode each field as a separate message. Protobuf merges concatenated messages into one."""
         for name, value in fields.items():
-            field = kind.fields_by_name[name]
+            field = descriptor.fields_by_name[name]
             if not is_nested_response(field, value):
                 if field.is_repeated:
                     repeated = LazyRepeatedField.from_values(value)
                     for part in repeated.parts:
-                        yield make(partial(self._encode_repeated_part, kind, name, repeated, part))
+                        yield make_chunk(
+                            partial(self._encode_repeated_part, descriptor, name, repeated, part)
+                        )
                 else:
-                    yield self.encode(kind, {name: value})
+                    yield self.encode(descriptor, {name: value})
                 continue
             for response in value if field.is_repeated else [value]:
                 # A nested message is prefixed with its length, so its chunks must be collected first.
                 # Meanwhile, empty chunks let the caller yield to the event loop.
                 nested_chunks = []
-                for chunk in self.encode_chunks(field.message_type, response, make):
+                for chunk in self.encode_chunks(field.message_type, response, make_chunk):
                     # NB: drop empty chunks, or their number would double with each nesting level.
                     if chunk:
                         nested_chunks.append(chunk)
@@ -210,17 +216,17 @@ class ProtobufCodec:
                 yield from nested_chunks
 
     def _encode_repeated_part(
-        self, kind: Descriptor, name: str, repeated: LazyRepeatedField, part: Any
+        self, descriptor: Descriptor, name: str, repeated: LazyRepeatedField, part: Any
     ) -> bytes:
-        return self.encode(kind, {name: repeated.convert(part)})
+        return self.encode(descriptor, {name: repeated.convert(part)})
 
-    def encode_element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
-        return self.encode(kind, {name: [fields]})
+    def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
+        return self.encode(descriptor, {name: [fields]})
 
     def encode_with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+        self, descriptor: Descriptor, fields: Fields, name: str, elements: list[Chunk]
     ) -> list[Chunk]:
-        return [self.encode(kind, fields), *elements]
+        return [self.encode(descriptor, fields), *elements]
 
 
 def is_nested_response(field: Descriptor, value: Any) -> bool:
@@ -235,7 +241,7 @@ def split_into_batches(values: Iterable[Any], size_of: Callable[[Any], int]) -> 
     for value in values:
         batch.append(value)
         size_bytes += size_of(value)
-        if len(batch) == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES:
+        if len(batch) == _BATCH_ITEMS or size_bytes >= _BATCH_BYTES:
             yield batch
             batch = []
             size_bytes = 0

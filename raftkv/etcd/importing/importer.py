@@ -47,14 +47,14 @@ from raftkv.state_machine.store.lease import MIN_TTL_MS
 from raftkv.state_machine.store.row import to_stored_key
 
 # Maximum number of changes or leases per part.
-_PART_CHANGES = SHORT_WORK // 2
+_MAX_PART_CHANGES = SHORT_WORK // 2
 
 # The higher limit for a part that contains only one revision.
-_REVISION_CHANGES = SHORT_WORK
-_PART_BYTES = 1 << 20
+_MAX_SINGLE_REVISION_CHANGES = SHORT_WORK
+_MAX_PART_BYTES = 1 << 20
 
 # Overhead per change, in addition to its key and row.
-_CHANGE_BYTES = 20
+_CHANGE_OVERHEAD_BYTES = 20
 
 # Polling interval for leases and compactions, which watches don't report.
 _CHECK_INTERVAL_S = 1.0
@@ -184,8 +184,8 @@ class EtcdImporter:
         changed += [
             (lease, max(1, ttl) * 1000) for lease, ttl in leases.items() if self.leases.get(lease) != ttl
         ]
-        for start in range(0, len(changed), _PART_CHANGES):
-            self._send_part(ImportLeases(changed[start : start + _PART_CHANGES]))
+        for start in range(0, len(changed), _MAX_PART_CHANGES):
+            self._send_part(ImportLeases(changed[start : start + _MAX_PART_CHANGES]))
         self.leases = leases
 
     def _import_versions(
@@ -248,7 +248,7 @@ class EtcdImporter:
         """Import a batch of queued revisions, and return whether there were any."""
         versions: list[KeyVersion] = []
         with suppress(queue.Empty):
-            while len(versions) < _PART_CHANGES:
+            while len(versions) < _MAX_PART_CHANGES:
                 item = changes.get(block=not versions, timeout=_POLL_S)
                 if isinstance(item, Exception):
                     raise item
@@ -321,10 +321,10 @@ def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int
         if part and part[-1][0] != revision:
             complete_count = len(part)
             complete_bytes = size_bytes
-        change_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
+        change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
         while part and (
-            len(part) >= (_PART_CHANGES if complete_count else _REVISION_CHANGES)
-            or size_bytes + change_bytes > _PART_BYTES
+            len(part) >= (_MAX_PART_CHANGES if complete_count else _MAX_SINGLE_REVISION_CHANGES)
+            or size_bytes + change_bytes > _MAX_PART_BYTES
         ):
             if complete_count:
                 yield part[:complete_count]

@@ -46,7 +46,7 @@ class CorruptionMonitor:
         worker: IoThread,
     ) -> None:
         """Create the monitor. File I/O runs on ``worker``."""
-        self._core = context
+        self._context = context
         self._node = context.replica.node
         self._files = startup_state.files
         self._wal = startup_state.wal
@@ -70,7 +70,7 @@ class CorruptionMonitor:
 
     @property
     def has_work(self) -> bool:
-        config = self._core.config
+        config = self._context.config
         return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
 
     def status(self) -> ScrubStatus:
@@ -85,7 +85,7 @@ class CorruptionMonitor:
 
     async def run(self) -> None:
         await self._wait_for_repair()
-        while interval_s := self._core.config.scrub_interval_s:
+        while interval_s := self._context.config.scrub_interval_s:
             await asyncio.sleep(min(interval_s, _RETRY_S) if self._corrupt_paths else interval_s)
             if self._has_replaced_log:
                 await self._remove_replaced_log()
@@ -147,7 +147,7 @@ class CorruptionMonitor:
         segments = [path for path in paths if path.suffix == ".log"]
         for path in paths:
             if path.name == IDENTITY_NAME:
-                await self._worker.run(lambda: write_identity(files, directory, self._core.identity))
+                await self._worker.run(lambda: write_identity(files, directory, self._context.identity))
             elif path.name == MANIFEST_NAME:
                 # Only the WAL writer thread writes the manifest. Force a new segment, which makes it do so.
                 self._wal.retire_segment(self._wal.durable_position[0])
@@ -165,7 +165,7 @@ class CorruptionMonitor:
 
     async def _discard_log_through(self, segment: Path) -> None:
         """Replace the log up to the end of ``segment`` with a snapshot."""
-        replica = self._core.replica
+        replica = self._context.replica
         log = self._node.log
         self._wal.retire_segment(segment)
 
@@ -181,7 +181,7 @@ class CorruptionMonitor:
         """Wait until the WAL writer thread has finished all operations queued so far."""
         done = asyncio.Event()
         # Index 0 drops no entries, so this call serves as a barrier.
-        self._core.disk.drop_before(Index(0), done.set)
+        self._context.disk.drop_before(Index(0), done.set)
         await done.wait()
 
     def _list_data_dir(self) -> list[str]:

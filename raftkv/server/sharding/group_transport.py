@@ -63,7 +63,7 @@ _HEALTH_CHECK = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=True)
 # A node needs no health check for this long after its last response.
 _HEALTH_TTL_S = 1.0
 
-_CHECK_TIMEOUT_S = 10.0
+_HEALTH_CHECK_TIMEOUT_S = 10.0
 
 # If a health check has no response after this delay, the next node is checked concurrently.
 _NEXT_CHECK_S = 0.1
@@ -78,7 +78,7 @@ _MIN_SHARE_FOR_RETRY = 0.1
 _MAX_CHECKS = 1024
 
 # By default, nodes reject a longer timeout.
-_MAX_CALL_S = 60.0
+_MAX_RPC_TIMEOUT_S = 60.0
 
 # These statuses don't consume the request's idempotency key, so a retry may still succeed.
 _RETRYABLE_STATUSES = frozenset({401, 403, 429})
@@ -136,7 +136,7 @@ class HttpGroupTransport:
         return self._has_certificate or bool(self._credentials.get_headers())
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupRpcChannel:
-        return _HttpGroupApi(self, self._credentials, urls, identity)
+        return _HttpGroupRpcChannel(self, self._credentials, urls, identity)
 
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
@@ -330,7 +330,7 @@ class HttpGroupTransport:
             while response is None:
                 with suppress(IdleConnectionClosed):
                     response = await self._send_and_verify_responder(
-                        node, self._health_check_pool, _HEALTH_CHECK, _CHECK_TIMEOUT_S
+                        node, self._health_check_pool, _HEALTH_CHECK, _HEALTH_CHECK_TIMEOUT_S
                     )
             with closing(response):
                 await response.read()
@@ -351,10 +351,10 @@ class HttpGroupTransport:
 
 
 @dataclass(frozen=True, slots=True)
-class _HttpGroupApi:
+class _HttpGroupRpcChannel:
     """Implements ``database.types.GroupRpcChannel`` over HTTP."""
 
-    groups: HttpGroupTransport
+    transport: HttpGroupTransport
 
     # This node's own credentials.
     credentials: Credentials
@@ -364,13 +364,13 @@ class _HttpGroupApi:
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         body = bytes(msgpack.packb((method, *arguments)))
-        deadline = min(deadline, _now() + _MAX_CALL_S)
+        deadline = min(deadline, _now() + _MAX_RPC_TIMEOUT_S)
         for credentials in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
             # The RPC is idempotent, because every step of a shard move can safely run twice.
             request = ForwardedRequest(
                 "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **credentials}, body, is_idempotent=True
             )
-            response = await self.groups.send(self.urls, self.identity, request, deadline)
+            response = await self.transport.send(self.urls, self.identity, request, deadline)
             if not isinstance(response.error, Unauthenticated):
                 break
         if response.error is not None:

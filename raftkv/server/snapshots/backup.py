@@ -45,14 +45,14 @@ class StateMachineBackup(Iterator[bytes]):
         self._chunks = _encode_snapshot(SnapshotEncoder(owner, meta), members, export)
 
     @property
-    def kept_bytes(self) -> int:
+    def retained_bytes(self) -> int:
         return self._export.retained_bytes
 
     def __next__(self) -> bytes:
         with self._throttle.measure_work():
             return next(self._chunks)
 
-    async def rest(self) -> None:
+    async def throttle(self) -> None:
         await self._throttle.pause()
 
     def close(self) -> None:

@@ -23,7 +23,7 @@ from raftkv.sim.checks.model_state import (
     ModelBudgetExceeded,
     ModelWorkBudget,
     compute_read_cost,
-    compute_write_cost,
+    count_full_kib,
     is_budget_exempt,
 )
 from raftkv.state_machine.commands.commands import (
@@ -329,7 +329,7 @@ class StoreModel:
                 self._budget.spend(
                     OPERATION_COST
                     + CHANGE_COST
-                    + WRITE_KIB_COST * compute_write_cost(value)
+                    + WRITE_KIB_COST * count_full_kib(value)
                     + (GRANT_COST if ttl_ms else 0)
                 )
                 return self._put(key, value, condition, lease, ttl_ms)
@@ -375,7 +375,7 @@ class StoreModel:
                 self._budget.spend(GRANT_COST)
                 if lease in self._leases:
                     raise self._make_abort_error(RejectionCode.LEASE_EXISTS)
-                granted = self._grant_lease(lease, ttl_ms, own=False)
+                granted = self._grant_lease(lease, ttl_ms, is_implicit=False)
                 return LeaseResult(granted, ttl_ms, self._time_ms + ttl_ms)
             case Txn(compares, then, otherwise):
                 self._budget.spend(OPERATION_COST + OPERATION_COST * len(compares))
@@ -391,7 +391,7 @@ class StoreModel:
     ) -> PutResult:
         self._check_condition(key, condition)
         if ttl_ms:
-            lease = self._grant_lease(0, ttl_ms, own=True)
+            lease = self._grant_lease(0, ttl_ms, is_implicit=True)
         elif lease and lease not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
         self._pending_values.append(value)
@@ -454,7 +454,7 @@ class StoreModel:
     def _set_claim(self, key: bytes, lease: int) -> Item:
         """Create the claim key for a job, and rewrite the job so that its version counts the claim."""
         job = self._get_current_version(key)
-        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * compute_write_cost(job.value or b""))
+        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_full_kib(job.value or b""))
         self._set_key(key + b"/claim", b"", lease)
         version = self._set_key(key, job.value or b"", job.lease)
         self._pending[key] = self._pending[key]._replace(version=max(2, version))
@@ -478,10 +478,13 @@ class StoreModel:
             # The current command created the key, so the two changes cancel out.
             del self._pending[key]
 
-    def _grant_lease(self, lease: int, ttl_ms: int, *, own: bool) -> int:
+    def _grant_lease(self, lease: int, ttl_ms: int, *, is_implicit: bool) -> int:
         lease = lease or self._next_lease
         self._next_lease = max(self._next_lease, lease + 1)
-        self._leases = {**self._leases, lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, own, self._user)}
+        self._leases = {
+            **self._leases,
+            lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, is_implicit, self._user),
+        }
         return lease
 
     # -- the state visible to the current command, including its pending changes ---------------------------

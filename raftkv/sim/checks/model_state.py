@@ -221,7 +221,7 @@ def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
     return sum(_HEADER_BYTES + lease_bytes + len(value) for value, lease_bytes in values) // _STEP_BYTES
 
 
-def compute_write_cost(value: bytes) -> int:
+def count_full_kib(value: bytes) -> int:
     """Return the size of ``value`` in full KiB, each of which costs ``WRITE_KIB_COST`` steps."""
     return len(value) // _STEP_BYTES
 

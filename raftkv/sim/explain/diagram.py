@@ -84,20 +84,20 @@ class SequenceDiagram:
         if logs != story.last_logs:
             self._add_row("log", self._render_logs(story.last_logs))
         if story.omitted_steps:
-            self._add_row("", words=Text(f"{story.omitted_steps} repeated steps are omitted.", style="dim"))
+            self._add_row("", caption=Text(f"{story.omitted_steps} repeated steps are omitted.", style="dim"))
         if story.failure:
-            self._add_row(self._format_time(story.end_ms), words=Text(story.failure, style="bold red"))
+            self._add_row(self._format_time(story.end_ms), caption=Text(story.failure, style="bold red"))
         return self._grid
 
     def _format_time(self, at_ms: int) -> str:
         return f"{at_ms / 1000:.3f}" if self._in_seconds else str(at_ms)
 
-    def _add_row(self, time: str, line: Text = EMPTY_TEXT, words: Text = EMPTY_TEXT) -> None:
+    def _add_row(self, time: str, line: Text = EMPTY_TEXT, caption: Text = EMPTY_TEXT) -> None:
         """Add a row. The caption goes beside ``line`` in a wide diagram, and below it otherwise."""
         if self._is_wide:
-            self._grid.add_row(time, line, words)
+            self._grid.add_row(time, line, caption)
             return
-        for row in (line, words):
+        for row in (line, caption):
             if row:
                 self._grid.add_row(time, row)
                 time = ""

@@ -39,13 +39,13 @@ class DiskFaults:
         # For each stopping server, a callback that corrupts its log once it has stopped.
         self._pending_corruption: dict[SimServer, Callable[[], None]] = {}
 
-    def slow_disk(self) -> None:
+    def inject_slow_disk(self) -> None:
         server = self._injector.random.choice(self._injector.servers)
         fsync_delay_ms = self._injector.random.choice((20.0, 200.0, 1000.0))
         self._world.trace(f"{server.name} disk slow by {fsync_delay_ms}")
         self._injector.slow_down_disk(server, fsync_delay_ms)
 
-    def hung_disk(self) -> None:
+    def inject_hung_disk(self) -> None:
         server = self._injector.random.choice(self._injector.servers)
         if server.fsync_gate.is_hanging:
             raise FaultNotApplicable
@@ -53,14 +53,14 @@ class DiskFaults:
         duration_ms = self._injector.random.choice((1, 5, 20)) * self._plan.timing.election_timeout_max_ms
         self._injector.call_later(duration_ms, server.fsync_gate.resume)
 
-    def disk_full(self) -> None:
+    def inject_disk_full(self) -> None:
         server = self._injector.random.choice(self._injector.servers)
         free_bytes = self._injector.random.choice(FULL_DISK_FREE_BYTES)
         self._world.trace(f"{server.name} disk has {free_bytes} bytes left")
         server.files.fill_disk(free_bytes)
         self._injector.call_after_outage(server.files.restore_free_space)
 
-    def tight_disk(self) -> None:
+    def inject_tight_disk(self) -> None:
         """Shrink a disk so that the node's own files fill it, for up to eight mean outage durations."""
         random = self._injector.random
         server = random.choice(self._injector.servers)
@@ -71,20 +71,20 @@ class DiskFaults:
             random.uniform(1, 8) * self._plan.outage_ms, server.files.restore_free_space
         )
 
-    def fsync_error(self) -> None:
+    def inject_fsync_error(self) -> None:
         server = self._injector.random.choice(self._injector.servers)
         server.files.fail_syncs = self._injector.random.choice((1, 1, 3))
 
-    def write_error(self) -> None:
+    def inject_write_error(self) -> None:
         self._injector.random.choice(self._injector.servers).files.fail_writes = 1
 
-    def read_error(self) -> None:
+    def inject_read_error(self) -> None:
         """Make a node's next read fail, and kill the node, because the log is read at startup."""
         server = self._injector.random.choice(self._injector.servers)
         server.files.fail_reads = 1
         server.kill()
 
-    def flipped_bit(self) -> None:
+    def inject_flipped_bit(self) -> None:
         server = self._injector.pick_running_server()
         if not self._try_flip_bit(server):
             raise FaultNotApplicable
@@ -93,7 +93,7 @@ class DiskFaults:
             # sent or removed first.
             server.kill()
 
-    def _try_flip_bit(self, server: SimServer, what: str | None = None) -> bool:
+    def _try_flip_bit(self, server: SimServer, suffix: str | None = None) -> bool:
         """Flip a bit of synced data if ``_can_corrupt`` allows it, and return whether a bit was flipped.
 
         The optional argument is the preferred file suffix, ".log" or ".snap". Afterwards, the node must
@@ -101,7 +101,7 @@ class DiskFaults:
         """
         if not self._can_corrupt(server):
             return False
-        self._world.trace(f"{server.name} disk flips {server.files.flip_bit(what)}")
+        self._world.trace(f"{server.name} disk flips {server.files.flip_bit(suffix)}")
         return True
 
     def _can_corrupt(self, server: SimServer) -> bool:
@@ -111,13 +111,13 @@ class DiskFaults:
             return False
         return self._count_lost_disks() < (self._plan.size - 1) // 2
 
-    def shortened_segment(self) -> None:
+    def inject_shortened_segment(self) -> None:
         self._stop_and_corrupt_log(self._truncate_last_segment, may_crash=True)
 
-    def missing_segment(self) -> None:
+    def inject_missing_segment(self) -> None:
         self._stop_and_corrupt_log(self._remove_last_segment, may_crash=True)
 
-    def zeros_after_stop(self) -> None:
+    def inject_zeros_after_stop(self) -> None:
         """Overwrite the tail of a log with zeros after a graceful shutdown.
 
         This fault never follows a crash, because the zeros would be indistinguishable from unused space.
@@ -167,7 +167,7 @@ class DiskFaults:
         self._world.trace(f"{server.name} disk loses {server.files.last_segment[0].name}")
         server.files.lose_last_segment()
 
-    def snapshot(self) -> None:
+    def inject_snapshot(self) -> None:
         """Make a node take a snapshot.
 
         Sometimes break its connections soon afterwards, so that it must resume replication to followers that
@@ -183,7 +183,7 @@ class DiskFaults:
         for other in self._injector.other_servers(server):
             self._network.disconnect(server.name, other.name, [server.name])
 
-    def fail_in_snapshot(self) -> None:
+    def inject_fail_in_snapshot(self) -> None:
         """Start a period in which ``on_snapshot_step`` injects failures."""
         duration_ms = self._injector.random.uniform(1, 4) * self._plan.outage_ms
         self._snapshots_fail_until_ms = self._world.now_ms + duration_ms
@@ -196,14 +196,14 @@ class DiskFaults:
         have a higher failure probability.
         """
         if self._world.now_ms < self._snapshots_fail_until_ms and not self._injector.stopped:
-            flip_bit = partial(self._try_flip_bit, what=".snap") if is_transfer else self._try_flip_bit
+            flip_bit = partial(self._try_flip_bit, suffix=".snap") if is_transfer else self._try_flip_bit
             failures = self._injector.cut_power, self._injector.disconnect, SimServer.kill, flip_bit, flip_bit
             if self._injector.random.random() < (0.5 if is_transfer else self._snapshot_failure_rate):
                 self._injector.fail_soon(
                     server, "fault during a snapshot", self._injector.random.choice(failures)
                 )
 
-    def isolate_long(self) -> None:
+    def inject_isolate_long(self) -> None:
         """Partition a follower while the other nodes take snapshots and discard log entries."""
         follower = self._injector.pick_from(
             [server for server in self._injector.running_servers() if not server.is_leader]
@@ -224,10 +224,10 @@ class DiskFaults:
         """Reconnect a lagging follower, sometimes after corrupting the snapshot that it may need."""
         if self._injector.random.random() < 0.6:
             for server in self._injector.current_leaders():
-                self._try_flip_bit(server, what=".snap")
+                self._try_flip_bit(server, suffix=".snap")
         self._injector.heal_links(cut_links)
 
-    def send_damaged_snapshot(self) -> None:
+    def inject_send_damaged_snapshot(self) -> None:
         """Partition a follower until it needs the leader's newest snapshot, and corrupt that snapshot."""
         leader = self._injector.pick_leader()
         if not self._can_corrupt(leader):

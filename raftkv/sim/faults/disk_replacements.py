@@ -45,11 +45,11 @@ class DiskReplacementFaults:
         # When each initial member's disk was wiped, if that happened before the cluster was created.
         self._wiped_ms: dict[NodeId, float] = {}
 
-    def lost_disk(self) -> None:
+    def inject_lost_disk(self) -> None:
         server = self._injector.pick_running_server()
         if not self._can_lose_disk(server):
             raise FaultNotApplicable
-        self._maybe_stop_all()
+        self._maybe_cut_all_power()
         self._wipe_disk(server)
 
     def _wipe_disk(self, server: SimServer) -> None:
@@ -83,7 +83,7 @@ class DiskReplacementFaults:
         lost = [server for server in self._injector.servers if server.has_lost_data]
         return len(lost) + len(self._find_recently_wiped())
 
-    def _maybe_stop_all(self) -> None:
+    def _maybe_cut_all_power(self) -> None:
         if self._injector.random.random() < 0.5:
             for server in self._injector.running_servers():
                 server.cut_power(TornWriteMode.LOST)
@@ -134,7 +134,7 @@ class DiskReplacementFaults:
         all_replaced = all(server.is_replaced for server in unjoined)
         return [] if all_replaced else [server for server in unjoined if server.is_up]
 
-    def fail_initial_member(self) -> None:
+    def inject_fail_initial_member(self) -> None:
         """Cut the power of an initial member that hasn't joined yet, or wipe its disk."""
         server = self._injector.pick_from(self._running_initial_members())
         if self._injector.random.random() < 0.5 and self._can_lose_disk(server):
@@ -194,7 +194,7 @@ class DiskReplacementFaults:
             server for server in unjoined if self._wiped_ms.get(server.name, -math.inf) >= earliest_query_ms
         ]
 
-    def restore_old_disk(self) -> None:
+    def inject_restore_old_disk(self) -> None:
         """Copy a disk now, and restore the copy once the other members can detect that it is outdated.
 
         In half of the cases, also kill the node, so that it restarts with a later incarnation.
@@ -218,7 +218,7 @@ class DiskReplacementFaults:
                 self._schedule_restore(server, server.copy_disk() if server.is_replaced else copy)
         elif self._is_newer_incarnation_replicated(server, copy.durable):
             self._world.probes["copy from before a known start"] += 1
-            self._maybe_stop_all()
+            self._maybe_cut_all_power()
             self._replace_disk(server, copy, "an older copy, as all know,", is_foreign=True)
         elif self._has_acked_later_entries(server, copy.durable):
             self._world.probes["copy from before an acknowledgement"] += 1

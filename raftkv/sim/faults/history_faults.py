@@ -46,7 +46,7 @@ class HistoryFaults:
         # blocked.
         self.degraded_servers: set[str] = set()
 
-    def jump_clock(self) -> None:
+    def inject_jump_clock(self) -> None:
         """Set the wall clock of one server or all servers forward, backward, or to the correct time."""
         random = self._injector.random
         servers = self._injector.servers
@@ -64,7 +64,7 @@ class HistoryFaults:
             self._world.record_step(server.name, f"has a clock that is {skew_ms / 1000:+.0f} s off")
             server.clock_skew_ms = skew_ms
 
-    def flip_archive_bits(self) -> None:
+    def inject_flip_archive_bits(self) -> None:
         """Flip one bit in each of a random selection of an archive's pages.
 
         Nonzero bytes are preferred, because most of the file is unused.
@@ -84,7 +84,7 @@ class HistoryFaults:
         self.corrupted_servers.add(server.name)
         server.archive.corrupt(bytes(data))
 
-    def lose_archive(self) -> None:
+    def inject_lose_archive(self) -> None:
         """Kill a node and delete its archive, as an operator might."""
         server = self._injector.pick_from(self._injector.servers)
         server.kill()
@@ -92,7 +92,7 @@ class HistoryFaults:
         self.corrupted_servers.add(server.name)
         server.archive.delete()
 
-    def short_of_space(self) -> None:
+    def inject_short_of_space(self) -> None:
         """Simulate another program that fills a disk, completely or nearly, for a few seconds."""
         server = self._injector.pick_from(self._injector.servers)
         free_bytes = self._injector.random.choice(_FREE_BYTES)
@@ -101,7 +101,7 @@ class HistoryFaults:
         server.files.fill_disk(free_bytes)
         self._schedule_recovery(server.files.restore_free_space)
 
-    def block_archive(self) -> None:
+    def inject_block_archive(self) -> None:
         """Make every access to an archive fail for a few seconds, sometimes with a snapshot meanwhile."""
         server = self._injector.pick_from(self._injector.servers)
         error = server.archive.error = self._injector.random.choice(_TRANSIENT_ERRORS)
@@ -111,7 +111,7 @@ class HistoryFaults:
             self._injector.call_later(1_000, server.take_snapshot)
         self._schedule_recovery(partial(setattr, server.archive, "error", None))
 
-    def slow_archive(self) -> None:
+    def inject_slow_archive(self) -> None:
         """Slow down a disk for a few seconds: slightly for the log, and severely for the archive."""
         server = self._injector.pick_from(self._injector.servers)
         self._world.record_step(server.name, "has a slow disk")
@@ -122,7 +122,7 @@ class HistoryFaults:
     def _schedule_recovery(self, recover: Callable[[], object]) -> None:
         self._injector.call_later(self._injector.random.uniform(1_000, 6_000), recover)
 
-    def miss_changes(self) -> None:
+    def inject_miss_changes(self) -> None:
         """Partition a follower until the other nodes have discarded the entries that it lacks."""
         injector = self._injector
         follower = injector.pick_from(

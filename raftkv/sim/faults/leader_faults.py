@@ -53,7 +53,7 @@ class LeaderFaults:
         self._progress_fails_until_ms = float("-inf")
         self._current_fork: _LogFork | None = None
 
-    def leader_churn(self) -> None:
+    def inject_leader_churn(self) -> None:
         """Make leaders fail soon after their election and then return, as in figure 8 of the Raft paper."""
         until_ms = self._world.now_ms + self._injector.random.uniform(1, 4) * self._plan.outage_ms
         self._fail_leaders(until_ms, self._injector.random.choice((2.0, 10.0, 60.0)), self._injector.random)
@@ -67,7 +67,7 @@ class LeaderFaults:
         delay_ms = random.expovariate(1 / mean_interval_ms)
         self._injector.call_later(delay_ms, partial(self._fail_leaders, until_ms, mean_interval_ms, random))
 
-    def fail_on_progress(self) -> None:
+    def inject_fail_on_progress(self) -> None:
         """For a while, make nodes fail before their peers learn of their election or commit.
 
         Together with the "leader_churn" fault, this covers figure 8 of the Raft paper.
@@ -98,7 +98,7 @@ class LeaderFaults:
         get_links = self._injector.random.choice((self._network.outgoing_links, self._network.node_links))
         self._injector.cut_links(get_links(server.name))
 
-    def reelect_leader(self) -> None:
+    def inject_reelect_leader(self) -> None:
         """Partition a leader until another node is elected, and then transfer leadership back to it.
 
         The time that it spent partitioned must not count as cluster time.
@@ -124,7 +124,7 @@ class LeaderFaults:
                     attempt * POLL_MS, partial(self._injector.request_transfer, server, old_leader.name)
                 )
 
-    def stale_leader(self) -> None:
+    def inject_stale_leader(self) -> None:
         leader = self._injector.pick_leader()
         variants: list[Callable[[SimServer], None]] = [
             self._delay_follower_replies,
@@ -233,7 +233,7 @@ class LeaderFaults:
 
         self._injector.call_later(delay_ms, cut)
 
-    def divergent_logs(self) -> None:
+    def inject_divergent_logs(self) -> None:
         """Start a log fork: partition the leader, and make it append entries that it can't replicate."""
         if self._current_fork is not None:
             raise FaultNotApplicable

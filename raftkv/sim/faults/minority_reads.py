@@ -30,7 +30,7 @@ class MinorityReadFaults:
         self._plan = injector.plan
         self._network = injector.network
 
-    def minority_reads(self) -> None:
+    def inject_minority_reads(self) -> None:
         """Partition a leader with one peer. If no peer is suitable, add a learner for the next attempt."""
         leader = self._injector.pick_leader()
         assert leader.consensus is not None

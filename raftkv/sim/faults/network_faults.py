@@ -24,13 +24,13 @@ class NetworkFaults:
         if not self._injector.cut_links(links):
             raise FaultNotApplicable
 
-    def isolate(self) -> None:
+    def inject_isolate(self) -> None:
         self._partition(self._network.node_links(self._injector.pick_server_name()))
 
-    def block_incoming(self) -> None:
+    def inject_block_incoming(self) -> None:
         self._partition(self._network.incoming_links(self._injector.pick_server_name()))
 
-    def block_outgoing(self) -> None:
+    def inject_block_outgoing(self) -> None:
         self._partition(self._network.outgoing_links(self._injector.pick_server_name()))
 
     def _pick_node_subset(self) -> list[NodeId]:
@@ -38,12 +38,12 @@ class NetworkFaults:
         names = self._injector.random.sample(self._injector.names, len(self._injector.names))
         return names[: self._injector.random.randint(1, max(1, len(names) - 1))]
 
-    def split(self) -> None:
+    def inject_split(self) -> None:
         """Partition the nodes into two sides."""
         side = self._pick_node_subset()
         self._partition(link for link in self._network.links if (link[0] in side) != (link[1] in side))
 
-    def bridge(self) -> None:
+    def inject_bridge(self) -> None:
         """Partition the nodes into two sides, except for one node that stays connected to both."""
         side = self._pick_node_subset()
         bridge = self._injector.random.choice(self._injector.names)
@@ -56,14 +56,14 @@ class NetworkFaults:
         sender, receiver = self._injector.random.sample(self._injector.names, 2)
         return sender, receiver
 
-    def cut_pair(self) -> None:
+    def inject_cut_pair(self) -> None:
         node, peer = self._pick_link()
         self._partition([(node, peer), (peer, node)])
 
-    def one_way(self) -> None:
+    def inject_one_way(self) -> None:
         self._partition([self._pick_link()])
 
-    def lose_connection(self) -> None:
+    def inject_lose_connection(self) -> None:
         """Break the connection between two nodes, each of which may or may not be notified."""
         node, peer = self._pick_link()
         notified = [name for name in (node, peer) if self._injector.random.random() < 0.5]
@@ -72,13 +72,13 @@ class NetworkFaults:
         self._world.trace(f"{node} and {peer} lose their connection {notice} notice")
         self._network.disconnect(node, peer, notified)
 
-    def clog(self) -> None:
+    def inject_clog(self) -> None:
         """Hold back the messages on one link for a while."""
         link = self._pick_link()
         duration_ms = self._injector.random.expovariate(1 / self._plan.outage_ms)
         self._network.clog_links([link], self._world.now_ms + duration_ms)
 
-    def swizzle(self) -> None:
+    def inject_swizzle(self) -> None:
         """Clog and unclog nodes at different times, like FoundationDB's swizzle-clogging."""
         for name in self._injector.names:
             if self._injector.random.random() < 0.5:
@@ -91,7 +91,7 @@ class NetworkFaults:
         if len(self._injector.names) == 1:
             raise FaultNotApplicable
 
-    def limit_bandwidth(self) -> None:
+    def inject_limit_bandwidth(self) -> None:
         """Limit the bandwidth of one node's links or all links, sometimes enough to disturb elections."""
         name = self._injector.pick_server_name()
         is_single_node = self._injector.random.random() < 0.7

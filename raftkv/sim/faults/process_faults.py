@@ -22,18 +22,18 @@ class ProcessFaults:
         # The number of faults that ``on_slice`` has yet to inject.
         self._pending_slice_faults = 0
 
-    def power_cut(self) -> None:
+    def inject_power_cut(self) -> None:
         self._injector.pick_running_server().cut_power(self._injector.random.choice(list(TornWriteMode)))
 
-    def power_cut_in_write(self) -> None:
+    def inject_power_cut_in_write(self) -> None:
         """Make a server lose power within its next few file system calls."""
         server = self._injector.pick_running_server()
         server.files.calls_until_power_cut = self._injector.random.randrange(10)
 
-    def kill(self) -> None:
+    def inject_kill(self) -> None:
         self._injector.pick_running_server().kill()
 
-    def strike_in_slice(self) -> None:
+    def inject_strike_in_slice(self) -> None:
         """Queue a fault for ``on_slice`` to inject while a command is partially applied."""
         self._pending_slice_faults += 1
 
@@ -48,19 +48,19 @@ class ProcessFaults:
                 crash = injector.random.choice((injector.cut_power, SimServer.kill))
                 injector.fail_soon(server, "crash between slices", crash)
 
-    def mass_power_cut(self) -> None:
+    def inject_mass_power_cut(self) -> None:
         probability = self._injector.random.choice((0.5, 1.0))
         torn_write_mode = self._injector.random.choice(list(TornWriteMode))
         for server in self._injector.running_servers():
             if self._injector.random.random() < probability:
                 server.cut_power(torn_write_mode)
 
-    def pause(self) -> None:
+    def inject_pause(self) -> None:
         server = self._injector.pick_running_server()
         server.pause()
         self._injector.call_after_outage(server.resume)
 
-    def pause_all(self) -> None:
+    def inject_pause_all(self) -> None:
         """Pause all processes, as if the host of their virtual machines were suspended."""
         servers = self._injector.running_servers()
         duration_ms = self._injector.random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
@@ -74,14 +74,14 @@ class ProcessFaults:
         for server in servers:
             server.resume()
 
-    def stop(self) -> None:
+    def inject_stop(self) -> None:
         """Shut down a node gracefully, as SIGTERM does."""
         server = self._injector.pick_running_server()
         if server.is_stopping:
             raise FaultNotApplicable
         server.stop()
 
-    def rolling_restart(self) -> None:
+    def inject_rolling_restart(self) -> None:
         """Restart all nodes one by one, as in an upgrade, but without waiting for each to catch up."""
         shuffled = self._injector.random.sample(self._injector.servers, len(self._injector.servers))
         self._restart_next(shuffled, self._injector.random.choice((0.0, 0.3)) * self._plan.outage_ms)
@@ -115,7 +115,7 @@ class ProcessFaults:
             raise FaultNotApplicable
         return server
 
-    def transfer(self) -> None:
+    def inject_transfer(self) -> None:
         """Request a leadership transfer to a random node in any state, or to the leader's own choice.
 
         Sometimes request several transfers in quick succession, which can make two transfer targets campaign
@@ -128,14 +128,14 @@ class ProcessFaults:
             target = self._injector.random.choice(self._injector.names)
             self._injector.call_later(delay_ms, partial(self._injector.request_transfer, server, target))
 
-    def change_members(self) -> None:
+    def inject_change_members(self) -> None:
         server = self._pick_serving_server()
         change = draw_membership_change(self._injector.random, self._injector.names)
         force = self._injector.random.random() < 0.2
         self._world.trace(f"{server.name} is asked for {change}{' by force' if force else ''}")
         server.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
 
-    def compact(self) -> None:
+    def inject_compact(self) -> None:
         server = self._pick_serving_server()
         revision = server.machine.store.revision - self._plan.features.keep
         if revision > 0:

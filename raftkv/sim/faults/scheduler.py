@@ -70,9 +70,11 @@ class FaultScheduler:
         self._world.record_step("", f"fault {fault.number} {fault.kind}")
         # Each fault has its own seed, so that omitting one doesn't change the random choices of the others.
         self._injector.random = Random(fault.seed)
-        [family] = (candidate for candidate in self._fault_families if hasattr(candidate, fault.kind))
+        [family] = (
+            candidate for candidate in self._fault_families if hasattr(candidate, f"inject_{fault.kind}")
+        )
         try:
-            getattr(family, fault.kind)()
+            getattr(family, f"inject_{fault.kind}")()
             self._world.probes[f"fault {fault.kind}"] += 1
         except FaultNotApplicable:
             pass

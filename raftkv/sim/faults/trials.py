@@ -41,7 +41,7 @@ _VALUES_PER_LOG = 10
 
 # Maximum growth of a slow member's log, as a multiple of its size limit. The log may exceed the limit by a
 # quarter, plus one burst of entries from the leader, which can be the leader's whole log.
-_MAX_LOGS = 3
+_MAX_LOG_GROWTH_FACTOR = 3
 
 # Every node checks its free disk space within this time.
 _SPACE_CHECKED_MS = 600.0
@@ -225,7 +225,7 @@ def _run_slow_member_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> 
     else:
         slow.fsync_delay_ms = 2 * sim.plan.timing.election_timeout_max_ms
     limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
-    max_bytes = _measure_log_bytes(slow) + _MAX_LOGS * limit_bytes
+    max_bytes = _measure_log_bytes(slow) + _MAX_LOG_GROWTH_FACTOR * limit_bytes
     for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
         _write_data(sim, core, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
         if _measure_log_bytes(slow) > max_bytes:

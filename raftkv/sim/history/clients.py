@@ -38,7 +38,7 @@ _WATCH_S = 0.2
 _ROUNDING_MS = 2.0
 
 # Tolerance for times in runs with clock jumps. Nodes mistake a smaller backward jump for a delayed batch.
-_JUMP_ERROR_MS = 2_500.0
+_JUMP_TOLERANCE_MS = 2_500.0
 _INTERNAL_ERROR = 500
 
 JsonObject = dict[str, Any]
@@ -138,7 +138,7 @@ class HistoryClients:
         if isinstance(when, QueriedPointInTime):
             return when
         earliest_ms, latest_ms = self._compute_time_bounds(when, requested_ms, responded_ms)
-        tolerance_ms = _JUMP_ERROR_MS if self._clusters.clock_jumps else _ROUNDING_MS
+        tolerance_ms = _JUMP_TOLERANCE_MS if self._clusters.clock_jumps else _ROUNDING_MS
         return self._model.resolve_time_range(
             text, min(earliest_ms, requested_ms) - tolerance_ms, latest_ms + tolerance_ms, responded_ms
         )
@@ -162,10 +162,10 @@ class HistoryClients:
         # period without a leader may have hidden a backward jump.
         is_timeline_reliable = (
             len(self._clusters.all_groups) == 1
-            and self._clusters.jumps_hidden_until_ms < earliest_ms - _JUMP_ERROR_MS
+            and self._clusters.jumps_hidden_until_ms < earliest_ms - _JUMP_TOLERANCE_MS
         )
         clocks_agree = len({server.clock_skew_ms for server in self._clusters.member_servers()}) == 1
-        if is_timeline_reliable and clocks_agree and jumps[-1].at_ms < earliest_ms - _JUMP_ERROR_MS:
+        if is_timeline_reliable and clocks_agree and jumps[-1].at_ms < earliest_ms - _JUMP_TOLERANCE_MS:
             self._world.probes["moment after a jump of clocks"] += 1
             return earliest_ms, latest_ms
         if isinstance(when, RelativeTime):

@@ -25,7 +25,7 @@ _RECOVERY_TIMEOUT_S = 40
 _HISTORY_LOST_WARNING = "history_lost"
 
 # Maximum storage overhead per change, in addition to its key and row.
-_ROW_BYTES = 100
+_CHANGE_OVERHEAD_BYTES = 100
 # Worst-case utilization of the file's pages, caused by deletions and large rows.
 _PAGE_FILL = 0.5
 # The history fits if it needs at most this fraction of ``--archive-bytes``. The rest is for new changes.
@@ -110,7 +110,8 @@ class _RecoveryChecker:
         plan = self._group.plan
         limit_bytes = plan.archives[plan.names.index(server.name)]
         missing_bytes = sum(
-            self._group.change_sizes[change] + _ROW_BYTES for change in self._find_missing_changes(contents)
+            self._group.change_sizes[change] + _CHANGE_OVERHEAD_BYTES
+            for change in self._find_missing_changes(contents)
         )
         required_bytes = contents.size_bytes + missing_bytes / _PAGE_FILL
         return not self._expires and required_bytes > _MAX_FILL_RATIO * limit_bytes

@@ -35,7 +35,7 @@ def build_node_config(
     consensus: str,
     *,
     joins: bool = False,
-    add_at: Address | None = None,
+    add_self_address: Address | None = None,
 ) -> Config:
     """Return the configuration of a node that listens for clients at ``host``.
 
@@ -54,8 +54,8 @@ def build_node_config(
         Address(name, 1),
         initial_members if is_initial_member else {},
         join=() if is_initial_member else peer_urls,
-        add_self=add_at is not None,
-        advertise_peer=add_at,
+        add_self=add_self_address is not None,
+        advertise_peer=add_self_address,
         snapshot_bytes=plan.snapshots.log_bytes or _UNLIMITED_BYTES,
         snapshot_entries=plan.snapshots.log_entries or _UNLIMITED_ENTRIES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,

@@ -248,14 +248,14 @@ class SimPeerNetwork:
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.events.on_peer_lost(peer)
 
-    async def query_archive(self, peer: NodeId, question: bytes) -> bytes:
+    async def query_archive(self, peer: NodeId, request: bytes) -> bytes:
         if not any(view.node == peer and view.connected for view in self.get_peer_views()):
             raise OSError("it isn't connected")
         remote = self.server.servers[peer]
 
         def on_arrival(reply: ReplyCallback) -> None:
             if remote.peers is not None:
-                remote.loop.spawn(partial(remote.peers.handle_archive_query, question, reply))
+                remote.loop.spawn(partial(remote.peers.handle_archive_query, request, reply))
 
         response: bytes = await call_peer(self.server, peer, on_arrival, ARCHIVE_TIMEOUT_S)
         self._context.world.probes["archive asked by a peer"] += 1
@@ -352,11 +352,11 @@ class SimPeerNetwork:
                             assert incoming is not None
                             await (incoming.finish() if message is None else incoming.write_chunk(message))
                     except SnapshotRejected as error:
-                        self._count_transfer_result(stream, incoming, is_refused=True)
+                        self._count_transfer_result(stream, incoming, is_rejected=True)
                         self._reject_snapshot(reply, str(error))
                         return
                     if incoming is None or message is None:
-                        self._count_transfer_result(stream, incoming, is_refused=False)
+                        self._count_transfer_result(stream, incoming, is_rejected=False)
                         reply("taken" if incoming else "not needed")
                         return
                     reply("")
@@ -367,11 +367,11 @@ class SimPeerNetwork:
                     incoming.abort()
 
     def _count_transfer_result(
-        self, stream: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_refused: bool
+        self, stream: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_rejected: bool
     ) -> None:
         node = self.server.consensus
         probes = self._context.world.probes
-        if is_refused:
+        if is_rejected:
             if node is not None and stream.offer.term < node.current_term:
                 probes["stale-term stream refused"] += 1
         elif incoming is None:

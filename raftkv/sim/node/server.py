@@ -180,7 +180,7 @@ class SimServer:
         host = self.context.client_host(self.name)
         consensus = self.setup.draw_consensus()
         config = build_node_config(
-            plan, self.name, host, consensus, joins=self.joins, add_at=self.add_self_address
+            plan, self.name, host, consensus, joins=self.joins, add_self_address=self.add_self_address
         )
         lock = self.files.lock(DATA_DIRECTORY / LOCK_NAME)
         while await self._run_node(config, lock):
@@ -509,7 +509,7 @@ class SimServer:
         if self._applied_batches != batches:
             raise InvariantViolation(f"{self.name} has applied {self._applied_batches} of {batches} batches")
         if self.node.replica.is_mid_entry:
-            reference.replay_if_new(batches, *self.machine.current_batch)
+            reference.ensure_replayed(batches, *self.machine.current_batch)
             reference.check_slice(self.name, batches, self.machine)
             self.context.on_slice(self.name)
             return
@@ -530,9 +530,9 @@ class SimFrontEnd:
     async def close(self) -> None:
         self._server.is_open = False
 
-    async def drain(self, within_s: float) -> None:
+    async def drain(self, timeout_s: float) -> None:
         loop = self._server.loop
-        deadline = loop.time() + within_s
+        deadline = loop.time() + timeout_s
         while self._server.has_pending_requests and loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
         outcome = "with pending requests" if self._server.has_pending_requests else "gracefully"
@@ -561,8 +561,8 @@ class SimEnvironment:
         self._server.disk = SimDisk(self._server, wal, on_failure)
         return self._server.disk
 
-    def create_peer_transport(self, own: Hello, events: PeerCallbacks) -> SimPeerNetwork:
-        peers = self._server.peers = SimPeerNetwork(self._server, own, events)
+    def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerNetwork:
+        peers = self._server.peers = SimPeerNetwork(self._server, local_hello, callbacks)
         return peers
 
     def create_io_thread(self, name: str) -> SimIoThread:

@@ -145,10 +145,10 @@ class ProgramFaults:
         for (trigger, _), fault in self._scheduled.items():
             if trigger == "time":
                 self._world.call_later(
-                    _seed_to_fraction(fault) * duration_ms, partial(self._inject_fault, fault, None)
+                    _seed_to_fraction(fault) * duration_ms, partial(self._dispatch_fault, fault, None)
                 )
             elif trigger == "start":
-                self._world.call_later(0.0, partial(self._inject_fault, fault, None))
+                self._world.call_later(0.0, partial(self._dispatch_fault, fault, None))
 
     @property
     def are_repaired(self) -> bool:
@@ -191,7 +191,7 @@ class ProgramFaults:
         """
         fault = self._match_scheduled_fault(trigger, loop)
         if fault is not None:
-            inject = partial(self._inject_fault, fault, self._run.processes[loop.name])
+            inject = partial(self._dispatch_fault, fault, self._run.processes[loop.name])
             self._world.call_later(_seed_to_fraction(fault) * within_ms, inject)
         return fault is not None
 
@@ -218,7 +218,7 @@ class ProgramFaults:
         self._random = Random(fault.seed)
         return fault.kind
 
-    def _inject_fault(self, fault: ScheduledFault, process: SimProcess | None) -> None:
+    def _dispatch_fault(self, fault: ScheduledFault, process: SimProcess | None) -> None:
         """Inject ``fault`` by calling the method that is named after its kind.
 
         If ``process`` is None, the target is a random unfinished process, preferably one that holds a lock.
@@ -229,7 +229,7 @@ class ProgramFaults:
             lock_holders = [
                 candidate for candidate in alive if candidate.loop is not None and candidate.loop.held_locks
             ]
-            getattr(self, f"_{kind}")(process or self._random.choice(lock_holders or alive))
+            getattr(self, f"_inject_{kind}")(process or self._random.choice(lock_holders or alive))
 
     # -- repairs -------------------------------------------------------------------------------------------
 
@@ -255,17 +255,17 @@ class ProgramFaults:
 
     # -- processes -----------------------------------------------------------------------------------------
 
-    def _kill(self, process: SimProcess) -> None:
+    def _inject_kill(self, process: SimProcess) -> None:
         for loop, call_text in self._run.writes.values():
             if loop is process.loop:
                 self._world.record_step(process.name, f"has sent {call_text}, and waits for the response")
         process.kill()
         self._schedule_repair(process.start, self._draw_outage_ms() * self._random.choice((0.01, 0.1, 1.0)))
 
-    def _deploy(self, process: SimProcess) -> None:
+    def _inject_deploy(self, process: SimProcess) -> None:
         process.redeploy()
 
-    def _pause(self, process: SimProcess) -> None:
+    def _inject_pause(self, process: SimProcess) -> None:
         loop = process.loop
         duration_ms = self._draw_outage_ms()
         if loop is None or loop.is_paused:
@@ -280,7 +280,7 @@ class ProgramFaults:
         loop.pause()
         self._schedule_repair(resume, duration_ms)
 
-    def _refusal(self, process: SimProcess) -> None:
+    def _inject_refusal(self, process: SimProcess) -> None:
         """Make the nodes temporarily reject a process, as if its role were wrong or its token had expired."""
         rejected_processes = self._run.cluster.rejected_processes
         error_class = rejected_processes[process.name] = self._random.choice(
@@ -297,7 +297,7 @@ class ProgramFaults:
         self._world.record_step(process.name, f"is refused with {error_class.__name__}")
         self._schedule_repair(accept)
 
-    def _isolate(self, process: SimProcess) -> None:
+    def _inject_isolate(self, process: SimProcess) -> None:
         self._partition_host(process.name, "is cut off from the cluster", from_clients=True)
 
     def _partition_host(self, host: str, description: str, *, from_clients: bool) -> None:
@@ -317,7 +317,7 @@ class ProgramFaults:
         self._world.record_step(host, description)
         self._schedule_repair(reconnect)
 
-    def _slow(self, host: SimProcess | SimServer) -> None:
+    def _inject_slow(self, host: SimProcess | SimServer) -> None:
         delays_ms = self._run.sockets.slow_ms
         delays_ms[host.name] = 50 * 60 ** self._random.random()  # log-uniform from 50 ms to 3 s
 
@@ -328,7 +328,7 @@ class ProgramFaults:
         self._world.record_step(host.name, f"has a slow network: {delays_ms[host.name]:.0f} ms each way")
         self._schedule_repair(speed_up)
 
-    def _proxy(self, _: SimProcess) -> None:
+    def _inject_proxy(self, _: SimProcess) -> None:
         """Put a proxy with an idle timeout between the processes and the nodes.
 
         A proxy isn't an outage, so it stays until the end of the run.
@@ -347,7 +347,7 @@ class ProgramFaults:
             "", f"A proxy {_PROXY_DESCRIPTIONS[idle_action]} connections that are idle for {idle_s} s"
         )
 
-    def _balancer(self, _: SimProcess) -> None:
+    def _inject_balancer(self, _: SimProcess) -> None:
         """Put a TCP load balancer between the processes and the nodes until the end of the run."""
         self._run.sockets.enable_load_balancer(self._run.processes, [server.name for server in self._servers])
         self._world.record_step("", "A TCP load balancer passes each connection on to any node")
@@ -359,7 +359,7 @@ class ProgramFaults:
         random_node = self._random.choice(self._servers)
         return self._random.choice((self._run.cluster.leader or random_node, random_node))
 
-    def _kill_node(
+    def _inject_kill_node(
         self, _: SimProcess, server: SimServer | None = None, duration_ms: float | None = None
     ) -> None:
         server = server or self._pick_node()
@@ -367,7 +367,7 @@ class ProgramFaults:
             server.kill()
             self._schedule_repair(server.start, duration_ms)
 
-    def _foreign_server(self, process: SimProcess) -> None:
+    def _inject_foreign_server(self, process: SimProcess) -> None:
         """Kill a node, and let an unrelated server respond in its place, even to requests in progress."""
         sockets = self._run.sockets
         server = self._pick_node()
@@ -378,44 +378,44 @@ class ProgramFaults:
             sockets.foreign_statuses.pop(server.name, None)
 
         sockets.inject_foreign_responses(server.name, status)
-        self._kill_node(process, server, duration_ms)
+        self._inject_kill_node(process, server, duration_ms)
         self._world.record_step(server.name, f"is replaced by another server, which answers {status}")
         self._schedule_repair(remove_foreign_server, duration_ms)
 
-    def _pause_node(self, _: SimProcess, server: SimServer | None = None) -> None:
+    def _inject_pause_node(self, _: SimProcess, server: SimServer | None = None) -> None:
         server = server or self._pick_node()
         if server.accepts_requests:
             server.pause()
             self._schedule_repair(lambda: server.resume() if server.is_up else None)
 
-    def _kill_leader(self, process: SimProcess) -> None:
-        self._kill_node(process, self._run.cluster.leader)
+    def _inject_kill_leader(self, process: SimProcess) -> None:
+        self._inject_kill_node(process, self._run.cluster.leader)
 
-    def _pause_leader(self, process: SimProcess) -> None:
-        self._pause_node(process, self._run.cluster.leader)
+    def _inject_pause_leader(self, process: SimProcess) -> None:
+        self._inject_pause_node(process, self._run.cluster.leader)
 
-    def _isolate_node(self, _: SimProcess) -> None:
+    def _inject_isolate_node(self, _: SimProcess) -> None:
         self._partition_host(self._pick_node().name, "is cut off from the network", from_clients=True)
 
-    def _split_nodes(self, _: SimProcess) -> None:
+    def _inject_split_nodes(self, _: SimProcess) -> None:
         self._partition_host(
             self._pick_node().name,
             "is cut off from the other nodes, but not from clients",
             from_clients=False,
         )
 
-    def _slow_node(self, _: SimProcess) -> None:
-        self._slow(self._pick_node())
+    def _inject_slow_node(self, _: SimProcess) -> None:
+        self._inject_slow(self._pick_node())
 
-    def _outage(self, process: SimProcess) -> None:
+    def _inject_outage(self, process: SimProcess) -> None:
         duration_ms = self._draw_outage_ms()
         for server in self._servers:
-            self._kill_node(process, server, duration_ms)
+            self._inject_kill_node(process, server, duration_ms)
 
-    def _restart_all(self, process: SimProcess) -> None:
-        self._outage(process)
+    def _inject_restart_all(self, process: SimProcess) -> None:
+        self._inject_outage(process)
         for target in self._run.processes.values():
-            self._kill(target)
+            self._inject_kill(target)
 
 
 def _seed_to_fraction(fault: ScheduledFault) -> float:

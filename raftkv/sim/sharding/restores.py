@@ -17,8 +17,8 @@ _CONFIRM_EVERY_MS = 500.0
 
 # Mean interval between backups. Each backup covers one random group.
 _BACKUP_EVERY_MS = 150.0
-_COPY_COMMANDS = 10
-_COPY_COMMAND_EVERY_MS = 150.0
+_CLONE_COMMANDS = 10
+_CLONE_COMMAND_EVERY_MS = 150.0
 
 
 class RestoreWorkload:
@@ -129,8 +129,8 @@ class RestoreWorkload:
                 if group.is_member:
                     self.cloned_groups[name] = self._clusters.create_group(name, group.take_backup())
                     self.cloned_groups[name].start()
-            for number in range(1, _COPY_COMMANDS):
-                self._world.call_later(number * _COPY_COMMAND_EVERY_MS, self._confirm_or_rebalance_clone)
+            for number in range(1, _CLONE_COMMANDS):
+                self._world.call_later(number * _CLONE_COMMAND_EVERY_MS, self._confirm_or_rebalance_clone)
 
     def _confirm_or_rebalance_clone(self) -> None:
         random = self._world.random

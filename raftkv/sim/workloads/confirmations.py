@@ -16,7 +16,7 @@ from raftkv.consensus.types import EntryKind, InvariantViolation, NodeId
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 
-_PAUSE_MS = 20.0
+_MEAN_INTERVAL_MS = 20.0
 
 
 class ReplicationAckClient:
@@ -29,7 +29,9 @@ class ReplicationAckClient:
         self._confirmed_index = 0
 
     def start(self) -> None:
-        self._world.call_later(self._world.random.expovariate(1 / _PAUSE_MS), self._request_confirmation)
+        self._world.call_later(
+            self._world.random.expovariate(1 / _MEAN_INTERVAL_MS), self._request_confirmation
+        )
 
     def _request_confirmation(self) -> None:
         self.start()

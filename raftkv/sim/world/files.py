@@ -78,7 +78,7 @@ class Inode:
     is_corrupt: bool = False
 
     # Disk space reserved by ``allocate``, which has no content.
-    empty_bytes: int = 0
+    reserved_bytes: int = 0
 
     # The ``process_number`` of the process that has the file open for writing.
     writer: int | None = None
@@ -428,7 +428,7 @@ class SimFileSystem:
     def shrink_disk(self, free_bytes: int) -> None:
         """Shrink the disk to the server's data plus ``free_bytes``, and remove the space reserve."""
         for names in self._possible_directory_states():
-            for path in [path for path, inode in names.items() if inode.empty_bytes]:
+            for path in [path for path, inode in names.items() if inode.reserved_bytes]:
                 del names[path]
         self.fill_disk(free_bytes)
         self._is_shrunk = True
@@ -447,7 +447,7 @@ class SimFileSystem:
 
     @property
     def _used_bytes(self) -> int:
-        return sum(len(inode.cached) + inode.empty_bytes for inode in self._names.values())
+        return sum(len(inode.cached) + inode.reserved_bytes for inode in self._names.values())
 
     def get_space_errno(self, size_bytes: int) -> int:
         """Return ENOSPC if ``size_bytes`` don't fit on the disk, otherwise 0."""
@@ -526,11 +526,11 @@ class SimFileSystem:
 
     def size_bytes(self, path: Path) -> int:
         inode = self._get_inode(path)
-        return max(len(inode.cached), inode.extended_bytes, inode.empty_bytes)
+        return max(len(inode.cached), inode.extended_bytes, inode.reserved_bytes)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
         _raise_if_errno(self.next_write_errno() or self.get_space_errno(size_bytes))
-        self._update_directory({**self._names, path: Inode(empty_bytes=size_bytes)})
+        self._update_directory({**self._names, path: Inode(reserved_bytes=size_bytes)})
 
     def unlink(self, path: Path) -> None:
         self.count_down_to_power_cut()

@@ -55,7 +55,7 @@ class StateMachine(Protocol):
         """Raise ``UpgradeUnfinished`` unless all members are known to support ``command``."""
         ...
 
-    def encode_batch(self, batch: BatchId, commands: Sequence[bytes]) -> bytes:
+    def encode_batch(self, batch_id: BatchId, commands: Sequence[bytes]) -> bytes:
         """Encode a batch of this machine's commands for the log."""
         ...
 

@@ -159,8 +159,8 @@ class KvMachine(MachineState):
                     retry_after_ms=1000,
                 )
 
-    def encode_batch(self, batch: BatchId, commands: Sequence[bytes]) -> bytes:
-        return encode_batch(batch, commands, self.work_limit, self.wall_clock())
+    def encode_batch(self, batch_id: BatchId, commands: Sequence[bytes]) -> bytes:
+        return encode_batch(batch_id, commands, self.work_limit, self.wall_clock())
 
     def apply(self, time_ms: int, data: bytes) -> ApplyResult | None:
         """Apply a batch without yielding. Intended for tools, which have no other work to interleave.
@@ -225,8 +225,8 @@ class KvMachine(MachineState):
 
     # -- deduplication and lease expiry --------------------------------------------------------------------
 
-    def _record_batch_if_new(self, batch: BatchId) -> bool:
-        return self.sessions.record_if_new(batch)
+    def _record_batch_if_new(self, batch_id: BatchId) -> bool:
+        return self.sessions.record_if_new(batch_id)
 
     def _advance_time(self, time_ms: int) -> Sliced[None]:
         """Advance cluster time, and remove expired leases together with their keys.

@@ -86,12 +86,12 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     )
 
     # Drop the history, and keep the keys that follow it.
-    for _ in _take_row_chunks(remaining, old_header.changes, beginning=1):
+    for _ in _take_row_chunks(remaining, old_header.changes, leading_values=1):
         pass
     yield from remaining
 
 
-def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, beginning: int = 0) -> Iterator[bytes]:
+def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, leading_values: int = 0) -> Iterator[bytes]:
     """Yield chunks until ``row_count`` rows, of four values each, have been consumed.
 
     ``beginning`` is the number of extra values that precede the rows in each chunk.
@@ -99,4 +99,4 @@ def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, beginning: int 
     while row_count > 0:
         chunk = next(chunks)
         yield chunk
-        row_count -= (len(unpack_chunk(chunk, 2 * CHUNK_VALUES)) - beginning) // 4
+        row_count -= (len(unpack_chunk(chunk, 2 * CHUNK_VALUES)) - leading_values) // 4

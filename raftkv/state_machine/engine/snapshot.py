@@ -428,7 +428,7 @@ class SnapshotChecker(StateRestorer[None]):
         else:
             super().feed(chunk)
 
-    def _append_custom_state(self, piece: bytes) -> None:
+    def _append_custom_state(self, payload: bytes) -> None:
         """Handle the payload of a custom state chunk. A hook for subclasses."""
 
     @property

@@ -122,7 +122,7 @@ class TxnExecutor:
         self._overlay = TxnOverlay(store)
         self._granted_leases: list[int] = []
         # Saved so that ``roll_back`` can restore the lease id counter.
-        self._next_lease = leases.next_id
+        self._initial_next_lease_id = leases.next_id
         # The existing leases that this transaction attaches keys to.
         self._attached_leases: set[int] = set()
 
@@ -161,7 +161,7 @@ class TxnExecutor:
         """Undo the transaction's lease grants, which aren't buffered in the overlay."""
         for lease in self._granted_leases:
             self._leases.remove(lease)
-        self._leases.next_id = self._next_lease
+        self._leases.next_id = self._initial_next_lease_id
 
     def _check_lease_key_limits(self) -> Sliced[None]:
         """Raise ``TxnFailed`` if a lease would have so many keys that deleting them would take too long."""
@@ -222,7 +222,7 @@ class TxnExecutor:
         if put.ttl_ms:
             if put.ttl_ms < MIN_TTL_MS:
                 raise malformed_error(f"a time to live must be at least {MIN_TTL_MS} ms")
-            lease = self._add_lease(put.ttl_ms, own=True, key=key)
+            lease = self._add_lease(put.ttl_ms, is_implicit=True, key=key)
         elif lease:
             self._attach_to_lease(lease)
         return self._write(key, put.value, put.content_type, lease)
@@ -412,7 +412,9 @@ class TxnExecutor:
         self._budget.spend(GRANT_COST)
         return LeaseResult(self._add_lease(ttl_ms, lease=lease, key=key), ttl_ms, self._time_ms + ttl_ms)
 
-    def _add_lease(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
+    def _add_lease(
+        self, ttl_ms: int, *, is_implicit: bool = False, lease: int = 0, key: bytes | None = None
+    ) -> int:
         user = self._user
         shares = self._leases.shares
         if not shares.has_capacity(user, MAX_LEASES):
@@ -426,7 +428,7 @@ class TxnExecutor:
             raise TxnFailed(self._reject(RejectionCode.LEASE_EXISTS, f"there is a lease {lease} already"))
         shard = None if key is None else shard_of_row(key)
         granted = self._leases.grant(
-            ttl_ms, self._time_ms, is_implicit=own, lease=lease, shard=shard, user=user
+            ttl_ms, self._time_ms, is_implicit=is_implicit, lease=lease, shard=shard, user=user
         )
         self._granted_leases.append(granted)
         return granted

@@ -30,8 +30,8 @@ from raftkv.state_machine.store.ring import SHARDS
 
 FINGERPRINT_BYTES = 16
 _SHARD_MASK_BYTES = SHARDS // 8
-_ENTRY_BYTES = 200
-_EMPTY_BYTES = len(pack_result(()))
+_ENTRY_OVERHEAD_BYTES = 200
+_EMPTY_TUPLE_BYTES = len(pack_result(()))
 
 
 class StoredResult(NamedTuple):
@@ -59,7 +59,7 @@ class StoredResult(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The approximate memory use."""
-        return len(self.fingerprint) + len(self.result) + _ENTRY_BYTES
+        return len(self.fingerprint) + len(self.result) + _ENTRY_OVERHEAD_BYTES
 
     @property
     def has_shard(self) -> bool:
@@ -173,5 +173,5 @@ class _StoredBatch(NamedTuple):
             results.insert(merged.result_index(shard), other.results[other.result_index(shard)])
             added_mask &= added_mask - 1
         # Count the size as if the results were one tuple, as they are in a store with a single group.
-        size_bytes = sum(map(len, results)) - _EMPTY_BYTES * len(results)
+        size_bytes = sum(map(len, results)) - _EMPTY_TUPLE_BYTES * len(results)
         return merged._replace(results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged

@@ -32,7 +32,7 @@ MAX_CHANGES = 100_000
 MAX_BYTES = 64 << 20
 
 _REVISION = itemgetter(0)
-_OLD = itemgetter(2)
+_OLD_ROW = itemgetter(2)
 # The amount of memory freed in one batch, which takes about a millisecond.
 _FREE_BATCH_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
@@ -256,7 +256,7 @@ class ChangeHistory:
             if len(block) > _FREE_BATCH_CHANGES:
                 self._blocks_to_free.extendleft(reversed([*batched(block, _FREE_BATCH_CHANGES)]))
                 continue
-            old_row_bytes = sum(map(len, filter(None, map(_OLD, block))))
+            old_row_bytes = sum(map(len, filter(None, map(_OLD_ROW, block))))
             size_bytes = old_row_bytes + _FREE_COST_PER_CHANGE_BYTES * len(block)
             if size_bytes > _FREE_BATCH_BYTES and (half := len(block) // 2):
                 self._blocks_to_free.extendleft((block[half:], block[:half]))

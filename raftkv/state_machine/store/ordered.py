@@ -41,7 +41,7 @@ class OrderedRows:
         # added since the last split.
         self._early_split_threshold = max_bucket_keys * 5 // 8
         self._split_interval = max_bucket_keys - self._early_split_threshold
-        self._split_at_len = 0
+        self._len_at_last_split = 0
         self._first_keys: list[bytes] = [b""]
         self._buckets: list[Bucket] = [{}]
         self._is_sorted = [True]
@@ -59,7 +59,7 @@ class OrderedRows:
         index = bisect_right(self._first_keys, key) - 1
         size = len(self._buckets[index])
         if size >= self._early_split_threshold and (
-            size >= self._max_keys or abs(self._len - self._split_at_len) >= self._split_interval
+            size >= self._max_keys or abs(self._len - self._len_at_last_split) >= self._split_interval
         ):
             self._split_bucket(index)
             if key >= self._first_keys[index + 1]:
@@ -186,7 +186,7 @@ class OrderedRows:
         keys = sorted(self._buckets[index])
         middle = len(keys) // 2
         halves = [{key: bucket[key] for key in half} for half in (keys[:middle], keys[middle:])]
-        self._split_at_len = self._len
+        self._len_at_last_split = self._len
         self._buckets[index : index + 1] = halves
         self._is_sorted[index : index + 1] = [True, True]
         self._first_keys.insert(index + 1, keys[middle])

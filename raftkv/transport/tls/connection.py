@@ -59,10 +59,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     """
 
     __slots__ = (
+        "_callbacks",
         "_certificate",
         "_context",
         "_error",
-        "_events",
         "_has_received_data",
         "_has_received_eof",
         "_has_sent_eof",
@@ -80,7 +80,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     def __init__(self, context: ssl.SSLContext, callbacks: HandshakeCallbacks) -> None:
         super().__init__()
         self._context = context
-        self._events = callbacks
+        self._callbacks = callbacks
         # Encrypted data from and to the socket.
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
@@ -117,14 +117,14 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         is_first_data = not self._has_received_data
         self._has_received_data = True
         if is_first_data and data[0] != _HANDSHAKE_RECORD_TYPE:
-            self._reject_handshake(self._events.on_plaintext_client(self))
+            self._reject_handshake(self._callbacks.on_plaintext_client(self))
             return
         self._incoming.write(data)
         # Keep reading after the ClientHello, so that we notice if the client disconnects while it is queued,
         # and can skip its handshake.
         if not is_first_data:
             self._socket.pause_reading()
-        self._events.on_handshake_data(self)
+        self._callbacks.on_handshake_data(self)
 
     def continue_handshake(self) -> None:
         """Run the next step of the handshake, which takes up to a few milliseconds."""
@@ -141,11 +141,11 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         except (ssl.SSLError, OSError) as error:
             # The outgoing buffer contains a TLS alert with the reason.
             self._reject_handshake(self._outgoing.read())
-            self._events.on_handshake_failed(self, error)
+            self._callbacks.on_handshake_failed(self, error)
             return
         self.flush()
         self._is_open = True
-        self._protocol = self._events.on_handshake_complete(self)
+        self._protocol = self._callbacks.on_handshake_complete(self)
         self._protocol.connection_made(self)
         # Application data may have arrived together with the end of the handshake.
         if self._incoming.pending:
@@ -232,7 +232,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         if self._protocol is not None:
             self._protocol.connection_lost(self._error or exc)
         else:
-            self._events.on_connection_lost(
+            self._callbacks.on_connection_lost(
                 self, during_handshake=self._has_received_data and not self._is_rejected
             )
 

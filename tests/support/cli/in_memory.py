@@ -50,7 +50,7 @@ def block_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(time, "clock_gettime", lambda clock: loop.time())
     patch.setattr(time, "sleep", loop.skip)
     patch.setattr(signal, "signal", lambda number, handler: signal.getsignal(number))
-    patch.setattr("raftkv.cli.coordination.supervision.reap_orphans", lambda: None)
+    patch.setattr("raftkv.cli.coordination.supervision.start_orphan_reaper", lambda: None)
 
 
 def schedule_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,7 @@
 """Runs ``raftkv local`` with real nodes. As a program, this is ``raftkv`` with other time limits.
 
-``START_TIMEOUT_S`` in the environment is how long it waits for a leader. ``NODE_SCRIPT`` is shell code that runs
-before each node, in the same process: ``$*`` is the node's command.
+``START_TIMEOUT_S`` in the environment is how long it waits for a leader. ``NODE_SCRIPT`` is shell code that
+runs before each node, in the same process: ``$*`` is the node's command.
 """
 
 from __future__ import annotations

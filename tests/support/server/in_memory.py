@@ -85,8 +85,8 @@ class MemoryDisk:
     def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
         self._put(partial(self._wal.commit, [write]), on_durable)
 
-    def drop_before(self, index: Index, then: Callable[[], None]) -> None:
-        self._put(partial(self._wal.drop_before, index), then)
+    def drop_before(self, index: Index, on_done: Callable[[], None]) -> None:
+        self._put(partial(self._wal.drop_before, index), on_done)
 
     def discard_before(self, index: Index) -> None:
         raise AssertionError("this disk is never full")

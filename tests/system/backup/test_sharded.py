@@ -103,7 +103,7 @@ def test_another_cluster_at_an_address_is_no_part(groups: Groups, previous: bool
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("misses", [1, download.ATTEMPTS])
+@pytest.mark.parametrize("misses", [1, download.MAX_ATTEMPTS])
 def test_parts_that_miss_a_moving_shard_are_taken_again(
     groups: Groups, misses: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,7 +118,7 @@ def test_parts_that_miss_a_moving_shard_are_taken_again(
     snapshots = map(FakeService.backup, chain(repeat(early, misses), repeat(service)))
     monkeypatch.setattr(service, "backup", snapshots.__next__)
     result = backup(tmp_path / "b", endpoints=groups.other.url)
-    if misses < download.ATTEMPTS:
+    if misses < download.MAX_ATTEMPTS:
         assert shares(verified(tmp_path / "b")) == [("g2", 0, 0), ("g1", 256, 2)]
     else:
         assert f"no part has the current keys of 1 shard: {SHARD}. No backup was made" in result.output

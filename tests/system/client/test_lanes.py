@@ -1,4 +1,6 @@
-"""A signal handler may stop a thread at any line of a ``AdaptiveLimiter``, and wait for the calls of other threads."""
+"""A signal handler may stop a thread at any line of a ``AdaptiveLimiter``, and wait for the calls of other
+threads.
+"""
 
 from __future__ import annotations
 

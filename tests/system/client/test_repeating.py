@@ -10,7 +10,7 @@ from math import inf
 import pytest
 
 from raftkv.client.runtime.interface import StepDelay
-from raftkv.client.runtime.periodic import MAX_THREADS
+from raftkv.client.runtime.periodic import MAX_THREADS_PER_POOL
 from raftkv.client.runtime.threads import ThreadRuntime
 from tests.support.waiting import DEADLINE_S, until
 
@@ -30,9 +30,9 @@ async def fill_lane(runtime: ThreadRuntime, lane: str) -> list[None]:
         begun.append(None)
         await runtime.create_event().wait()
 
-    for _ in range(3 * MAX_THREADS):
+    for _ in range(3 * MAX_THREADS_PER_POOL):
         runtime.spawn_periodic(hang, StepDelay(0, inf, lane))
-    await until(lambda: len(begun) >= MAX_THREADS)
+    await until(lambda: len(begun) >= MAX_THREADS_PER_POOL)
     return begun
 
 
@@ -44,7 +44,7 @@ async def test_steps_that_hang_hold_up_no_other_lane(runtime: ThreadRuntime) -> 
     begun = await fill_lane(runtime, "down")
     waiting = runtime.spawn_periodic(do_nothing, StepDelay(0, inf, "down"))
     await until(runtime.spawn_periodic(do_nothing, StepDelay(0, inf, "up")).done)
-    assert (len(begun), waiting.done()) == (MAX_THREADS, False)
+    assert (len(begun), waiting.done()) == (MAX_THREADS_PER_POOL, False)
 
 
 async def test_a_task_takes_its_step_at_its_latest_time(runtime: ThreadRuntime) -> None:

@@ -1,4 +1,6 @@
-"""Requests that would take too much work get 413 ``format_budget_error``, if possible before they enter the log."""
+"""Requests that would take too much work get 413 ``format_budget_error``, if possible before they enter the
+log.
+"""
 
 from __future__ import annotations
 

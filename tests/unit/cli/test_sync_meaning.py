@@ -52,7 +52,7 @@ def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") 
             yaml.dump(file, path)
         wanted = {b"c/" + name: each for name, each in read_source(path).items()}
     keys = dict(old)
-    for each in _plan_writes(b"c/", wanted, old, prunes=prunes):
+    for each in _plan_writes(b"c/", wanted, old, prune=prunes):
         if each.value is None:
             del keys[each.key]
         else:

@@ -153,8 +153,8 @@ class SlowCalls:
             raise Unreachable("no answer in time") from None
         return LeaseInfo(lease, 1.0)
 
-    def _new_retry_state(self, what: str) -> RetryState:
-        return RetryState(what, time.monotonic, {})
+    def _new_retry_state(self, description: str) -> RetryState:
+        return RetryState(description, time.monotonic, {})
 
     def _get_lease_group(self, lease: int) -> str:
         return "g1"

@@ -91,7 +91,7 @@ async def test_it_has_its_share_of_the_loop_and_no_more(
             patch.setattr("raftkv.server.snapshots.throttle.asyncio", SimpleNamespace(sleep=sleep))
             for _ in range(3):
                 next(pieces)
-                await pieces.rest()
+                await pieces.throttle()
         assert rests == [pytest.approx(1 / backup_module._LOOP_SHARE - 1)] * 3
         pieces.close()
 

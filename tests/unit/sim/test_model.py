@@ -76,7 +76,8 @@ STEPS = (  # (cluster time, command): each changes something
     (310, encode_as_user("bob", encode_once("hers", b"other", encode_put(b"i", b"z", ttl_ms=500)))),
     (320, encode_once("hers", b"print", encode_grant(500))),  # credentials have become optional
     (330, encode_as_user("ada", COUNT)),  # and required
-    (340, encode_as_user("ada", encode_once(format_numbered_key("0" * 32, 1, 1), b"print", encode_grant(500)))),
+    (340, encode_as_user("ada", encode_once(format_numbered_key("0" * 32, 1, 1), b"print",
+    encode_grant(500)))),
 )  # fmt: skip
 
 

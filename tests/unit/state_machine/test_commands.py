@@ -95,7 +95,8 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
         ),
         (
             Result,
-            "PutResult=1 DeleteResult=2 ConditionNotMet=3 MalformedResult=4 RejectedResult=5 GetResult=6 RangeResult=7 "
+            "PutResult=1 DeleteResult=2 ConditionNotMet=3 MalformedResult=4 RejectedResult=5 GetResult=6 "
+            "RangeResult=7 "
             "IncrementResult=8 TxnResult=9 BatchResult=10 LeaseResult=11 RevokeResult=12 CompactResult=13 "
             "EmptyResult=14 PostponedResult=15 EtcdResult=16 CustomResult=17",
         ),

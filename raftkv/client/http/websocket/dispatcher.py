@@ -50,7 +50,7 @@ OPEN_BACKOFF_S = 60.0
 # After ``WebSocketDispatcher.retire_and_back_off``, no socket is opened for this long.
 _REOPEN_DELAY_S = 1.0
 
-_OFFERS_SOCKET = SOCKET_OFFER_HEADER.lower()
+_SOCKET_OFFER_HEADER = SOCKET_OFFER_HEADER.lower()
 # The module and class names of OpenTelemetry's instrumentors.
 _URLLIB3_INSTRUMENTOR = "opentelemetry.instrumentation.urllib3", "URLLib3Instrumentor"
 _AIOHTTP_INSTRUMENTOR = "opentelemetry.instrumentation.aiohttp_client", "AioHttpClientInstrumentor"
@@ -211,7 +211,7 @@ class WebSocketDispatcher:
             self.enabled
             and request.allows_websocket
             and request.repeatable
-            and _OFFERS_SOCKET in response.headers
+            and _SOCKET_OFFER_HEADER in response.headers
         ):
             self._offered_at[response.endpoint] = self._runtime.time()
 

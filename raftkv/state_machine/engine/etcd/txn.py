@@ -93,7 +93,7 @@ class EtcdTxnExecutor(TxnExecutor):
                     )
                 )
             case EtcdDelete():
-                return (yield from self._delete(operation.start, operation.end, operation.with_previous))
+                return (yield from self._delete_keys(operation.start, operation.end, operation.with_previous))
             case EtcdRange():
                 return (yield from self._query_range(operation))
             case ResolvedBranch():
@@ -131,7 +131,7 @@ class EtcdTxnExecutor(TxnExecutor):
     def _no_such_key_error(self) -> TxnFailed:
         return TxnFailed(self._reject(RejectionCode.NO_SUCH_KEY, "there is no such key"))
 
-    def _delete(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
+    def _delete_keys(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
         if end == start + b"\0":
             self._budget.spend(CHANGE_COST)
             rows = self._get_key_rows(start)
