@@ -226,9 +226,8 @@ class _ShardedStoreDownloader:
                 write_tar(parts, cast(IO[bytes], sink))
                 return description
         raise BackupError(
-            f"the groups' snapshots didn't cover the store in {MAX_ATTEMPTS} attempts: {last_error}. No "
-            "backup "
-            "was made. Check the groups with raftkv shards, and try again"
+            f"the groups' snapshots didn't cover the store in {MAX_ATTEMPTS} attempts: {last_error}. "
+            "No backup was made. Check the groups with raftkv shards, and try again"
         )
 
     def _discover_groups(self) -> dict[str, GroupReader]:

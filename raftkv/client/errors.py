@@ -47,7 +47,7 @@ class InvalidResponse(RaftkvError):
 
 
 class LockLost(LeaseLost):
-    """A lock or leadership was lost, or was never acquired. Another client may hold it by now."""
+    """A lock or leadership was lost, or isn't held. Another client may hold it by now."""
 
     code = "lock_lost"
     title = "The lock is lost"

@@ -124,7 +124,7 @@ def is_transient(error: RaftkvError) -> bool:
 
 
 def is_permanent(error: RaftkvError) -> bool:
-    """Return whether retrying is futile: the request is invalid, its wait expired or the cluster changed."""
+    """Return whether retrying is futile: an invalid request, an expired wait or a replaced cluster."""
     return isinstance(error, BadRequest | CrossShard | FutureRevision | LockHeld | WrongCluster)
 
 

@@ -155,7 +155,10 @@ class Progress:
         self.link_lost = False
 
     def record_disconnect(self) -> None:
-        """Record a broken connection. The follower counts as unreachable until its next message."""
+        """Record a broken connection.
+
+        Until its next message, the follower counts as unreachable, and membership changes don't rely on it.
+        """
         self.has_responded = False
         self.link_lost = True
 

@@ -56,8 +56,8 @@ class RangeView:
     ) -> None:
         """Create a view of ``[start, end)`` that omits the keys for which ``is_hidden`` is true.
 
-        ``check`` must raise if the keys have moved to another group, because the history doesn't record shard
-        moves.
+        ``check_ownership`` must raise if the keys have moved to another group, because the history doesn't
+        record shard moves.
         """
         self._check_ownership = check_ownership
         self.revision = revision

@@ -197,7 +197,7 @@ class NodeInterface(UnprivilegedNode, Protocol):
         ...
 
     def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
-        """Return an encoded ``LogExcerpt`` with the committed entries after the index ``after``.
+        """Return an encoded ``replica.excerpt.LogExcerpt`` with the committed entries after index ``after``.
 
         It contains all entries that were acknowledged before the call, or the first few MiB of them.
 

@@ -28,7 +28,7 @@ _MAX_TRACE_BYTES = 256 << 20
 
 
 class PlaygroundSettings(NamedTuple):
-    # The port of the web page. The nodes use the following ports.
+    # The port of the web page. The nodes use the next higher ports.
     port: int
     nodes: int
     consensus: str

@@ -55,8 +55,7 @@ class RevisionWaiters:
         except TimeoutError:
             raise RevisionNotReached(
                 f"this node is at revision {self._get_revision()} and did not get to {revision} in time; "
-                "it is "
-                "behind or partitioned, or no such revision has been acknowledged",
+                "it is behind or partitioned, or no such revision has been acknowledged",
                 retry_after_ms=1000,
                 extra={"revision": self._get_revision()},
             ) from None

@@ -10,6 +10,6 @@ Suggested reading order:
   the log.
 
 All disk access goes through ``files.FileSystem``, so that the simulator can run the real code on a faulty
-disk. Errors are raised as ``FatalNodeError`` with a process exit code; ``segment.py`` defines the codes.
+disk. Its ``OSError`` usually becomes a ``FatalNodeError`` with one of the exit codes in ``segment.py``.
 ``docs/internals/wal.md`` describes the format and its rationale.
 """

@@ -190,7 +190,7 @@ _Frame = tuple[int, Hashable, _LinearizedSet, int, Iterator[tuple[int, Hashable]
 class _LinearizationSearch:
     """The backtracking search for a linearization of the operations on one key.
 
-    Operations are identified by index: first the completed operations (``known``) in order of return, then
+    Operations are identified by index: first the ``completed`` operations in order of return, then
     the unknown writes (``unknown``) in order of call. After a failure, ``longest_order`` is the longest valid
     order that was found, and ``stuck`` holds the operations that couldn't extend it.
     """
@@ -209,7 +209,7 @@ class _LinearizationSearch:
         self._model = model
         self._deadline_s = deadline_s
         self._max_cached = max(1, cache_bytes // (_ENTRY_BYTES + len(self.unknown) // 8))
-        # ``_earliest_call[i]`` is the earliest call time in ``known[i:]``. A scan of the list can stop at
+        # ``_earliest_call[i]`` is the earliest call time in ``completed[i:]``. A scan of the list can stop at
         # ``i`` if even that call is too late.
         calls = accumulate((op.call for op in reversed(self.completed)), min)
         self._earliest_call = [*calls][::-1]
@@ -226,7 +226,7 @@ class _LinearizationSearch:
         for rank, (*_, index) in enumerate(chain):
             self._rank[index] = rank
         self._previous_equal = self._previous_equal_writes()
-        # The circular linked list of remaining completed operations. Index ``len(known)`` is its sentinel.
+        # The circular linked list of remaining completed operations. ``len(completed)`` is its sentinel.
         self._next: list[int] = []
         self._previous: list[int] = []
 

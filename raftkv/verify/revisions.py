@@ -280,7 +280,7 @@ def _merge_items(expected: Item | None, observed: Item | None) -> Item | None:
 
 
 def _condition_holds(condition: Condition | None, item: Item | None, *, if_unknown: bool = True) -> bool:
-    """Return whether ``condition`` holds for ``item``, or ``unknown`` if its mod revision wasn't observed."""
+    """Return whether ``condition`` holds for ``item``, or ``if_unknown`` if its mod revision is unknown."""
     if condition is None:
         return True
     mod = 0 if item is None else item.mod_revision

@@ -179,9 +179,8 @@ class ClusterObserver:
         self._polled_endpoints.add(endpoint)
         events = []
         if before.report is not None or is_first_poll:
-            was_leader = self._leader is not None and (before.node, before.role) == (
-                self._leader[0],
-                "leader",
+            was_leader = (
+                self._leader is not None and before.node == self._leader[0] and before.role == "leader"
             )
             role_note = ", the leader," if was_leader else ""
             events.append(ClusterEvent(now_s, "lost", f"{before.name}{role_note} doesn't respond: {reason}"))

@@ -41,7 +41,7 @@ class AsyncWatch:
 
     Attributes:
         revision: All changes up to this revision have been delivered. Once you have handled them, a new watch
-            from ``revision + 1`` misses nothing. It only advances with a transaction's last change.
+            from ``revision + 1`` misses nothing. A transaction counts only after its last change.
     """
 
     def __init__(

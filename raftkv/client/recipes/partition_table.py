@@ -7,7 +7,7 @@
 | ``partitions/{NAME}/workers/WORKER`` | the value that the worker publishes |
 | ``partitions/{NAME}/owned/NUMBER`` | empty; its create revision is the owner's fencing token |
 
-A worker's id is its lease id, and its keys are attached to that lease. The braces form a shard tag
+A worker's id is its lease id, and its keys are attached to that lease. The braces form a hash tag
 (``state_machine/store/ring.py``), which keeps all these keys in one shard.
 """
 

@@ -75,7 +75,7 @@ class MvccSnapshot:
             await slicer.maybe_yield()
 
     def _maybe_add_base_row(self, key: bytes, row: bytes) -> bool:
-        """Add ``row`` if it is a client's row from up to the compaction. Return whether it was added."""
+        """Add ``row`` if it is a client's row and not newer than the compaction. Return whether it is."""
         revision, sub_revision = unpack_revisions(row)
         if revision > self.compact_revision or key < FIRST_KEY:
             return False

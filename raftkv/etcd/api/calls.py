@@ -605,7 +605,7 @@ class EtcdCall:
             self.reservation.release_reservation()
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
-        """Write the next part of a message, after which ``left_bytes`` of the message remain.
+        """Write the next part of a message, after which ``remaining_bytes`` of the message remain.
 
         An implementation sets ``is_mid_message``, and returns when the client has read nearly everything.
         """

@@ -253,7 +253,7 @@ class GrpcConnection(asyncio.Protocol):
         return None if self.calls or self.queued_bytes else self._last_active_s
 
     def drain(self) -> None:
-        """Send GOAWAY, which tells the client to send new calls elsewhere, and which weren't received."""
+        """Send GOAWAY, so the client sends new calls elsewhere and learns which calls weren't received."""
         with suppress(ngh2.NGH2Error):
             self.http2.send_goaway()
         self._flush()

@@ -227,8 +227,8 @@ def decide_admission(
     ``memberships`` lists every membership that may be the committed one, oldest first. A rejected node stops,
     so the requester is rejected only if all of them reject it: the latest may still be rolled back.
 
-    ``has_started`` is whether the requester has already connected from its data directory as a node of this
-    cluster.
+    ``has_started`` is whether the requester has already connected to this member, as a node of this cluster
+    and with the same data directory.
     """
     membership = memberships[-1]
     rejection = _find_rejection_reason(initial_member, membership, has_started=has_started)

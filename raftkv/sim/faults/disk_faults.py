@@ -96,7 +96,7 @@ class DiskFaults:
     def _try_flip_bit(self, server: SimServer, suffix: str | None = None) -> bool:
         """Flip a bit of synced data if ``_can_corrupt`` allows it, and return whether a bit was flipped.
 
-        The optional argument is the preferred file suffix, ".log" or ".snap". Afterwards, the node must
+        ``suffix`` selects the preferred type of file, ".log" or ".snap". Afterwards, the node must
         refuse to start, repair the corruption, or fall back to an older snapshot.
         """
         if not self._can_corrupt(server):
@@ -221,7 +221,7 @@ class DiskFaults:
             server.take_snapshot()
 
     def _reconnect(self, cut_links: list[Link]) -> None:
-        """Reconnect a lagging follower, sometimes after corrupting the snapshot that it may need."""
+        """Reconnect a lagging follower, sometimes after corrupting the leader's snapshot it may need."""
         if self._injector.random.random() < 0.6:
             for server in self._injector.current_leaders():
                 self._try_flip_bit(server, suffix=".snap")

@@ -3,7 +3,7 @@
 Earlier in a run, faults overlap, so the recovery time can't be bounded. During a trial, nothing else fails,
 so a deadline is enforced. Each ``_run_..._trial`` function implements one trial.
 
-Throughout this module, ``core`` is the majority of servers that were repaired after the fault phase.
+Throughout this module, ``core`` is the majority of servers that were healed after the fault phase.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
     sim.run_until_converged(core)
     # Write two values that together exceed ``max_urgent_bytes``. The second doesn't fit on the urgent
-    # (heartbeat) connection, and could overtake the first on the bulk connection.
+    # (heartbeat) connection. If it were sent on the bulk connection, it could overtake the first.
     for fraction in (0.7, 0.35):
         leader.put(
             b"filler", bytes(int(fraction * sim.plan.limits.max_urgent_bytes)), sim.recovery_timeout_ms

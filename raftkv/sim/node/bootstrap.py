@@ -39,8 +39,8 @@ def build_node_config(
 ) -> Config:
     """Return the configuration of a node that listens for clients at ``host``.
 
-    With ``joins``, the node starts as a new member, even if it was an initial member. With ``add_at``, it
-    adds itself to the cluster (``--add-self``) under that peer address.
+    With ``joins``, the node starts as a new member, even if it was an initial member. With
+    ``add_self_address``, it adds itself to the cluster (``--add-self``) under that peer address.
 
     Some sizes are below the minimum that ``Config`` normally allows, so that short runs reach them.
     """

@@ -219,7 +219,7 @@ class ProgramFaults:
         return fault.kind
 
     def _dispatch_fault(self, fault: ScheduledFault, process: SimProcess | None) -> None:
-        """Inject ``fault`` by calling the method that is named after its kind.
+        """Inject ``fault`` by calling the method ``_inject_<kind>``.
 
         If ``process`` is None, the target is a random unfinished process, preferably one that holds a lock.
         """

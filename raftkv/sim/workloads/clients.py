@@ -199,8 +199,8 @@ class SimClients:
         if random.random() < 0.2:
             return Delete(key, condition)
         size = random.randint(0, self.value_bytes)
-        # The request number makes each value unique, which ``check_not_applied`` relies on.
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
+        # The request number makes each value unique, which ``check_not_applied`` relies on.
         request.value = b"%d:" % request.number + padding
         return Put(key, request.value, None, condition)
 

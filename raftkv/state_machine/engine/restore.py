@@ -94,7 +94,7 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
 def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, leading_values: int = 0) -> Iterator[bytes]:
     """Yield chunks until ``row_count`` rows, of four values each, have been consumed.
 
-    ``beginning`` is the number of extra values that precede the rows in each chunk.
+    ``leading_values`` is the number of extra values that precede the rows in each chunk.
     """
     while row_count > 0:
         chunk = next(chunks)

@@ -210,7 +210,7 @@ def test_each_event_loop_gets_a_socket_and_closes_it(secured: RestNode, new_loop
 
 def test_event_loops_for_one_call_each_do_not_keep_opening_sockets(node: RestNode) -> None:
     client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
-    with mock.patch.object(loop_websockets, "WebSocket", wraps=WebSocketProtocol) as opened_sockets:
+    with mock.patch.object(loop_websockets, "WebSocketProtocol", wraps=WebSocketProtocol) as opened_sockets:
         for _ in range(5):
             asyncio.run(client.get("k"))
     assert opened_sockets.call_count <= 1

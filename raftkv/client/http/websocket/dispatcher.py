@@ -71,7 +71,7 @@ class HandshakeParams(NamedTuple):
 class WebSocketCall(Protocol):
     """A call in progress on a WebSocket.
 
-    Call ``close`` when done. Closing a call that has no result cancels it, and is then safe to repeat.
+    Call ``close`` when done. Closing a call that has no result cancels it, and is idempotent.
     """
 
     # None until the call finishes.
