@@ -22,7 +22,12 @@ from raftkv.errors import FatalNodeError
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import ArchiveRequestHandler, BootstrapRequestHandler
 from raftkv.transport.peers import PeerRoute
-from raftkv.transport.socket import build_request_kwargs, describe_connection_error, new_session
+from raftkv.transport.socket import (
+    build_request_kwargs,
+    describe_connection_error,
+    new_session,
+    read_response_body,
+)
 from raftkv.transport.tls.reloading import CertificateReloader
 
 logger = get_logger(__name__)
@@ -204,7 +209,7 @@ async def send_bootstrap_request(
     ):
         if response.status != 200:
             raise ValueError(f"answered HTTP {response.status}")
-        return await response.content.read(MAX_REQUEST_BYTES)
+        return await read_response_body(response, MAX_REQUEST_BYTES)
 
 
 async def send_archive_request(
