@@ -7,6 +7,6 @@
   others (``bank``, ``leases``, ``locks``, ``watchers``, ``read_levels``), each with its checker.
 - At the end, the linearizability checker (``raftkv.verify``) checks the history of single-key operations,
   ``final_state`` compares the nodes, and the workloads are checked against the ``change_log``.
-- A ``sharded_round`` has several ``groups`` of nodes, among which shards move.
+- A sharded ``round`` has several ``groups`` of nodes, among which shards move.
 - ``planted`` has bugs that the nemesis must find.
 """

@@ -1,7 +1,7 @@
 """Clusters of real processes, with real disks, HTTP and signals.
 
 - Tests see a node from outside: its responses, its exit code and its log.
-- Nothing waits for a fixed time. ``Cluster.run_until`` shows the logs if its condition never holds.
+- Nothing waits for a fixed time. ``Cluster.until`` shows the logs if its condition never holds.
 - All processes are killed at the end of a test. A traceback in a node's log fails the test.
 """
 

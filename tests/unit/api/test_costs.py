@@ -1,4 +1,4 @@
-"""Requests that would take too much work get 413 ``format_budget_error``, if possible before they enter the
+"""Requests that would take too much work get 413 ``too_costly``, if possible before they enter the
 log.
 """
 

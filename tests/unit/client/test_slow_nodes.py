@@ -147,4 +147,6 @@ async def test_a_node_gets_all_of_the_timeout_for_a_snapshot() -> None:
 async def test_no_attempt_outlives_its_call() -> None:
     async with nodes(HANGS, PUT) as (client, _):
         await client.put("k", "v")
-        await until(lambda: not any("_try" in repr(task) for task in asyncio.all_tasks()))
+        attempt_name = client._executor.sender.send_attempt.__qualname__
+        assert any(attempt_name in repr(task) for task in asyncio.all_tasks()), "the cancelled attempt"
+        await until(lambda: not any(attempt_name in repr(task) for task in asyncio.all_tasks()))

@@ -56,7 +56,9 @@ def report(kind: str, **fields: object) -> None:
 
 
 def report_health(client: Client | AsyncClient) -> None:
-    report("health", setbacks=list(client.background_errors))
+    # The soak test also runs this program under 0.3.0, which has only the old name.
+    errors = client.background_errors if hasattr(client, "background_errors") else client.setbacks
+    report("health", setbacks=list(errors))
 
 
 def keep_reporting_health(client: Client) -> None:
