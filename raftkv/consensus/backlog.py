@@ -1,4 +1,4 @@
-"""The leader's queue of proposed batches that can't be appended to the log yet.
+"""The leader's queue of proposed command batches that can't be appended to the log yet.
 
 The leader appends no batches during a leadership transfer, or while ``RaftLimits.max_pending_bytes`` is
 exceeded. If it dropped the batches that followers forward in the meantime, the followers would have to resend
@@ -35,19 +35,21 @@ class ProposalBacklog:
         """
         log = self._core.log
         progress = leader.progress[sender]
+        # ``proposed_indexes`` lists the log entries that hold the sender's recent batches.
         progress.prune_proposed_indexes(log.boundary.index)
         for batch in batches:
             # Only a faulty node sends an oversized batch.
             if len(batch) > MAX_ENTRY_BYTES:
                 continue
+            # Each ``slice`` call returns just the entry at ``index``.
             is_appended = any(
                 log.slice(index, 0, index)[0].data == batch for index in progress.proposed_indexes
             )
             if is_appended or (sender, batch) in leader.backlog:
                 continue
             if not self._free_slots(leader, sender):
-                oldest = next(queued for queued in leader.backlog if queued[0] == sender)
-                leader.backlog.remove(oldest)
+                oldest_batch = next(queued for proposer, queued in leader.backlog if proposer == sender)
+                leader.backlog.remove((sender, oldest_batch))
             leader.backlog.append((sender, batch))
             self.append_waiting(leader)
 
@@ -76,6 +78,7 @@ class ProposalBacklog:
             sender, batch = leader.backlog.popleft()
             index = self._replication.append(leader, EntryKind.BATCH, batch)
             if (progress := leader.progress.get(sender)) is not None:
+                # The batch is a follower's. Track it to detect duplicates, and to report its commit.
                 progress.proposed_indexes.append(index)
                 leader.forwarded_entries.append((index, sender))
 

@@ -55,7 +55,7 @@ class LeaderClock:
     # the first call to ``record_progress``.
     last_progress_ms: float = float("inf")
 
-    # The cluster time at which the clock stops, if any.
+    # The cluster time at which the clock stops, if any. Set while the leader is behind in applying entries.
     limit_ms: int | None = None
 
     # The total time that the clock has spent stopped at earlier limits.
@@ -73,11 +73,13 @@ class LeaderClock:
         None removes the limit. The clock resumes from where it stopped, without jumping ahead.
         """
         reached_ms = self.time_at(now_ms)
+        # Lift the old limit to measure how long it has held the clock back, and discount that time.
         self.limit_ms = None
-        self.stopped_ms += self.time_at(now_ms) - reached_ms
+        unlimited_ms = self.time_at(now_ms)
+        self.stopped_ms += unlimited_ms - reached_ms
         self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 
     def record_progress(self, now_ms: float) -> None:
-        """Record that the leader committed a write at ``now_ms``, or could have."""
+        """Record that the leader committed a write at ``now_ms``, or was idle and confirmed by a quorum."""
         self.time_ms += min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms)
         self.last_progress_ms = now_ms

@@ -1,4 +1,7 @@
-"""The follower's side of log replication (Figures 2 and 13). ``replication.py`` is the leader's side."""
+"""The follower's side of log replication. ``replication.py`` is the leader's side.
+
+Figures are those of the Raft paper. Labels such as (L9) are rules in ``docs/internals/conformance.md``.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,9 @@ class FollowerHandler:
         """
         core = self._core
 
-        # Don't reply while paused, because any reply would make the leader resend its entries. Without a
-        # reply, it sends only an empty request with each heartbeat, as it does after a lost message.
+        # Don't reply while the caller has paused replication, because any reply would make the leader resend
+        # its entries. Without a reply, it sends only an empty request with each heartbeat, as it does after a
+        # lost message.
         if core.is_paused:
             return
         log = core.log
@@ -60,7 +64,7 @@ class FollowerHandler:
         self._update_freshness(request.leader_commit)
 
     def on_heartbeat(self, follower: Follower, sender: NodeId, heartbeat: Heartbeat) -> None:
-        """Advance the commit index and cluster time, and acknowledge the round if it is new."""
+        """Adopt the leader's commit index and clock, and reply if the heartbeat's round number is new."""
         core = self._core
         core.observed_time = max(core.observed_time, ClusterTimestamp(core.current_term, heartbeat.time_ms))
         if heartbeat.match_index > core.log.last_index:
@@ -77,8 +81,8 @@ class FollowerHandler:
         if heartbeat.round > follower.acked_round:
             follower.acked_round = heartbeat.round
 
-            # The lease grant must precede the reply, because the reply may confirm the round, and the leader
-            # ignores grants for confirmed rounds.
+            # Send our grant for the leader's lease (lease.py) first. The reply may complete the round's
+            # quorum, after which the leader ignores grants for that round.
             grant_vote_lease(core, sender, heartbeat.round)
             health = core.health
             now_ms = core.now_ms
@@ -97,16 +101,17 @@ class FollowerHandler:
         core = self._core
         if core.commit_index < leader_commit or core.log.term_at(core.commit_index) != core.current_term:
             return
-        if core.up_to_date_ms > -inf or self._has_caught_up_since_startup():
+        was_ever_up_to_date = core.up_to_date_ms > -inf
+        if was_ever_up_to_date or self._has_caught_up_since_startup():
             core.up_to_date_ms = core.now_ms
 
     def _has_caught_up_since_startup(self) -> bool:
-        """Return whether we have committed every entry that all members may have confirmed before startup.
+        """Return whether our commit index covers all ``?replicated=all`` writes from before our startup.
 
-        Members confirm entries for ``?replicated=all`` (``replica/confirmations.py``). Reaching the leader's
-        commit index isn't sufficient, because its message may be old. Instead, we rely on two bounds: entries
-        that we confirmed were in our log at startup, and entries that were confirmed without us precede the
-        entry that added us.
+        Such a write completes once every member has confirmed it (``replica/confirmations.py``), and from
+        then on even stale reads must see it. Reaching the leader's commit index isn't sufficient, because its
+        message may be old. Instead, we rely on two bounds: entries that we confirmed were in our log at
+        startup, and entries that were confirmed without us precede the entry that added us.
         """
         core = self._core
         join_index = core.membership_history.find_join_index(core.node_id, core.directory_id)

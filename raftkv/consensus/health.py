@@ -31,10 +31,10 @@ class HealthTracker:
     def __init__(self, timing: RaftTiming) -> None:
         self._disk_timeout_ms = timing.disk_timeout_ms
 
-        # Reasons by source; see ``set_unhealthy_reason``.
+        # The caller's reasons, such as a nearly full disk, by the name of the component that reported them.
         self._unhealthy_reasons: dict[str, str] = {}
 
-        # The start time of each write that isn't durable yet, oldest first.
+        # The start time of each write that isn't durable yet, oldest first. The consensus node updates this.
         self.write_start_times: deque[float] = deque()
 
         self._slow_until_ms = float("-inf")
@@ -59,11 +59,15 @@ class HealthTracker:
     def unhealthy_reason(self, now_ms: float) -> str:
         """Return why this node should not lead even at an operator's request, or "" if it may lead.
 
-        A disk that is merely slow isn't such a reason.
+        A disk that is merely slow isn't such a reason, although it makes ``is_healthy`` false.
         """
         if self.is_disk_stalled(now_ms):
             return "its disk hangs"
-        return self._unhealthy_reasons[min(self._unhealthy_reasons)] if self._unhealthy_reasons else ""
+        if not self._unhealthy_reasons:
+            return ""
+        # Any reason will do, so choose deterministically.
+        first_source = min(self._unhealthy_reasons)
+        return self._unhealthy_reasons[first_source]
 
     def is_healthy(self, now_ms: float) -> bool:
         return not self._unhealthy_reasons and not self.is_disk_slow(now_ms)

@@ -26,18 +26,20 @@ def find_incarnation_conflict(
     """Return why ``claimed`` can't belong to the same member as ``last_known``, or "" if it can.
 
     ``earlier_ids`` maps incarnation numbers before ``claimed`` to their ids, as far as the claimant's data
-    directory has retained them (``prune_incarnations``).
+    directory has retained them (``prune_incarnations``). In the messages, "start N" is incarnation number N.
     """
     if claimed.directory != last_known.directory:
         return "another data directory is registered for it"
     if claimed.number < last_known.number:
         return f"older copy of its data directory: start {claimed.number}, but {last_known.number} is known"
     if not last_known.number:
+        # Only the directory is registered so far, so there is no incarnation to compare with.
         return ""
     if claimed.number == last_known.number:
         return (
             "" if claimed.id == last_known.id else "another process was started from a copy of its directory"
         )
+    # ``claimed`` is newer. If its history reaches back far enough, it must include ``last_known``.
     if (
         earlier_ids
         and last_known.number >= min(earlier_ids)
@@ -50,9 +52,10 @@ def find_incarnation_conflict(
 def prune_incarnations(ids_by_number: Mapping[int, str], last_registered: int) -> dict[int, str]:
     """Return the incarnation ids that a data directory must retain.
 
-    ``last_registered`` is the number of the last incarnation in the directory's own log. Earlier incarnations
-    are dropped, because the log is sure to have them. If too many remain, the middle ones are dropped, never
-    the first, so that an outdated copy can't hide the gap in its history by restarting many times.
+    ``last_registered`` is the number of this node's last incarnation that its Raft log records. Earlier
+    incarnations are dropped, because the log is sure to have them. If too many remain, the middle ones are
+    dropped, never the first, so that an outdated copy can't hide the gap in its history by restarting many
+    times.
     """
     retained = [
         (number, incarnation_id)

@@ -1,4 +1,4 @@
-"""Checks for Raft's safety properties (Figure 3), which tests and the simulator run after every step.
+"""Checks for the safety properties in Figure 3 of the Raft paper, run by tests and the simulator.
 
 A failed check raises ``InvariantViolation``, naming the property and the nodes or entries involved.
 ``ConsensusNode`` raises the same exception for violations that a single node can detect. The caller must then
@@ -24,6 +24,7 @@ def check_election_safety(leaders: Mapping[Term, NodeId], leader: NodeId, term: 
 def check_log_matching(log_a: Log, log_b: Log) -> None:
     """Check that two logs with an entry of the same index and term are identical up to that entry."""
     must_match = False
+    # A log's boundary is its last compacted entry. Only later entries can be compared.
     boundary_index = max(log_a.boundary.index, log_b.boundary.index)
     # Walk backwards. Once the terms agree at some index, that entry and all earlier ones must be equal.
     for index in range(min(log_a.last_index, log_b.last_index), boundary_index, -1):
@@ -79,4 +80,5 @@ def check_durability(committed: Entry, durable_logs: Collection[Sequence[Entry]]
 
 
 def _entry_at(log: Log, index: int) -> Entry:
+    """Return the entry at ``index``. A slice includes its first entry even with a byte limit of 0."""
     return log.slice(index, 0, index)[0]  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Leader leases (thesis 6.4.1): periods in which no other leader can be elected.
+"""Leader leases (Ongaro's Raft thesis, 6.4.1): periods in which no other leader can be elected.
 
 While the leader holds a lease, it can serve reads without a heartbeat round. These leases are unrelated to
 the leases that clients attach to keys.
@@ -63,7 +63,8 @@ def grant_vote_lease(core: RaftState, leader: NodeId, round_number: int) -> None
 def on_lease_grant(core: RaftState, leader: Leader, progress: Progress, grant: LeaseGrant) -> None:
     """On the leader, record a follower's grant.
 
-    A grant for an already confirmed round is ignored, because that round's start time is no longer known.
+    The grant is ignored if a quorum has already replied to its heartbeat round, because that round's start
+    time is no longer known.
     """
     for round_number, round_started_ms in leader.unconfirmed_rounds:
         if round_number == grant.round:

@@ -39,8 +39,11 @@ def new_lineage(cluster_id: str, source: Sequence[str], replaces: Sequence[str])
     ``source`` is the lineage of the cluster's initial data, if any. ``replaces`` lists the clusters that
     previously ran on its nodes, newest first.
     """
+    # The source cluster itself is the newest ancestor.
     ancestors = (*source[:1], *ancestor_ids(source))
-    candidates = dict.fromkeys((*replaces, *replaced_ids(source)))
-    replaced = [_REPLACED_PREFIX + old_id for old_id in candidates if old_id not in ancestors]
+    unique_replaced_ids = dict.fromkeys((*replaces, *replaced_ids(source)))
+    replaced = [_REPLACED_PREFIX + old_id for old_id in unique_replaced_ids if old_id not in ancestors]
     replaced = replaced[:MAX_REPLACED_IDS]
-    return (cluster_id, *ancestors[: MAX_CLUSTER_IDS - 1 - len(replaced)], *replaced)
+    # One slot is for ``cluster_id``.
+    max_ancestors = MAX_CLUSTER_IDS - 1 - len(replaced)
+    return (cluster_id, *ancestors[:max_ancestors], *replaced)

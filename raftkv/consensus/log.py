@@ -1,4 +1,4 @@
-"""A node's in-memory copy of the replicated log.
+"""A node's in-memory copy of the replicated log. Section numbers refer to the Raft paper.
 
 Compaction discards old entries that a snapshot covers. The log's *boundary* is the position of the last
 discarded entry, or index 0 if nothing has been discarded.
@@ -30,15 +30,17 @@ class Log:
         self.boundary = boundary
         self.last_index = boundary.index
 
-        # How many times the log's tail has been truncated (see ``WriteMark``).
+        # How many times the log's tail has been truncated. Used to detect that entries were replaced while
+        # they were being written to disk (``WriteMark``).
         self.truncations = 0
 
-        # The index of the first entry that isn't part of a ``StorageWrite`` yet, if any.
+        # The index of the first entry that hasn't been passed to storage yet, if any. The caller resets it.
         self.first_unwritten: Index | None = None
 
         self._entries: list[Entry] = []
         for entry in entries:
             self.append(entry)
+        # ``append`` has set this, but the initial entries are already on disk.
         self.first_unwritten = None
 
     @property
@@ -143,13 +145,13 @@ class Log:
         return ()
 
     def compact(self, index: Index) -> None:
-        """Remove the entries up to ``index``, which must be in the log."""
+        """Remove the entries up to and including ``index``, which must be in the log."""
         boundary = self.meta_at(index)
         del self._entries[: index - self.boundary.index]
         self.boundary = boundary
 
     def reset(self, boundary: SnapshotMeta) -> None:
-        """Discard all entries, and restart the log after a snapshot whose last entry it doesn't have."""
+        """Discard all entries, and continue after ``boundary``, the last entry of an installed snapshot."""
         self.boundary = boundary
         self._entries = []
         self.last_index = boundary.index

@@ -1,7 +1,7 @@
 """Cluster memberships: their encoding, their history in the log, and the effect of each kind of change.
 
-The paper calls a membership a *configuration*. This module only computes values; ``changes.py`` decides when
-the leader makes a change.
+The Raft paper calls a membership a *configuration*. This module only computes values; ``changes.py`` decides
+when the leader makes a change.
 
 A membership takes effect on a node as soon as its entry is in that node's log, committed or not (section 6).
 If the entry is truncated, the node reverts to the previous membership.
@@ -17,10 +17,13 @@ The encoding is plain text with one record per line, always in this order::
     cluster 1122334455667788 99aabbccddeeff00
 
 - The first line gives the format version. ``voters`` is always present.
-- ``learner`` gives the node id, a mode (``promote``, ``force`` or ``stay``), and optionally the member that
-  the learner replaces.
-- ``run`` gives a node's ``Incarnation``: the data directory id, the incarnation number, the incarnation id
-  (``-`` if the number is 0), and the memory limit in bytes, if any.
+- ``outgoing`` lists the old voters during joint consensus.
+- ``learner`` gives the id of a non-voting member, a mode, and optionally the voter that it will replace. The
+  mode is ``stay`` (remain a learner), ``promote`` (become a voter once caught up) or ``force`` (the same, but
+  without checking whether the replaced voter can be spared).
+- ``run`` gives a node's ``Incarnation``, which identifies its last registered start: the data directory id,
+  the incarnation number, the incarnation id (``-`` if the number is 0), and any memory limit in bytes.
+- ``cluster`` gives this cluster's id, followed by the ids of its predecessors (``lineage.py``).
 
 The encoding is canonical: equal memberships encode to the same bytes.
 """
@@ -55,8 +58,11 @@ MAX_ADDRESS_CHARS = 262
 
 MAX_NAME_CHARS = 64
 
-# The maximum length of a cluster's lineage (lineage.py). Only the newest ids are retained.
+# The maximum number of ids in the ``cluster`` line. Only the newest are retained.
 MAX_CLUSTER_IDS = 32
+
+# Enough for any signed 64-bit integer.
+_MAX_NUMBER_DIGITS = 19
 
 _FIRST_LINE = "membership 1"
 _NAME_CHARS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-")
@@ -107,9 +113,9 @@ def decode_membership(data: bytes) -> Membership:
     for line in lines:
         match line.split(" "):
             case ["voters", *names]:
-                voters = _parse_node_ids(names)
+                voters = _check_names(names)
             case ["outgoing", *names]:
-                outgoing = _parse_node_ids(names)
+                outgoing = _check_names(names)
             case ["learner", name, ("promote" | "stay") as mode]:
                 learners.append(Learner(check_name(name), promote=mode == "promote"))
             case ["learner", name, ("promote" | "force" | "stay") as mode, replaces]:
@@ -125,7 +131,7 @@ def decode_membership(data: bytes) -> Membership:
                 )
                 incarnations.append((check_name(name), incarnation))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
-                cluster_ids = _parse_node_ids(ids)
+                cluster_ids = _check_names(ids)
             case _:
                 raise ValueError(f"unknown line in a membership: {line[:80]!r}")
     membership = Membership(
@@ -139,15 +145,15 @@ def decode_membership(data: bytes) -> Membership:
 
 
 def _are_numbers(*words: str) -> bool:
-    return all(word.isdecimal() and len(word) <= 19 for word in words)
+    return all(word.isdecimal() and len(word) <= _MAX_NUMBER_DIGITS for word in words)
 
 
-def _parse_node_ids(words: Iterable[str]) -> tuple[NodeId, ...]:
+def _check_names(words: Iterable[str]) -> tuple[NodeId, ...]:
     return tuple(check_name(word) for word in words)
 
 
 def check_name(name: str) -> NodeId:
-    """Return ``name`` as a node id, or raise ValueError."""
+    """Return ``name`` if it is a valid node id, or raise ValueError. Other ids have the same syntax."""
     if not 0 < len(name) <= MAX_NAME_CHARS or not _NAME_CHARS.issuperset(name):
         raise ValueError(f"invalid id {name[:80]!r}: use 1-{MAX_NAME_CHARS} of A-Z a-z 0-9 . _ -")
     return NodeId(name)
@@ -175,6 +181,7 @@ class MembershipHistory:
         self, membership: Membership, start_index: Index, later_entries: Iterable[Entry] = ()
     ) -> None:
         """Start with ``membership`` at ``start_index``, followed by those in ``later_entries``."""
+        # (start index, membership) pairs, oldest first. Never empty.
         self._memberships = [(start_index, membership)]
 
         # The last membership in ``_memberships``, cached because every message needs it.
@@ -263,7 +270,8 @@ class ChangeRejected(Exception):
 def apply_change(current: Membership, change: MembershipChange, *, force: bool = False) -> Membership:
     """Return the membership that results from ``change``, or raise ChangeRejected.
 
-    ``current`` must not be joint. The result equals ``current`` if the change has no effect.
+    ``current`` must not be joint. The result equals ``current`` if the change has no effect. ``force`` only
+    affects ``AddLearner``, where it selects the mode ``force`` instead of ``promote``.
     """
     match change:
         case AddLearner():
@@ -315,6 +323,7 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
             f"{node} is already a member, with the address {current_address or 'that it was started with'}"
         )
     if node in current.voters and replaces not in current.voters:
+        # The change is already complete: the node is a voter, and any voter that it replaces is gone.
         return current
     if replaces is not None and (node in current.voters or replaces == node):
         raise ChangeRejected(f"{node} can't replace {replaces}: only a new member can replace another")
@@ -323,7 +332,7 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
     if node not in current.members and len(current.members) >= MAX_MEMBERS:
         raise ChangeRejected(f"a cluster has at most {MAX_MEMBERS} members")
     learners = [learner for learner in current.learners if learner.node != node]
-    learners.append(Learner(node, change.promote, replaces, force and change.promote))
+    learners.append(Learner(node, change.promote, replaces, is_forced=force and change.promote))
     return _copy_membership(
         current, learners=learners, addresses=dict(current.addresses) | {node: change.address}
     )
@@ -370,7 +379,7 @@ def _copy_membership(
     node is no longer a voter.
     """
     new_voters = tuple(sorted(current.voters if voters is None else voters))
-    old_voters = tuple(current.outgoing if outgoing is None else outgoing)
+    outgoing_voters = tuple(current.outgoing if outgoing is None else outgoing)
     sorted_learners = sorted(
         current.learners if learners is None else learners, key=lambda learner: learner.node
     )
@@ -378,12 +387,12 @@ def _copy_membership(
         learner if learner.replaces in new_voters else Learner(learner.node, learner.promote)
         for learner in sorted_learners
     )
-    members = {*new_voters, *old_voters, *[learner.node for learner in new_learners]}
+    members = {*new_voters, *outgoing_voters, *[learner.node for learner in new_learners]}
     address_by_node = dict(current.addresses) if addresses is None else addresses
     incarnation_by_node = dict(current.incarnations) if incarnations is None else incarnations
     return Membership(
         new_voters,
-        old_voters,
+        outgoing_voters,
         new_learners,
         tuple((node, address_by_node[node]) for node in sorted(address_by_node) if node in members),
         tuple((node, incarnation_by_node[node]) for node in sorted(incarnation_by_node) if node in members),

@@ -1,11 +1,13 @@
-"""The protocol's RPC messages, and the ``Envelope`` that carries them.
+"""The consensus protocol's RPC messages, and the ``Envelope`` that carries them.
 
-Names follow the paper. A request and its reply are two independent one-way messages. A node never blocks on a
-reply, because any message may be lost, duplicated or delayed. The sender's term is in the envelope, so that
+Names follow the Raft paper. "Section" refers to that paper, and "thesis" to Ongaro's dissertation.
+
+A request and its reply are two independent one-way messages. A node never blocks on a reply, because any
+message may be lost, duplicated or delayed. The sender's term is in the envelope, so that
 ``ConsensusNode.step`` can apply the term rules (section 5.1) to all messages in one place.
 
 Most messages are sent immediately. ``RequestVote``, a granted ``RequestVoteReply`` and ``AppendEntriesReply``
-are *promises*, which are sent only once the state that they report is durable (see ``Ready``).
+are sent only once the state that they report is durable (see ``Ready``).
 
 These classes also define the wire format and the validation of each field (``WireStruct``).
 """
@@ -57,8 +59,8 @@ class PreVoteReply(WireStruct, frozen=True, tag=1):
 class RequestVote(WireStruct, frozen=True, tag=2):
     """Requests the receiver's vote (section 5.2).
 
-    The request is sent as a promise, because it implies the candidate's own vote and describes a log that
-    must be durable.
+    The request implies the candidate's own vote and describes its log, so it is sent only once both are
+    durable.
 
     ``transfer`` means that the leader requested this election, so voters respond even though they have an
     active leader (thesis 4.2.3).
@@ -70,7 +72,12 @@ class RequestVote(WireStruct, frozen=True, tag=2):
 
 
 class RequestVoteReply(WireStruct, frozen=True, tag=3):
-    """Grants or denies a vote. A granted vote carries the voter's latest ``ClusterTimestamp``."""
+    """Grants or denies a vote.
+
+    A granted vote carries the voter's latest reading of *cluster time*, the replicated clock that leaders
+    advance (``clock.py``). ``time_ms`` is that reading, and ``time_term`` the term of the leader it came
+    from.
+    """
 
     granted: bool
     time_term: Term = Term(0)
@@ -80,6 +87,7 @@ class RequestVoteReply(WireStruct, frozen=True, tag=3):
 class PaxosPreVote(PreVote, frozen=True, tag=20):
     """A Paxos candidate's PreVote: asks whether the receiver would reply to ``Prepare`` with ``Promise``."""
 
+    # The last entry that the candidate knows to be committed.
     commit_index: Index = Index(0)
     commit_term: Term = Term(0)
 
@@ -200,7 +208,7 @@ class LeaseGrant(WireStruct, frozen=True, tag=17):
 class ReadIndex(WireStruct, frozen=True, tag=9):
     """Requests the index that a follower must apply before serving the reads it has received so far."""
 
-    # The request id, echoed in the reply. Unique across all incarnations of the sender.
+    # The request id, echoed in the reply. The sender never reuses an id, even after a restart.
     context: NonNegativeInt
 
 
@@ -249,7 +257,7 @@ class TimeoutNow(WireStruct, frozen=True, tag=13):
 class ChangeMembers(WireStruct, frozen=True, tag=15):
     """Forwards a client's membership change request to the leader. The request is safe to retry."""
 
-    # The request id, echoed in the reply. Unique across all incarnations of the sender.
+    # The request id, echoed in the reply. The sender never reuses an id, even after a restart.
     context: NonNegativeInt
 
     change: MembershipChange
@@ -317,7 +325,7 @@ LinkMessage = (
     | AppliedIndexRequest
     | AppliedIndexReply
 )
-"""Messages that are sent over the links between peers."""
+"""Messages that are sent over the regular peer connections. ``InstallSnapshot`` travels with its data."""
 
 Message = LinkMessage | InstallSnapshot
 

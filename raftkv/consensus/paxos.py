@@ -76,9 +76,11 @@ class PaxosElection(RaftElection):
         return Prepare(log.last_index, log.last_term, transfer, *_last_committed_position(self._core))
 
     def on_request_vote_reply(self, sender: NodeId, reply: RequestVoteReply) -> bool:
+        """Adopt any entries that the vote carries, and count it. Return whether this node has just won."""
         if not isinstance(self._core.role, Candidate):
             self.on_late_vote(reply)
         elif isinstance(reply, Promise) and reply.entries and not self._adopt_voter_log(reply):
+            # The voter's better log couldn't be adopted, so its vote doesn't count (rule 3).
             return False
         return super().on_request_vote_reply(sender, reply)
 
@@ -113,13 +115,17 @@ class PaxosElection(RaftElection):
         return True
 
     def _is_obsolete(self, promise: Promise) -> bool:
-        """Return whether the voter's log lacks an entry whose commit we learned of after our request."""
+        """Return whether the voter's log lacks our last committed entry.
+
+        This can happen if our commit index advanced after we requested the vote.
+        """
         commit_index, commit_term = _last_committed_position(self._core)
-        position = commit_index - promise.prev_log_index - 1
-        if position < 0:
+        # The committed entry's offset in ``promise.entries``.
+        offset = commit_index - promise.prev_log_index - 1
+        if offset < 0:
             # The committed entry is in the prefix that both logs share.
             return False
-        return position >= len(promise.entries) or promise.entries[position].term != commit_term
+        return offset >= len(promise.entries) or promise.entries[offset].term != commit_term
 
 
 def _last_committed_position(core: RaftState) -> tuple[Index, Term]:

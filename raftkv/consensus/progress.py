@@ -1,4 +1,4 @@
-"""The leader's per-follower replication state and flow control (thesis 10.2.1).
+"""The leader's per-follower replication state and flow control (Ongaro's thesis, 10.2.1).
 
 ``Progress`` holds the paper's ``nextIndex`` and ``matchIndex``, and limits the entries in flight. It also
 chooses between the two connections to a follower: the *urgent* connection, which carries heartbeats and small
@@ -38,11 +38,11 @@ class ReplicationMode(Enum):
 
 @dataclass(slots=True)
 class SendPacer:
-    """A rate limiter for one kind of message to one follower.
+    """A rate limiter for one kind of message to one follower, used by ``Leader.try_acquire_send_slot``.
 
     A follower that wasn't part of the last quorum is sent at most one message per ``RaftTiming.pace_ms``,
     because combining several requests into one message is cheaper. An idle follower is sent messages even
-    less often (decision 129).
+    less often (``postpone``).
 
     Pacing only delays messages, as any network may, so it can't affect safety.
     """
@@ -74,13 +74,15 @@ class Progress:
     # The index of the next entry to send.
     next_index: Index
 
-    # When the follower's last message in this term arrived. CheckQuorum uses this.
+    # When the follower's last message in this term arrived. A leader without recent contact with a majority
+    # steps down.
     last_contact_ms: float
 
     # Whether any message in this term has arrived since the connection last broke.
     has_responded: bool = False
 
-    # Whether the connection broke, and no message has arrived since.
+    # Whether the connection broke, and no message has arrived since. Unlike ``not has_responded``, this is
+    # False at the start of a term.
     link_lost: bool = False
 
     # The follower's reported reason why it should not lead, or "" if it may (health.py).
@@ -110,12 +112,14 @@ class Progress:
     # The index of the last entry sent on the urgent connection since the last probe.
     last_urgent_index: Index = Index(0)
 
+    # The pacer for AppendEntries.
     entry_pacer: SendPacer = field(default_factory=SendPacer)
 
     # The pacer for heartbeats that confirm reads.
     heartbeat_pacer: SendPacer = field(default_factory=SendPacer)
 
-    # The value of ``Leader.appended_bytes`` when ``entry_pacer`` last allowed a message.
+    # The value of ``Leader.appended_bytes`` when ``entry_pacer`` last allowed a message. The difference from
+    # the current value is the amount of data that pacing is holding back.
     paced_bytes: int = 0
 
     # Whether the follower reports no clients waiting for entries, and the leader knows of none either.
@@ -124,7 +128,8 @@ class Progress:
     # When the leader last learned that an operation is waiting for this follower (see ``wake``).
     awaited_ms: float = float("-inf")
 
-    # The round of the last heartbeat that was sent to the follower.
+    # The round of the last heartbeat sent to the follower. Rounds are the leader's heartbeat sequence
+    # numbers.
     sent_round: int = 0
 
     # The highest heartbeat round that the follower has acknowledged.
@@ -134,7 +139,7 @@ class Progress:
     # follower.
     round_at_disconnect: int = 0
 
-    # When the lease that the follower granted expires, by the leader's clock (lease.py).
+    # When the follower's guarantee not to vote for another leader expires, by the leader's clock (lease.py).
     vote_lease_expires_ms: float = float("-inf")
 
     # The last commit index sent to the follower on the urgent connection.
@@ -143,7 +148,8 @@ class Progress:
     # The index whose commit the follower is waiting for. The leader reports that commit without delay.
     awaited_commit_index: Index = Index(0)
 
-    # The indexes of the entries that the follower proposed, and may not know to be committed yet.
+    # The indexes of the entries that the follower forwarded for its clients, and may not know to be committed
+    # yet.
     proposed_indexes: deque[Index] = field(default_factory=deque)
 
     # The value of ``match_index`` at the last heartbeat, to detect a lack of progress.
@@ -208,9 +214,11 @@ class Progress:
         connection. Entries that are held back are assigned to the bulk connection (``last_bulk_index``).
         """
         if self.match_index >= self.last_urgent_index:
+            # Nothing is in flight on the urgent connection, so nothing can be overtaken.
             return False
         size = sum([len(entry.data) for entry in entries])
         if self.match_index >= self.last_bulk_index and self.inflight_bytes + size <= max_urgent_bytes:
+            # The entries can follow the earlier ones on the urgent connection.
             return False
         self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
         return True
@@ -219,10 +227,11 @@ class Progress:
         """Record an outgoing AppendEntries, and return whether it must use the bulk connection.
 
         The bulk connection is needed if more than ``max_urgent_bytes`` would be in flight, or to stay behind
-        an earlier bulk message.
+        an earlier bulk message. It is never used while entries are in flight on the urgent connection.
         """
         size = sum([len(entry.data) for entry in entries])
-        is_bulk = self.match_index >= self.last_urgent_index and (
+        is_urgent_drained = self.match_index >= self.last_urgent_index
+        is_bulk = is_urgent_drained and (
             self.match_index < self.last_bulk_index or self.inflight_bytes + size > max_urgent_bytes
         )
         if is_bulk and entries:
@@ -240,8 +249,12 @@ class Progress:
 
     def record_ack(self, match_index: Index) -> bool:
         """Record an acknowledgement up to ``match_index``, and return whether the match index advanced."""
-        while self.inflight and self.inflight[0][0] <= match_index:
-            self.inflight_bytes -= self.inflight.popleft()[1]
+        while self.inflight:
+            last_index, size = self.inflight[0]
+            if last_index > match_index:
+                break
+            self.inflight.popleft()
+            self.inflight_bytes -= size
         advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         if self.mode is not ReplicationMode.REPLICATE and (advanced or match_index == self.next_index - 1):

@@ -1,4 +1,4 @@
-"""Quorum calculations, as pure functions. Each voter counts once, and non-voters never count (E3).
+"""Quorum calculations, as pure functions. Each voter counts once, and non-voters never count.
 
 A membership normally has one *voter set*. During joint consensus it has two, the old and the new voters. A
 *quorum* is a majority of *each* set; a majority of their union isn't enough.
@@ -30,8 +30,8 @@ def majority_value(values: Iterable[ComparableT]) -> ComparableT:
     """Return the largest value that a majority has reached, given one value per voter (at least one).
 
     For example, if five voters have the match indexes 9, 8, 7, 4 and 2, a majority has stored the log up to
-    index 7 (section 5.3). The same calculation gives the confirmed heartbeat round, and the time since which
-    a majority has been in contact.
+    index 7 (Raft paper, section 5.3). The same calculation gives the latest heartbeat that a majority has
+    acknowledged, and the time since which a majority has been in contact.
     """
     ordered = sorted(values, reverse=True)
     return ordered[majority(len(ordered)) - 1]

@@ -1,4 +1,8 @@
-"""``Ready``: the output of one turn of a ``ConsensusNode``, listing the I/O that the caller must perform."""
+"""``Ready``: the output of one turn of a ``ConsensusNode``, listing the I/O that the caller must perform.
+
+In a *turn*, the caller passes the node the time, received messages and client requests, and then calls
+``take_ready``.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from raftkv.consensus.types import (
 
 
 class ReadGrant(Struct, frozen=True):
-    """Permission to serve the reads of request ``read_id`` once ``index`` is applied locally (thesis 6.4)."""
+    """Permission to serve the linearizable reads of request ``read_id`` once ``index`` is applied locally."""
 
     read_id: int
     index: Index
@@ -34,6 +38,7 @@ class MembershipChangeReply:
     reply: ChangeMembersReply
 
 
+# The placeholder for ``Ready.mark`` if there is no write.
 _NO_MARK = WriteMark(Term(0), Index(0), 0)
 
 
@@ -54,7 +59,7 @@ class Ready(Struct):
     6. Apply ``committed`` in log order. There is no need to wait for the local disk, because these entries
        are durable on a majority.
     7. Serve each of ``reads`` once its index is applied.
-    8. Send each of ``snapshot_targets`` a snapshot that reaches at least the log boundary, and call
+    8. Send each of ``snapshot_targets`` a snapshot that covers at least the compacted entries, and call
        ``ConsensusNode.on_snapshot_send_done`` when the transfer ends.
     9. If ``membership`` is set, the membership has changed, so connect to its members. The change may be
        reverted later if its entry is truncated.
@@ -62,6 +67,8 @@ class Ready(Struct):
 
     messages: tuple[Envelope, ...] = ()
     write: StorageWrite | None = None
+
+    # Messages that vouch for durable state, such as votes and acknowledgements of entries.
     promises: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, including how far the log is durable once it completes.
@@ -72,6 +79,8 @@ class Ready(Struct):
     installed_snapshot: SnapshotMeta | None = None
     snapshot_targets: tuple[NodeId, ...] = ()
     membership: Membership | None = None
+
+    # The leader's replies to ``ConsensusNode.change_members`` requests.
     change_replies: tuple[MembershipChangeReply, ...] = ()
 
     # The leader's rejections of ``ConsensusNode.transfer_leadership`` requests.

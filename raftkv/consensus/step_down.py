@@ -1,4 +1,7 @@
-"""The policy by which an unhealthy leader (``health.py``) hands over leadership.
+"""The policy by which an unhealthy leader hands over leadership.
+
+A node is *unhealthy* if, for example, its disk is nearly full or slow. A disk is *slow* if a write is or
+recently was overdue, and also *stalled* if one is overdue right now (``health.py``).
 
 The leader transfers leadership to the healthiest member. If its disk is stalled and the transfer fails, it
 steps down so that the others elect a new leader. It does neither unless that would help:
@@ -52,6 +55,8 @@ class StepDownPolicy:
         if is_stalled and leader.has_tried_transfer:
             return True
         leader.has_tried_transfer = True
+        # With a stalled disk there is no backoff, so that the leader steps down as soon as this attempt
+        # fails.
         if not is_stalled:
             leader.transfer_retry_due_ms = now_ms + _RETRY_BACKOFF_TIMEOUTS * timing.election_timeout_max_ms
         has_started_transfer = self._transfers.transfer_to_healthier(leader)
@@ -68,4 +73,5 @@ class StepDownPolicy:
             return progress.is_reachable(core.now_ms, core.timing) and not progress.is_slow
 
         is_leader_working = not core.health.is_disk_slow(core.now_ms)
+        # With booleans, ``quorum_value`` returns whether a quorum has the value True.
         return self._replication.quorum_value(leader, is_leader_working, is_working)

@@ -1,4 +1,4 @@
-"""The leader's side of leadership transfer (thesis 3.10).
+"""The leader's side of leadership transfer (Ongaro's thesis, 3.10).
 
 1. The leader stops appending entries, so that the target can catch up. Client requests wait, and go to the
    next leader.
@@ -90,29 +90,33 @@ class LeaderTransferHandler:
         """Return whether the entries that the follower lacks fit in one window of in-flight messages."""
         log = self._core.log
         match_index = progress.match_index
+        # The follower needs entries that have been compacted, so it must receive a snapshot first.
         if progress.mode is ReplicationMode.SNAPSHOT or (
             progress.mode is ReplicationMode.REPLICATE and match_index < log.boundary.index
         ):
             return False
 
         # The follower's position is still unknown, because it has just connected or we were just elected.
+        # Assume that it can catch up.
         if progress.mode is ReplicationMode.PROBE:
             return True
         missing = log.slice(Index(match_index + 1), self._core.limits.max_inflight_bytes)
         return not missing or missing[-1].index == log.last_index
 
     def _choose_target(self, leader: Leader, *, must_be_healthier: bool = False) -> NodeId | None:
-        """Return the best transfer target: a reachable, healthy voter with the most complete log.
+        """Return the best transfer target among the reachable voters, or None if none is eligible.
 
-        If no voter is healthy, any reachable voter will do, unless ``must_be_healthier`` is set. Returns None
-        if no voter is eligible.
+        Healthy voters with the most complete log are preferred. ``must_be_healthier`` excludes voters with a
+        slow disk and, unless our own disk is slow, those with any other reason not to lead.
         """
         core = self._core
 
-        # A leader with a full disk is better than a leader with a slow disk.
+        # A voter that is unhealthy for another reason, such as a full disk, still leads better than a node
+        # with a slow disk.
         allow_unhealthy = not must_be_healthier or core.health.is_disk_slow(core.now_ms)
 
         def preference(peer: NodeId) -> tuple[bool, bool, bool, int, float]:
+            """Return a sort key with the most important criterion first. Greater is better."""
             progress = leader.progress[peer]
             return (
                 not self._rejection_reason(leader, peer),
@@ -151,7 +155,8 @@ class LeaderTransferHandler:
     def end_turn(self, leader: Leader) -> None:
         """Send ``TimeoutNow`` once the target has the whole log.
 
-        The message is resent every heartbeat interval, in case it was lost.
+        Called at the end of each *turn*, when the node has handled a set of inputs. The message is resent
+        every heartbeat interval, in case it was lost.
         """
         core = self._core
         transfer = leader.transfer

@@ -1,8 +1,8 @@
 """The log check that decides whether a voter may vote for a candidate, in Raft and in Paxos elections.
 
-A Raft candidate's log must be at least as up to date as the voter's (section 5.4.1). A Paxos candidate may
-have any log, because the voter sends the missing entries with its vote. See ``paxos.py`` for the rules and
-the safety argument.
+A Raft candidate's log must be at least as up to date as the voter's (Raft paper, section 5.4.1). A Paxos
+candidate's log may be behind, because the voter sends the missing entries with its vote. See ``paxos.py`` for
+the rules and the safety argument.
 """
 
 from __future__ import annotations
@@ -21,18 +21,22 @@ def entries_for_vote(
     that both logs are known to share. The vote is denied if those entries are compacted or exceed ``limits``.
     """
     if log.is_up_to_date(request.last_log_index, request.last_log_term):
+        # The candidate's log is at least as up to date as the voter's.
         return ()
     if not isinstance(request, PaxosPreVote | Prepare):
+        # The candidate is behind, and uses Raft.
         return None
 
-    # Find the last common entry. A log that contains an entry from some term also contains all earlier
-    # entries from that term.
+    # Look for the voter's last entry from the candidate's last term, up to the candidate's last index. The
+    # candidate has it too, because a log that contains an entry also contains all earlier entries from that
+    # term.
     common_index = log.find_conflict_by_term(request.last_log_index, request.last_log_term)
     is_common = log.matches(common_index, request.last_log_term)
     if not (is_common and request.commit_index <= common_index <= request.last_log_index):
         # Fall back to the candidate's last committed entry.
         common_index = request.commit_index
         if common_index < log.boundary.index:
+            # The entries that the candidate needs have been compacted.
             return None
         if not log.matches(common_index, request.commit_term):
             # This log lacks a committed entry, so none of its later entries is committed.
