@@ -1,9 +1,10 @@
 """The command queue, and the policy that selects the commands for each batch (decision 17).
 
-The cost of applying a command is measured in *steps* (``state_machine/commands/cost.py``). Once a log entry
-has cost more than ``max_entry_steps``, the state machine postpones the entry's remaining commands, which must
-then be replicated again. To avoid that, the queue estimates each command's cost from earlier batches, and
-fills a batch only with commands that it expects to be applied.
+A *batch* is the list of commands in one log entry. The cost of applying a command is measured in *steps* of
+one to two microseconds (``state_machine/commands/cost.py``). Once a batch has cost more than
+``max_entry_steps``, the state machine *postpones* its remaining commands: it skips them, and they must be
+replicated again. To avoid that, the queue estimates each command's cost from earlier batches, and fills a
+batch only with commands that it expects to be applied.
 
 The estimates are local to this node. A wrong estimate affects performance, but not correctness.
 """
@@ -21,10 +22,10 @@ from raftkv.state_machine.commands.cost import MAX_WORK, max_entry_steps
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import PostponedResult
 
-# A maximum-size command gets its own batch, so the only overhead to reserve is the batch id.
+# A maximum-size command gets its own batch, so it is enough to reserve 1 KiB for the batch id.
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)
 
-# The cost at which a batch counts as full.
+# The cost at which a batch counts as full. ``MAX_WORK`` is the default step limit of a single command.
 _BATCH_STEPS = max_entry_steps(MAX_WORK)
 
 # Maximum size of the MessagePack header that precedes each command in a batch.
@@ -34,12 +35,12 @@ _HEADER_BYTES = 5
 _SMALL_BATCH_BYTES = 16 << 10
 
 CostClass = tuple[int, int]
-"""A command's tag, and the bit length of its size. Commands of one class share a cost estimate."""
+"""(tag of the command's type, bit length of its size). Commands of one class share a cost estimate."""
 
 
 @dataclass(slots=True)
 class PendingCommand(Waiter):
-    """An encoded command, with the ticket and deadline of its request."""
+    """An encoded command, with its request's deadline and *ticket* (the caller's handle for the result)."""
 
     data: bytes
     cost_class: CostClass
@@ -82,11 +83,16 @@ class CommandQueue:
             self.size_bytes += len(command.data)
 
     def _queue_for(self, command: PendingCommand) -> deque[PendingCommand]:
-        return self._renewals if command.cost_class[0] == KEEP_ALIVE_TAG else self._commands
+        tag, _ = command.cost_class
+        return self._renewals if tag == KEEP_ALIVE_TAG else self._commands
 
     def update_estimates(self, batch: Sequence[PendingCommand], applied: ApplyResult) -> None:
         """Set the estimate for each cost class in ``batch`` to the mean cost measured in that batch."""
-        if applied.results is None or not (applied.work or self._estimates):
+        if applied.results is None:
+            # The state machine skipped the batch, as a duplicate or as obsolete.
+            return
+        if not applied.work and not self._estimates:
+            # The batch cost no steps, and there are no estimates to remove.
             return
         samples: defaultdict[CostClass, list[int]] = defaultdict(list)
         for position, command in enumerate(batch):
@@ -106,6 +112,7 @@ class CommandQueue:
         """Return whether a batch is expected to be slow enough to count toward ``max_inflight_expensive``."""
         steps = self._estimate_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
+            # A full batch normally ends a little above ``_BATCH_STEPS`` (see ``_pop_commands``).
             return steps > 2 * _BATCH_STEPS
         # Scale the threshold for oversized batches: a large value costs many steps merely because of its
         # size, which ``max_inflight_bytes`` already limits.
@@ -122,9 +129,9 @@ class CommandQueue:
     def pop_batch(self) -> list[PendingCommand]:
         """Remove and return the commands for the next batch, in execution order.
 
-        Lease renewals go first, because the state machine would postpone a renewal with a user or an
-        idempotency key if it came after expensive commands. Renewals and other commands are each guaranteed
-        half of ``max_batch_commands``.
+        Lease renewals go first. After expensive commands, the state machine would postpone the renewals that
+        are authenticated or have an idempotency key. Renewals and other commands are each guaranteed half of
+        ``max_batch_commands``.
         """
         max_count = self._limits.max_batch_commands
         renewal_slots = min(len(self._renewals), (max_count + 1) // 2)
@@ -162,6 +169,7 @@ class CommandQueue:
             if overflow is not None and not fits:
                 skipped.append(command)
                 continue
+            # The first command is accepted regardless of its size.
             if total_bytes and total_bytes + len(command.data) > self._limits.max_batch_bytes:
                 skipped.append(command)
                 break
@@ -181,6 +189,7 @@ class CommandQueue:
         return selected
 
     def waiters(self) -> list[PendingCommand]:
+        """Return all queued commands, including lease renewals."""
         return [*self._renewals, *self._commands]
 
     def remove_matching(self, matches: Callable[[Waiter], bool]) -> list[PendingCommand]:

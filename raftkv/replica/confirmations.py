@@ -1,11 +1,15 @@
 """Waiting for every member to apply a write (``?replicated=all``, decision 107).
 
+A *request* is a local client's wait for a log index. A *query* is the message that asks a member to confirm
+that index.
+
 - The replica that received the request queries each member directly. A committed index identifies the same
   entry in every term, so the protocol is independent of leaders and elections. Queries are sent only while a
   request is pending.
-- The leader is queried too, which makes it send any entries that it has deferred for idle followers.
+- The leader is queried too, which makes it send any entries that it has deferred for idle followers
+  (``wake_followers``).
 - A member confirms an index once the entry is both applied *and* durable on its own disk. After a restart, it
-  serves no stale reads until it has reapplied that entry (``FollowerHandler._update_freshness``).
+  serves no stale (local) reads until it has reapplied that entry (``FollowerHandler._update_freshness``).
 - A request waits for all members of the latest committed membership and of any later membership in the log,
   so it stops waiting for a member once that member's removal commits. A node that learns of its removal
   serves no stale reads until it applies an entry that adds it back (``Replica._refresh_membership``).
@@ -28,6 +32,7 @@ from raftkv.replica.tracker import TrackerContext
 
 class _ConfirmationRequest(NamedTuple):
     required_index: Index
+    # The caller's opaque handle, which is returned with the result.
     ticket: Any
     deadline_ms: float
 
@@ -36,6 +41,9 @@ class PendingConfirmations:
     """The ``RequestTracker`` for replication confirmations. Also replies to other members' queries.
 
     A request's result is the sorted list of members that haven't confirmed, so an empty list means success.
+
+    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
+    entries, and calls ``after_apply``.
     """
 
     def __init__(self, node: ConsensusNode, shared: TrackerContext, *, resend_ms: float) -> None:
@@ -44,10 +52,14 @@ class PendingConfirmations:
         self._resend_ms = resend_ms
         # Sorted by ``required_index``.
         self._requests: deque[_ConfirmationRequest] = deque()
+        # The highest index that each member has confirmed.
         self._confirmed: dict[NodeId, Index] = {}
+        # The highest index in the queries sent so far.
         self._queried_index = Index(0)
+        # When to repeat the queries, and when to check for expired requests; inf means never.
         self._resend_due_ms = inf
         self._expiry_due_ms = inf
+        # Each peer's open query, which asks us to report our progress from index ``first`` to ``last``.
         self._peer_queries: dict[NodeId, AppliedIndexRequest] = {}
 
         # The applied index at the last call to ``end_turn``.
@@ -69,7 +81,7 @@ class PendingConfirmations:
         """Add a request. ``index`` must be applied locally, and must not decrease between calls."""
         self._requests.append(_ConfirmationRequest(index, ticket, deadline_ms))
         self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
-        self._shared.active_trackers[self] = None
+        self._shared.active_trackers[self] = None  # Add to the ordered set.
         self._node.wake_followers()
 
     def step(self, sender: NodeId, message: AppliedIndexRequest | AppliedIndexReply) -> None:
@@ -105,14 +117,21 @@ class PendingConfirmations:
             self._expiry_due_ms = inf
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+        """Return whether another turn is needed, to process the entries applied since ``end_turn``."""
         return applied != self._applied and self.is_active
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
-        """Report the unconfirmed members instead of ``error``, because the writes are already applied."""
+        """Complete all requests at shutdown.
+
+        They report their unconfirmed members instead of ``error``, because the writes are already applied.
+        """
         self._shared.completions += self.expire()
 
     def expire(self, until_ms: float = inf) -> list[Completion]:
-        """Remove the requests with a deadline at or before ``until_ms``, and return their completions."""
+        """Remove the requests whose deadline is at or before ``until_ms``, by default all of them.
+
+        Return (ticket, unconfirmed members) for each.
+        """
         confirmed = self._confirmed_indexes()
         expired = [request for request in self._requests if request.deadline_ms <= until_ms]
         self._requests = deque(request for request in self._requests if request.deadline_ms > until_ms)

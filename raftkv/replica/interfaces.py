@@ -1,4 +1,4 @@
-"""The I/O interfaces of the replica's driver: ``Storage`` and ``Transport``.
+"""The I/O interfaces that are needed to run a replica: ``Storage`` and ``Transport``.
 
 The server implements them with a real disk and network. The tests and the simulator use fakes.
 """
@@ -29,10 +29,10 @@ class Transport(Protocol):
     """Best-effort message delivery to peers. Raft's retries make message loss safe."""
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
-        """Queue each envelope for its receiver without blocking.
+        """Queue each envelope (an addressed message) for its receiver without blocking.
 
-        Envelopes are dropped if the queue is full or the connection is down. Order is preserved among
-        ``bulk`` envelopes and among the others, but not between the two classes.
+        Envelopes are dropped if the queue is full or the connection is down. Those marked ``bulk`` use a
+        separate connection for large messages, and order is preserved only within each connection.
         """
         ...
 

@@ -1,10 +1,12 @@
 """Pending membership changes that clients requested on this node.
 
-This node forwards each request to the leader, and resends it if the reply times out, the leader is busy, or
-the leader changes. Resending is safe because membership changes are idempotent.
+This node forwards each request to the leader, and resends it if the reply times out, the leader replies BUSY,
+or the leader changes. Resending is safe because membership changes are idempotent. Each attempt has its own
+*context*, a correlation id that the reply echoes.
 
-A request completes when this node applies the entry that the leader appended for it. If that entry enters
-joint consensus, the request also waits for the entry that leaves joint consensus.
+If the leader replies ACCEPTED, the request completes when this node applies the entry that the leader
+appended for it. If that entry enters joint consensus, the request also waits for the entry that leaves joint
+consensus. A DONE reply means that the membership is already as requested.
 """
 
 from __future__ import annotations
@@ -27,17 +29,20 @@ MAX_PENDING_CHANGES = 100
 
 @dataclass(slots=True)
 class _ChangeRequest:
+    # The caller's opaque handle, which is returned with the result.
     ticket: Any
     change: MembershipChange
+    # Whether the leader should skip its precautions, such as checking that the new voters are reachable.
     force: bool
     deadline_ms: float
 
     # The leader and term of the last send attempt; None before the first attempt.
     sent_to: tuple[NodeId | None, Term] | None = None
 
+    # When to send the request next: -inf means immediately, and inf means never.
     resend_due_ms: float = -inf
 
-    # Contexts (correlation ids) of the attempts still awaiting a reply, which may never arrive.
+    # The contexts of the attempts still awaiting a reply, which may never arrive.
     inflight_contexts: set[int] = field(default_factory=set)
 
     # The reason in the leader's latest BUSY reply.
@@ -65,6 +70,9 @@ class _ChangeRequest:
 
 class PendingMembershipChanges:
     """The ``RequestTracker`` for membership changes.
+
+    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
+    entries, and calls ``after_apply``.
 
     ``first_context`` must be greater than any context that this node has used before.
     """
@@ -99,9 +107,10 @@ class PendingMembershipChanges:
         if len(self._requests) >= MAX_PENDING_CHANGES:
             raise TooManyRequests("Too many pending membership changes", retry_after_ms=1000)
         self._requests.append(_ChangeRequest(ticket, change, force, deadline_ms))
-        self._shared.active_trackers[self] = None
+        self._shared.active_trackers[self] = None  # Add to the ordered set.
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
+        """Fail the expired requests, and send those that are due or whose leader has changed."""
         leader_and_term = (self._node.leader, self._node.current_term)
         for request in list(self._requests):
             if now_ms >= request.deadline_ms:
@@ -144,23 +153,26 @@ class PendingMembershipChanges:
                 self._complete(request, entry.index)
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+        """Complete or reschedule the requests whose awaited index is now applied.
+
+        Return whether another turn is needed immediately, because a request is due.
+        """
         for request in list(self._requests):
             if request.done_index is not None and request.done_index <= applied:
                 self._complete(request, request.done_index)
-            elif (
-                request.accepted_entry is not None
-                and not request.is_joint
-                and request.accepted_entry[0] <= applied
-            ):
-                # The entry was lost, arrived in a snapshot, or was applied before the reply came. Resend the
-                # request to learn the result from the leader.
-                request.accepted_entry = None
-                request.resend_due_ms = -inf
+            elif request.accepted_entry is not None and not request.is_joint:
+                accepted_index, _ = request.accepted_entry
+                if accepted_index <= applied:
+                    # ``on_config_applied`` missed the entry: it was lost, arrived in a snapshot, or was
+                    # applied before the reply came. Resend the request to learn the result from the leader.
+                    request.accepted_entry = None
+                    request.resend_due_ms = -inf
         return self.due_ms <= now_ms
 
     def _send(
         self, request: _ChangeRequest, leader_and_term: tuple[NodeId | None, Term], now_ms: float
     ) -> None:
+        """Send ``request`` to the leader, or just stop its resend timer if it is ACCEPTED or DONE."""
         request.resend_due_ms = inf
         if request.accepted_entry is not None or request.done_index is not None:
             return

@@ -11,7 +11,7 @@ from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, TooManyReque
 
 ErrorFactory = Callable[[Outcome], RaftkvError]
 Completion = tuple[Any, Any]
-"""A request's ticket, and its result or ``RaftkvError``."""
+"""(ticket, result or ``RaftkvError``). A *ticket* is the caller's opaque handle for a request."""
 
 LeaderAndTerm = tuple[NodeId | None, int]
 """The leader's id (None if unknown) and the term."""
@@ -21,7 +21,8 @@ LeaderAndTerm = tuple[NodeId | None, int]
 class ReplicaLimits:
     """Limits on batching, queueing and retries. All values must be positive.
 
-    A batch is *in flight* from its submission until it is applied or abandoned.
+    A *batch* is the list of commands in one log entry. It is *in flight* from its submission until it is
+    applied or abandoned.
     """
 
     max_batch_commands: int = 1_000
@@ -43,7 +44,8 @@ class ReplicaLimits:
     # With this many batches in flight, only full batches are submitted.
     max_inflight_partial: int = 2
 
-    # Maximum range of sequence numbers from the oldest in-flight batch. Bounds the session table's size.
+    # How far a new batch's sequence number may run ahead of the oldest in-flight batch. This bounds how many
+    # numbers the state machine must remember to detect duplicates.
     max_batch_span: int = 1_000
 
     # Applies separately to the command queue and to each read queue. Excess requests get HTTP 429.
@@ -52,8 +54,8 @@ class ReplicaLimits:
     # Total size of the command queue.
     max_waiting_bytes: int = 64 << 20
 
-    # Work limit per turn, in steps (``state_machine/commands/cost.py``). The turn ends after the entry that
-    # reaches this limit.
+    # Limit on the cost of the entries applied in one *turn* (iteration of the replica's loop), in steps of
+    # one to two microseconds. The turn ends after the entry that reaches this limit.
     max_turn_work: int = 2_500
 
     # Cap on the exponential backoff between resends of a batch.
@@ -70,7 +72,7 @@ class ReplicaLimits:
 class Waiter:
     """A request that is waiting for its result."""
 
-    # None once the request has completed.
+    # The caller's handle. Set to None if a write fails while its batch is in flight.
     ticket: Any
 
     deadline_ms: float
@@ -90,7 +92,11 @@ def replica_lag_error(leader: NodeId | None, disk_full_reason: str = "") -> Raft
 def deadline_error(
     leader: NodeId | None, outcome: Outcome, disk_full_reason: str, *, is_read: bool
 ) -> RaftkvError:
-    """Build the error for a request that missed its deadline. ``leader`` is None if no leader is known."""
+    """Build the error for a request that missed its deadline.
+
+    ``leader`` is None if no leader is known, ``outcome`` says whether the request may have been applied, and
+    ``disk_full_reason`` is "" unless a full disk blocks requests.
+    """
     # Don't use ``DiskFull`` here: clients treat it as cluster-wide, and wouldn't try another node.
     if disk_full_reason and not is_read:
         detail = f"This node could not confirm the write in time. {disk_full_reason}"
@@ -98,9 +104,10 @@ def deadline_error(
     if leader is not None and not is_read:
         detail = "This node could not confirm the write in time, although the cluster has a leader"
         return TimedOut(detail, outcome=outcome, leader=leader)
-    detail = "The leader could not confirm the read with a quorum in time"
     if leader is None:
         detail = "Cluster unavailable: no quorum"
+    else:
+        detail = "The leader could not confirm the read with a quorum in time"
     if disk_full_reason:
         detail += f". {disk_full_reason}"
     # Retry-After makes clients retry, so it must not be set for a write that may have been applied.

@@ -1,8 +1,9 @@
-"""Read barriers for linearizable reads.
+"""Read barriers, which delay linearizable reads until the local state is recent enough.
 
-A barrier completes once this replica has applied every write that was acknowledged before the barrier began.
-Barriers are batched: one request to the leader covers a whole group, and barriers that arrive in the meantime
-form the next group. The leader replies with a *grant*, which carries the index to wait for.
+A read may proceed once this replica has applied every write that was acknowledged before the read arrived.
+Reads are batched: one request to the leader covers a whole *group*, and reads that arrive in the meantime
+form the next group. The leader replies with a *grant*, which carries the *read index* to wait for. A read
+thus moves through ``waiting``, ``group`` and ``granted``.
 
 A replica has two ``PendingReads``: one for ReadIndex reads, which need a heartbeat round, and one for lease
 reads, which may rely on the leader lease instead.
@@ -37,10 +38,10 @@ READ_ID_STRIDE = 2
 
 @dataclass(slots=True)
 class ReadGroup:
-    """Barriers that share one ReadIndex request.
+    """Reads that share one ReadIndex request.
 
     Each retry uses a new read id. A grant for any id from ``first_id`` onward is valid, because every attempt
-    was sent after these barriers arrived. Accepting only the latest id would starve reads whenever the round
+    was sent after these reads arrived. Accepting only the latest id would starve reads whenever the round
     trip exceeds ``resend_ms``.
     """
 
@@ -50,12 +51,15 @@ class ReadGroup:
     # Whether the request was sent to the current leader. Reset when a resend is due.
     is_sent: bool = False
 
-    # Time of the first attempt. A grant covers every write acknowledged before this time.
+    # Time of the first attempt; inf until then. A grant covers every write acknowledged before this time.
     first_sent_ms: float = inf
 
 
 class PendingReads:
     """The ``RequestTracker`` for either ReadIndex reads or lease reads.
+
+    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
+    entries, and calls ``after_apply``.
 
     ``first_id`` must be greater than any read id used before a restart, and must differ between the two
     instances modulo ``READ_ID_STRIDE``.
@@ -92,7 +96,8 @@ class PendingReads:
         # Granted reads, waiting for their read index to be applied.
         self.granted: list[tuple[Index, list[Waiter]]] = []
 
-        # The read index and the time of the first attempt, for each recent grant.
+        # (read index, ``first_sent_ms``) of recent grants, used to advance ``read_confirmed_ms`` once the
+        # index is applied. Dropping the oldest only delays that.
         self._granted_times: deque[tuple[Index, float]] = deque(maxlen=16)
 
         # Every write acknowledged before this time is applied locally.
@@ -121,14 +126,19 @@ class PendingReads:
         return self.group is None and bool(self.waiting) and self._node.leader is not None
 
     def add(self, ticket: Any, deadline_ms: float) -> None:
-        """Queue a read. Raises ``TooManyRequests`` if the queue is full."""
+        """Queue a read. Raises ``TooManyRequests`` if the queue is full.
+
+        ``ticket`` is the caller's opaque handle. It is returned with the result: None if the read may
+        proceed, or a ``RaftkvError``.
+        """
         if len(self.waiting) >= self._limits.max_waiting_requests:
             raise queue_full_error()
         self.waiting.append(Waiter(ticket, deadline_ms))
         self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
-        self._shared.active_trackers[self] = None
+        self._shared.active_trackers[self] = None  # Add to the ordered set.
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
+        """Fail the expired reads, form the next group if possible, and send or resend its request."""
         if now_ms >= self._expiry_due_ms:
             self._expire(now_ms)
         if now_ms >= self._resend_due_ms:
@@ -179,10 +189,17 @@ class PendingReads:
         self._resend_due_ms = inf if self.group is None else now_ms + self._limits.resend_ms
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+        """Accept new grants, and complete the reads whose read index is applied.
+
+        Return whether another turn is needed immediately, to send the next group's request.
+        """
         for grant in ready.reads:
             self._accept_grant(grant)
-        while self._granted_times and self._granted_times[0][0] <= applied:
-            _, sent_ms = self._granted_times.popleft()
+        while self._granted_times:
+            read_index, sent_ms = self._granted_times[0]
+            if read_index > applied:
+                break
+            self._granted_times.popleft()
             self.read_confirmed_ms = max(self.read_confirmed_ms, sent_ms)
         if self.granted:
             for waiter in pop_ready_waiters(self.granted, applied):
@@ -213,6 +230,7 @@ class PendingReads:
         def is_expired(waiter: Waiter) -> bool:
             return waiter.deadline_ms <= now_ms
 
+        # Fail granted reads first, with a more specific error: they were only waiting for this replica.
         for _, waiters in self.granted:
             self._fail_matching(waiters, is_expired, replica_lag_error(leader, disk_full_reason))
         for waiters in self._waiter_lists:
@@ -224,6 +242,7 @@ class PendingReads:
     def _fail_matching(
         self, waiters: list[Waiter], matches: Callable[[Waiter], bool], error: RaftkvError
     ) -> None:
+        """Remove the matching reads from ``waiters``, and complete them with ``error``."""
         self._shared.completions += [(waiter.ticket, error) for waiter in waiters if matches(waiter)]
         waiters[:] = [waiter for waiter in waiters if not matches(waiter)]
 

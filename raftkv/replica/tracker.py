@@ -1,8 +1,12 @@
 """The interface between a replica and its request trackers, one for each kind of request.
 
-A turn (see ``replica.py``) calls only the active trackers, so an unused kind of request costs nothing
-(decision 128). A tracker registers as active when it receives a request. The replica unregisters it after the
-turn in which it becomes idle.
+A *turn* is one iteration of the replica's loop. After the turn's input has arrived, the replica calls
+``end_turn``, takes the consensus node's output (a ``Ready``), applies committed entries, and calls
+``after_apply``.
+
+Only active trackers are called, so an unused kind of request costs nothing (decision 128). A tracker
+registers as active when it receives a request. The replica unregisters it after the turn in which it becomes
+idle.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ class RequestTracker(Protocol):
 
     @property
     def due_ms(self) -> float:
-        """The time by which this tracker needs its next turn."""
+        """The time by which this tracker needs its next turn; inf if it has no timer running."""
         ...
 
     def end_turn(self, applied: Index, now_ms: float) -> None:

@@ -27,6 +27,7 @@ _TransferResult = tuple[NodeId, Term] | RaftkvError
 
 @dataclass(slots=True)
 class _TransferRequest:
+    # The caller's opaque handle, which is returned with the result.
     ticket: Any
 
     # None means any member but the current leader.
@@ -47,13 +48,17 @@ class _TransferRequest:
 class PendingTransfers:
     """The ``RequestTracker`` for leadership transfers.
 
-    Requests are numbered from ``context + 1``. These numbers must be unique across restarts of this node.
+    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
+    entries, and calls ``after_apply``.
+
+    The requests' *contexts* (correlation ids) count up from ``last_context + 1``. They must be unique across
+    restarts of this node.
     """
 
-    def __init__(self, node: ConsensusNode, shared: TrackerContext, context: int) -> None:
+    def __init__(self, node: ConsensusNode, shared: TrackerContext, last_context: int) -> None:
         self._node = node
         self._shared = shared
-        self._last_context = context
+        self._last_context = last_context
         self._requests: list[_TransferRequest] = []
 
         # The earliest deadline of any request.
@@ -79,14 +84,14 @@ class PendingTransfers:
             _TransferRequest(ticket, target, deadline_ms, self._node.leader, self._last_context)
         )
         self.due_ms = min(self.due_ms, deadline_ms)
-        self._shared.active_trackers[self] = None
+        self._shared.active_trackers[self] = None  # Add to the ordered set.
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
         """Send new requests to the leader, and complete the requests that have succeeded or failed."""
         self._complete_finished([(request, self._advance(request, now_ms)) for request in self._requests])
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
-        """Fail the requests that the leader rejected."""
+        """Fail the requests that the leader rejected. Return False, meaning that no extra turn is needed."""
         reasons = {rejection.context: rejection.reason for rejection in ready.transfer_rejections}
         results: list[tuple[_TransferRequest, _TransferResult | None]] = []
         for request in self._requests:
@@ -124,8 +129,8 @@ class PendingTransfers:
             return None
         if request.sent_to is not None:
             return self._timeout_error(request) if self._has_failed(request, request.sent_to) else None
-        if reason := node.transfer_leadership(request.target, request.context):
-            return _rejection_error(request, reason)
+        if rejection_reason := node.transfer_leadership(request.target, request.context):
+            return _rejection_error(request, rejection_reason)
         request.sent_to = (leader, term)
         request.original_leader = request.original_leader or leader
         timeout_ms = TRANSFER_TIMEOUT_FACTOR * node.timing.election_timeout_max_ms
@@ -141,6 +146,7 @@ class PendingTransfers:
         return node.leader == node.node_id and (node.transfer_target is None or is_superseded)
 
     def _timeout_error(self, request: _TransferRequest) -> RaftkvError:
+        """Build the error for a transfer that timed out, was abandoned, or elected the wrong node."""
         leader = self._node.leader
         if leader is None and request.sent_to is None:
             return NoQuorum("Leadership transfer failed: no leader is known", retry_after_ms=1000)
