@@ -16,8 +16,9 @@ from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
 class KeySpan(NamedTuple):
     """A key range ``[start, end)`` that a command accesses. An ``end`` of None means no upper bound.
 
-    If ``lease`` is nonzero, the span instead refers to that lease, which the command attaches to the keys. A
-    command's spans determine its required permissions and its shard.
+    A command's ``spans`` method yields its spans, which determine its required permissions and its shard. A
+    command that attaches keys to a lease yields an additional span with that ``lease`` id, which stands for
+    the use of the lease. In all other spans, ``lease`` is 0.
     """
 
     start: bytes
@@ -49,6 +50,7 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
     """
 
     def __init_subclass__(cls) -> None:
+        """Require a feature level: the version that all members must support before a struct is used."""
         level = COMMAND_LEVELS.get(cls.__name__)
         if level is None or level > FEATURE_LEVEL:
             raise TypeError(

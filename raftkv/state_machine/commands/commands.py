@@ -2,15 +2,16 @@
 
 A command is a ``CommandStruct`` with a tag. It is encoded when it is proposed, and remains opaque bytes until
 the state machine decodes it. ``operations.py``, ``etcd.py`` and ``steps.py`` define further commands. Adding
-a command requires a new feature level (``features.py``).
+a command requires a new feature level (``features.py``). A command's ``spans`` are the key ranges that it
+accesses; a ``Keyless`` command declares none.
 
-A node combines the commands that its clients send in one turn into a *batch*, which becomes one log entry
-(``LoggedBatch``, not to be confused with the ``Batch`` command). The node may have to submit a batch to
-several leaders, because it can't know whether an earlier leader committed it. The log can therefore contain
-duplicates, which ``AppliedBatches`` detects by their ``BatchId``:
+A node combines the commands that its clients send at about the same time into a *batch*, which becomes one
+log entry (``LoggedBatch``, not to be confused with the ``Batch`` command). The node may have to submit a
+batch to several leaders, because it can't know whether an earlier leader committed it. The log can therefore
+contain duplicates, which ``AppliedBatches`` detects by their ``BatchId``:
 
-- ``node`` and ``incarnation`` identify the batch's creator. Once a batch is applied, batches from earlier
-  incarnations of the same node are dropped.
+- ``node`` and ``incarnation`` (the node's startup counter) identify the batch's creator. Once a batch is
+  applied, batches from earlier incarnations of the same node are dropped.
 - ``seq`` numbers the batches of an incarnation, starting at 1.
 - ``low_watermark`` declares that the creator has applied or abandoned every batch with a lower ``seq``. Such
   batches are dropped if they appear later, so only sequence numbers at or above the watermark are tracked.
@@ -37,6 +38,7 @@ from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_TTL_MS, MIN_TTL_
 BATCH_VERSION: Final = 3
 # Maximum range of sequence numbers from a client's oldest pending write to its newest.
 MAX_SEQ_WINDOW = 10_000
+# Decoding errors are truncated to this length.
 _MAX_REASON_CHARS = 200
 # A Unix time in the year 6429.
 _MAX_WALL_MS = 1 << 47
@@ -76,7 +78,7 @@ class Compact(Keyless, frozen=True, tag=15):
 class Trim(Keyless, frozen=True, tag=21):
     """Discard old history like ``Compact``, but only from memory.
 
-    The nodes' archives still serve the discarded revisions.
+    Each node's *archive*, its on-disk history, still serves the discarded revisions.
     """
 
     revision: int
@@ -95,7 +97,7 @@ class Purge(Keyless, frozen=True, tag=22):
 
 
 class Tick(Keyless, frozen=True, tag=4):
-    """Do nothing but advance the cluster time."""
+    """Do nothing but advance the cluster time, the replicated clock by which leases expire."""
 
 
 class Custom(Keyless, frozen=True, tag=64):
@@ -187,7 +189,10 @@ class Level(Keyless, frozen=True, tag=3):
 
 
 class FromHome(Keyless, frozen=True, tag=17):
-    """Wrapper for a sharding step. ``home`` is the incarnation of the home cluster that sent the step."""
+    """Wrapper for a sharding step, sent by the *home cluster*, which coordinates a sharded store.
+
+    ``home`` is the sender's cluster id.
+    """
 
     home: str
     step: ShardingStep
@@ -285,6 +290,7 @@ class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
     incarnation: int
     seq: int
     low_watermark: int
+    # The work budget of each command (``cost.py``).
     work_limit: int
     # Each command is encoded separately, so that a malformed command doesn't invalidate the others.
     commands: list[memoryview]
@@ -320,7 +326,7 @@ class _NodeSession:
 
     incarnation: int
     low_watermark: int = 1
-    # This set is only used for membership tests, so its order doesn't matter.
+    # The applied batches at or above the watermark. The set's iteration order never affects the state.
     applied_seqs: set[int] = field(default_factory=set)
 
 
@@ -372,6 +378,7 @@ class AppliedBatches:
                 applied = unpack(f"<{len(packed) // 8}Q", packed)
             case _:
                 raise ValueError("not a session")
+        # The ``int()`` patterns above also match bools.
         if type(incarnation) is not int or type(low_watermark) is not int or low_watermark < 1:
             raise ValueError("a session has invalid numbers")
         if applied and (

@@ -1,4 +1,7 @@
-"""Evaluation of a transaction's comparisons (``Compare``) against a single key or a key range."""
+"""Evaluation of a transaction's comparisons (``Compare``) against a single key or a key range.
+
+A *row* is a key's value and metadata, packed into bytes.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from raftkv.state_machine.commands.operations import Compare, CompareOperator, C
 from raftkv.state_machine.store.row import unpack_header, unpack_item, unpack_lease_id
 from raftkv.state_machine.store.slices import Sliced
 
+# A row's header starts with (create_revision, mod_revision, version).
 _TARGET_GETTERS: dict[int, Callable[[bytes], Any]] = {
     CompareTarget.VALUE: lambda row: unpack_item(row).value,
     CompareTarget.VERSION: lambda row: unpack_header(row)[2],
@@ -43,15 +47,18 @@ def compare_row(row: bytes | None, compare: Compare) -> bool:
 def compare_range(
     pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, work: WorkBudget
 ) -> Sliced[bool]:
-    """Return whether the comparison holds for every row in a range.
+    """Return whether the comparison holds for every row in a range, given as pages of ``(key, row)``.
 
-    An empty range is treated as one missing key. Raises ``BudgetExceeded`` if the scan exhausts ``work``.
+    An empty range is treated as one missing key. This generator may yield between pages, so that a long scan
+    doesn't block the node. It charges the scan to ``work``, in the cost unit *steps*, and raises
+    ``BudgetExceeded`` if that budget runs out.
     """
     target = compare.target
     operand = compare.operand
     get_target = _TARGET_GETTERS[target]
     relation = _RELATIONS[compare.relation]
     reads_values = target == CompareTarget.VALUE
+    # Every row in the range exists, so all rows would give the same answer.
     first_row_decides = target == CompareTarget.EXISTS
     max_visits = work.remaining_steps // ROW_VISIT_COST
     visited = 0
@@ -64,12 +71,16 @@ def compare_range(
             if reads_values:
                 read_bytes += len(row)
                 read_steps = read_cost(read_bytes)
+            # Visits and steps can be added, because a visit costs one step.
             if visited + read_steps > max_visits:
                 raise work.exhaust()
             holds = relation(get_target(row), operand)
             if not holds or first_row_decides:
                 work.spend(visited * ROW_VISIT_COST + read_steps)
                 return holds
+        # The budget is charged only at the end, so report this page's steps for the decision to yield.
         yield from work.maybe_yield(SCAN_ROWS + read_steps - read_steps_before)
     work.spend(visited * ROW_VISIT_COST + read_steps)
-    return bool(visited) or compare_row(None, compare)
+    if visited == 0:
+        return compare_row(None, compare)
+    return True

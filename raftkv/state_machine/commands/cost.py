@@ -1,13 +1,16 @@
 """The cost model for commands, and the *work budget* that limits a command's cost.
 
-Work is measured in *steps* of one to two microseconds, which are charged for operations, rows visited, rows
-changed, and bytes read or written. The cost depends only on the command and the store, so every node computes
-the same number. Each batch in the log carries the limit of the node that created it, which allows the limit
-to differ between releases. The costs below are part of the state machine's behavior: changing any of them
-requires a new feature level (``features.py``).
+Every cost and ``limit`` here is a number of *steps*, a unit of work that takes one to two microseconds. Steps
+are charged for operations, for *rows* (stored keys) visited or changed, and for bytes read or written. The
+cost depends only on the command and the store, so every node computes the same number.
 
-A command that exceeds its budget is aborted immediately, and changes nothing. A long-running command is
-applied in slices (``state_machine/store/slices.py``).
+Each log entry carries the limit of the node that created it, which allows the limit to differ between
+releases. The costs below are part of the state machine's behavior: changing any of them requires a new
+feature level (``features.py``).
+
+A command that exceeds its budget is aborted immediately, and changes nothing. A long-running command is a
+generator that yields after each *slice* of a few milliseconds, so that it doesn't block the node
+(``state_machine/store/slices.py``).
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ ROW_FETCH_COST = 2
 ROW_DELETE_COST = 3
 # Writing one KiB of a value, which also passes through the network and the disk.
 WRITE_KIB_COST = 3
-# Reading costs one step per KiB.
+# Reading costs one step per KiB, so this shift converts bytes to steps.
 _STEP_SHIFT = 10
 # Each range in a transaction also scans the transaction's uncommitted changes, at 8 keys per step.
 _OVERLAY_SHIFT = 3
@@ -71,6 +74,7 @@ class WorkBudget:
         self.remaining_steps = limit
         # Bytes of keys and values that the command may still return.
         self.remaining_bytes = MAX_READ_BYTES
+        # A slice lasts as long as ``slice_rows`` plain operations.
         self._slice_steps = PLAIN_COST * slice_rows
         # The current slice ends when ``remaining_steps`` drops to this value.
         self._yield_threshold = limit - self._slice_steps
@@ -113,7 +117,11 @@ def format_budget_error(limit: int, needed: int = 0) -> str:
 
 
 def max_entry_steps(limit: int) -> int:
-    """Return the cost above which an entry's remaining commands are postponed to let others overtake."""
+    """Return the cost above which a log entry's remaining commands are postponed to a later entry.
+
+    This lets other clients' writes overtake expensive commands. The threshold is a quarter of ``SHORT_WORK``,
+    or of ``limit`` if that is smaller.
+    """
     return min(limit, SHORT_WORK) // 4
 
 
@@ -121,13 +129,14 @@ def max_keys_per_lease(limit: int) -> int:
     """Return the maximum number of keys that can be attached to one lease.
 
     When a lease expires or is revoked, all of its keys are deleted, regardless of the work limit at that
-    time.
+    time. This cap bounds that work in advance. It allows 4 steps per key, slightly more than the
+    ``revocation_cost`` of a short key.
     """
     return max(limit, SHORT_WORK) // 4
 
 
 def max_deletable_keys(limit: int, *, with_leases: bool = False) -> int:
-    """Return how many short keys one range deletion can remove, rounded down to a multiple of 50."""
+    """Return how many keys under 1 KiB one range deletion can remove, rounded down to a multiple of 50."""
     cost_per_key = ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST
     if with_leases:
         cost_per_key += GRANT_COST
@@ -149,11 +158,14 @@ def read_cost(size_bytes: int) -> int:
 
 def write_cost(value: bytes) -> int:
     """Return the cost of writing ``value`` to a key, on top of the operation's base cost."""
-    return CHANGE_COST + WRITE_KIB_COST * read_cost(len(value))
+    return CHANGE_COST + WRITE_KIB_COST * (len(value) >> _STEP_SHIFT)
 
 
 def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
-    """Return the cost of deleting ``rows`` in a range deletion."""
+    """Return the cost of deleting ``rows`` in a range deletion.
+
+    Visiting and fetching the rows costs the same as in a lease revocation, and the other costs are added.
+    """
     return (
         revocation_cost(rows) + ROW_DELETE_COST * len(rows) + GRANT_COST * sum(map(has_lease, rows.values()))
     )

@@ -1,6 +1,12 @@
 """The commands behind the etcd-compatible API, and behind imports from etcd.
 
 They are always wrapped in ``commands.Etcd``, so their tags don't collide with the tags of other commands.
+
+For a key operation, ``spans`` yields the key ranges that it accesses, and ``min_cost`` is a lower bound on
+the work that it needs (``cost.py``). ``with_previous`` is etcd's ``prev_kv``: the result includes the
+replaced or deleted items.
+
+An import copies a running etcd cluster, and then follows its changes. It arrives as a sequence of *parts*.
 """
 
 from __future__ import annotations
@@ -35,6 +41,7 @@ class EtcdPut(CommandStruct, frozen=True, tag=1):
 
     key: bytes
     value: bytes | None
+    # 0 means no lease.
     lease: int | None = 0
     with_previous: bool = False
 
@@ -64,7 +71,8 @@ class EtcdDelete(CommandStruct, frozen=True, tag=2):
 
     @property
     def min_cost(self) -> int:
-        return CHANGE_COST if self.end == self.start + b"\0" else RANGE_COST
+        is_single_key = self.end == self.start + b"\0"
+        return CHANGE_COST if is_single_key else RANGE_COST
 
 
 class SortOrder(IntEnum):
@@ -84,7 +92,8 @@ class SortTarget(IntEnum):
 class EtcdRange(CommandStruct, frozen=True, tag=3):
     """Read the keys in ``[start, end)``. An ``end`` of None means no upper bound.
 
-    ``limit`` and the ``min_*`` and ``max_*`` revision filters are ignored if they are 0.
+    A ``revision`` of 0 reads the current state. ``limit`` and the ``min_*`` and ``max_*`` revision filters
+    are ignored if they are 0.
     """
 
     start: bytes
@@ -105,7 +114,8 @@ class EtcdRange(CommandStruct, frozen=True, tag=3):
 
     @property
     def min_cost(self) -> int:
-        return OPERATION_COST if self.end == self.start + b"\0" else RANGE_COST
+        is_single_key = self.end == self.start + b"\0"
+        return OPERATION_COST if is_single_key else RANGE_COST
 
     @property
     def has_filters(self) -> bool:
@@ -166,7 +176,10 @@ class ImportLeases(CommandStruct, frozen=True, tag=2):
 
 
 class ImportChanges(CommandStruct, frozen=True, tag=3):
-    """Apply changes in order, given as ``(revision, key, row)``. A row of None is a deletion."""
+    """Apply changes in order, given as ``(revision, key, row)``.
+
+    ``row`` is the key's packed value and metadata, or None for a deletion.
+    """
 
     changes: Annotated[Sequence[tuple[_Revision, bytes, bytes | None]], Meta(max_length=_MAX_PART_ITEMS)]
 

@@ -1,4 +1,7 @@
-"""The interface of a replicated state machine."""
+"""The interface of a replicated state machine.
+
+The machine applies *batches*: each batch is one log entry, and contains a list of commands.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,10 @@ class ApplyResult:
     batch_id: BatchId
     # One result per command, or None if the batch was skipped as a duplicate or as obsolete.
     results: Sequence[Any] | None
-    # The batch's cost in steps (``cost.py``), excluding plain puts and deletes.
+    # The batch's total cost in steps, the unit of work in ``cost.py``. Puts and deletes without a lease or
+    # TTL aren't counted.
     work: int = 0
-    # The cost of each command, keyed by its position in the batch. Zero-cost commands may be omitted.
+    # The steps of each command, keyed by its position in the batch. Zero-cost commands may be omitted.
     command_steps: dict[int, int] = field(default_factory=dict)
 
 
@@ -46,7 +50,7 @@ class SnapshotRestorer(Protocol):
 class StateMachine(Protocol):
     """A replicated state machine. It must be deterministic: the same log always produces the same state.
 
-    Its methods run within the driver's turns, so they must return quickly. A small machine can implement
+    Its methods run on the node's event loop, so they must return quickly. A small machine can implement
     ``export`` as ``return (chunk for chunk in [self._encode()])``, which copies the state immediately, and
     decode that single chunk in ``SnapshotRestorer.finish``.
     """
@@ -60,7 +64,9 @@ class StateMachine(Protocol):
         ...
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
-        """Apply an encoded batch at cluster time ``time_ms``, yielding between slices.
+        """Apply an encoded batch, yielding after each *slice* of a few milliseconds of work.
+
+        ``time_ms`` is the entry's cluster time, a replicated clock that is the same on all nodes.
 
         Return None if ``data`` isn't a batch. The caller must not start an export between slices, and must
         discard the generator if a snapshot is restored between slices.

@@ -1,8 +1,8 @@
 """Key operations: put, delete, get, range reads and deletions, increment, claim and transactions.
 
 An operation can be a standalone command, or part of a transaction or ``Batch``. Its ``spans`` are the keys
-that it reads and writes. Its ``cost`` is the fixed number of steps that it takes regardless of the store's
-contents (``cost.py``).
+that it reads and writes. Its ``cost`` is the work that it needs regardless of the store's contents, in the
+unit *steps* (``cost.py``). A ``lease`` or ``ttl_ms`` of 0 means none.
 
 To add an operation, define it here, add it to ``Operation``, and assign it a level in ``features.py``. mypy
 then reports every place that must handle it.
@@ -127,6 +127,7 @@ class Put(CommandStruct, frozen=True, tag=1):
     def spans(self) -> Iterator[KeySpan]:
         yield KeySpan.for_key(self.key, writes=True)
         if self.lease:
+            # This second span stands for the use of the lease.
             yield KeySpan.for_key(self.key, writes=True, lease=self.lease)
 
     @property
@@ -270,8 +271,10 @@ class Claim(CommandStruct, frozen=True, tag=20):
 
     @property
     def cost(self) -> int:
+        # One scan, and two changes: the claimed key and its marker.
         steps = OPERATION_COST + RANGE_COST + 2 * CHANGE_COST
         if self.uses_waiters:
+            # A further scan and change for the waiter keys.
             steps += RANGE_COST + CHANGE_COST
         return steps
 

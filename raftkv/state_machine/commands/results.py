@@ -1,5 +1,7 @@
 """Command results, and the encoding in which they are stored for idempotent retries.
 
+A result's ``revision`` is the store's revision after the command.
+
 Snapshots contain stored results (``state_machine/idempotency/stored_result.py``), so never change a tag or
 reorder fields.
 
@@ -22,6 +24,8 @@ from raftkv.state_machine.store.row import Item
 
 # Maximum encoded size of a result that is stored for an idempotency key.
 MAX_STORED_RESULT_BYTES = 1 << 10
+# An oversized error reason is truncated to this length, which fits even if every character takes 4 bytes.
+_MAX_STORED_REASON_CHARS = MAX_STORED_RESULT_BYTES // 8
 
 
 class _ResultStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -33,6 +37,7 @@ class PutResult(_ResultStruct, frozen=True, tag=1):
     revision: int
     # Number of writes to the key since its creation; 1 for a new key.
     version: int
+    # The id of the key's lease, or 0 if it has none.
     lease: int = 0
 
     @property
@@ -70,14 +75,17 @@ class RejectionCode(StrEnum):
     TOO_MANY_LEASES = "too_many_leases"
     NOT_A_NUMBER = "not_a_number"
     NUMBER_TOO_LARGE = "number_too_large"
+    # The idempotency key was already used for a different request.
     KEY_REUSED = "token_reused"
     FUTURE_REVISION = "future_revision"
     COMPACTED = "compacted"
     ANSWER_TOO_LARGE = "answer_too_large"
+    # The command exceeds its work budget (``cost.py``).
     TOO_COSTLY = "too_costly"
     # Too many idempotency keys.
     TOO_MANY_KEYS = "too_many_keys"
     TOO_MANY_CLIENTS = "too_many_clients"
+    # The client has released the idempotency key, so its stored result is gone.
     KEY_RELEASED = "key_released"
     # This group doesn't serve the shard.
     MOVED = "moved"
@@ -85,6 +93,7 @@ class RejectionCode(StrEnum):
     # A sharding step isn't valid in the current state.
     WRONG_STEP = "wrong_step"
     NO_SUCH_KEY = "no_such_key"
+    # The store is read-only during an import from etcd.
     IMPORTING = "importing"
 
 
@@ -110,6 +119,7 @@ class GetResult(_ResultStruct, frozen=True, tag=6):
 
 class RangeResult(_ResultStruct, frozen=True, tag=7):
     items: tuple[tuple[bytes, Item], ...]
+    # Whether the range has more keys than were returned.
     more: bool
     revision: int
 
@@ -140,7 +150,8 @@ class LeaseResult(_ResultStruct, frozen=True, tag=11):
 
     lease: int
     ttl_ms: int
-    expires_ms: int  # cluster time
+    # When the lease expires, in cluster time (the replicated clock, not Unix time).
+    expires_ms: int
 
 
 class RevokeResult(_ResultStruct, frozen=True, tag=12):
@@ -165,9 +176,9 @@ class EmptyResult(_ResultStruct, frozen=True, tag=14):
 
 
 class PostponedResult(_ResultStruct, frozen=True, tag=15):
-    """The command wasn't executed, because earlier commands in its log entry cost too many steps.
+    """The command wasn't executed, because earlier commands in its log entry have done too much work.
 
-    The node that created the batch proposes the command again.
+    The node that created the entry proposes the command again.
     """
 
     command: Command
@@ -234,10 +245,14 @@ def count_read_bytes(result: object) -> int:
         case GetResult():
             return 0 if result.item is None else len(result.item.value)
         case ClaimResult():
-            return 0 if result.claimed is None else len(result.claimed[0]) + len(result.claimed[1].value)
+            if result.claimed is None:
+                return 0
+            claimed_key, claimed_item = result.claimed
+            return len(claimed_key) + len(claimed_item.value)
         case RangeResult():
             return sum(len(key) + len(item.value) for key, item in result.items)
         case TxnResult() | BatchResult():
+            # Puts read nothing, and are skipped only for speed.
             return sum(
                 [count_read_bytes(nested) for nested in result.results or () if type(nested) is not PutResult]
             )
@@ -260,6 +275,7 @@ def pack_for_retry(result: Result, revision: int) -> bytes:
     A result larger than ``MAX_STORED_RESULT_BYTES`` loses its details, so that a retry learns little more
     than that the command was executed.
     """
+    # A ``PutResult`` is always small, so it skips the size estimate.
     if type(result) is PutResult or not _is_clearly_oversized(result):
         packed = pack_result(result)
         if len(packed) <= MAX_STORED_RESULT_BYTES:
@@ -268,7 +284,7 @@ def pack_for_retry(result: Result, revision: int) -> bytes:
         case TxnResult() | BatchResult():
             return pack_result(replace(result, results=None))
         case MalformedResult():
-            return pack_result(MalformedResult(result.reason[: MAX_STORED_RESULT_BYTES // 8]))
+            return pack_result(MalformedResult(result.reason[:_MAX_STORED_REASON_CHARS]))
         case _:
             return pack_result(EmptyResult(revision))
 
@@ -282,6 +298,7 @@ def _is_clearly_oversized(result: Result) -> bool:
     remaining_bytes = MAX_STORED_RESULT_BYTES
     while stack and remaining_bytes >= 0:
         value = stack.pop()
+        # Only a large result has items that aren't a tuple.
         if isinstance(value, EtcdResult) and not isinstance(value.items, tuple):
             return True
         if isinstance(value, (bytes, tuple)):

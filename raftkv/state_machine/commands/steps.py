@@ -1,8 +1,13 @@
 """Sharding steps: the commands that add groups to a sharded store, and move shards between groups.
 
-A move copies a shard from a *source* group to a *target* group; see ``state_machine/engine/shards.py`` for
-the protocol. Each step is wrapped in ``commands.FromHome``, which identifies the incarnation of the home
-cluster that sent it.
+Each *group* is a Raft cluster that serves some of the shards. The first group, the *home cluster*, has the
+table of shard owners and sends the steps. Restoring a group from a backup creates a new *incarnation* of it,
+with a new cluster id. Each step is wrapped in ``commands.FromHome``, which identifies the incarnation of the
+home cluster that sent it.
+
+A move copies a shard from a *source* group to a *target* group: ``Prepare``, ``Import``, ``Freeze``, and then
+either ``Activate`` and ``Drop``, or ``Refuse`` and ``Thaw``. Each move of a shard has a higher *epoch* than
+the previous move. See ``state_machine/engine/shards.py`` for the protocol.
 """
 
 from __future__ import annotations
@@ -24,17 +29,18 @@ _TtlMs = Annotated[int, Meta(gt=0, le=MAX_TTL_MS)]
 _TimeMs = Annotated[int, Meta(ge=0, le=1 << 48)]  # 9,000 years
 # A larger revision couldn't be stored, which would keep every node from restarting.
 _Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
-# A revision that a group skips ahead to. It also becomes the next lease id, so the lease id limit applies.
+# A revision that a group skips ahead to, past any revision that clients may remember from a replaced group.
+# It also becomes the next lease id, so the limit on client-chosen lease ids applies.
 _UnusedRevision = Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
 
 MovedRow = tuple[bytes, bytes | None]
-"""A key and its row. The row is None if the key was deleted."""
+"""A key and its row (its packed value and metadata). The row is None if the key was deleted."""
 MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, bool | tuple[bool, str]]
-"""A lease's id, its TTL, its expiry in the source's cluster time, and ``Lease.origin``."""
+"""A lease's id, TTL, expiry on the source's clock, and either ``is_implicit`` or ``(is_implicit, user)``."""
 MovedResult = tuple[str, _TimeMs, bytes, bytes]
 """An idempotency key, its age, and the fingerprint and result of its ``StoredResult``."""
 MovedClient = tuple[str, int, int, bytes]
-"""A client's stored results, from ``pack_client`` in ``state_machine/idempotency/numbered_keys.py``."""
+"""A client's id, last use time, low watermark and packed results (``numbered_keys.pack_client``)."""
 
 
 # -- group membership: see ``state_machine/engine/sharding/group_membership.py`` ---------------------------
@@ -43,25 +49,31 @@ MovedClient = tuple[str, int, int, bytes]
 class Begin(CommandStruct, frozen=True, tag=1):
     """Make this cluster the home cluster, which stores the shard table and initially owns all shards."""
 
+    # The home cluster's group name, and the URLs of its nodes.
     group: str
     urls: Sequence[str]
 
 
 class Join(CommandStruct, frozen=True, tag=2):
-    """Join a sharded store as a group that owns no shards yet. The cluster must not contain any keys."""
+    """Join a sharded store as a group that owns no shards yet. The cluster must not contain any keys.
 
+    The group serves nothing until it has applied ``Confirm``.
+    """
+
+    # The group's name.
     group: str
     store_id: str
     group_id: str
+    # Lease ids from this id upward encode their shard.
     first_lease: _LeaseId
     revision: _UnusedRevision
 
 
 class Confirm(CommandStruct, frozen=True, tag=11):
-    """Make this group a member of its store.
+    """Let a group that has joined or was restored start serving, with the given state for each shard.
 
     ``epochs`` and ``stages`` are indexed by shard, with one ``ShardStage`` per byte. The step is rejected as
-    outdated unless ``changed_at`` equals the group's ``GroupMembership.changed_revision``.
+    outdated unless ``changed_at`` is the revision at which the group's ``GroupMembership`` last changed.
     """
 
     changed_at: int
@@ -78,7 +90,7 @@ class Follow(CommandStruct, frozen=True, tag=12):
 
 
 class Leave(CommandStruct, frozen=True, tag=13):
-    """Record that this group was removed from its store."""
+    """Record that this group was removed from its store. ``changed_at`` is checked as in ``Confirm``."""
 
     changed_at: int
 
@@ -90,6 +102,7 @@ class Fence(CommandStruct, frozen=True, tag=14):
 class TakeOver(CommandStruct, frozen=True, tag=15):
     """Make this cluster the home cluster, after it was restored from a backup that predates sharding."""
 
+    # An encoded ``ShardOwnerTable``.
     table: bytes
 
 
@@ -113,8 +126,9 @@ class Prepare(OfMove, frozen=True, tag=3):
 class Import(OfMove, frozen=True, tag=4):
     """On the target: store one chunk of the shard, which was read at the source's ``revision``.
 
-    ``number`` comes from ``moves.chunk_number``. ``rows`` is None in the first chunk after all rows were
-    sent. Leases without keys are only sent from that chunk onward.
+    ``number`` identifies the copy of the shard, and this chunk's position in it (``moves.chunk_number``).
+    ``rows`` is None in the first chunk after all rows were sent. Leases without keys are only sent from that
+    chunk onward.
     """
 
     number: _Revision
@@ -135,14 +149,14 @@ class Freeze(OfMove, frozen=True, tag=5):
 
 
 class Activate(OfMove, frozen=True, tag=6):
-    """On the target: start serving the shard, if ``pieces`` equals the last imported chunk's ``number``.
+    """On the target: start serving the shard, if all of its chunks were imported."""
 
-    The other fields come from the source: its revision and cluster time at the freeze, and its next lease id.
-    """
-
+    # The ``Import.number`` that the last imported chunk must have.
     pieces: int
+    # The source's revision and cluster time when it applied ``Freeze``.
     frozen_at: _Revision
     frozen_ms: _TimeMs
+    # The source's next lease id.
     next_lease: _LeaseId
 
 

@@ -1,7 +1,8 @@
 """The snapshot chunk format for a custom state machine. These chunks precede the key-value store's chunks.
 
-Each chunk is ``["guest", time_ms, remaining_bytes, payload]``, where ``remaining_bytes`` is the total size of
-the payloads that follow. Even an empty state has one chunk. Payloads are opaque, so backup tools don't need
+Each chunk is the MessagePack array ``["guest", time_ms, remaining_bytes, payload]``. "guest" is a fixed tag,
+``time_ms`` is the state machine's clock at the snapshot, and ``remaining_bytes`` is the total size of the
+payloads in later chunks. Even an empty state has one chunk. Payloads are opaque, so backup tools don't need
 the custom state machine's code.
 """
 
@@ -37,6 +38,7 @@ class CustomChunkDecoder:
 
     def __init__(self) -> None:
         self.time_ms = 0
+        # The total size of the payloads decoded so far.
         self.size_bytes = 0
         # None before the first chunk.
         self._remaining_bytes: int | None = None
@@ -65,6 +67,7 @@ class CustomChunkDecoder:
                     expected = remaining
                 else:
                     expected = self._remaining_bytes - len(payload)
+                # Only the last chunk may have an empty payload.
                 if remaining == expected and (payload or not remaining):
                     self._remaining_bytes = remaining
                     self.time_ms = time_ms

@@ -122,6 +122,7 @@ def snapshot_custom_machine(machine: CustomStateMachine) -> bytes:
 def restore_custom_machine(machine: CustomStateMachine, data: bytes) -> None:
     """Call ``machine.restore``. Raises ``CustomMachineError`` on failure."""
     try:
+        # ``restore`` is declared to return None. The cast allows checking what it really returns.
         result = cast(Callable[[bytes], object], machine.restore)(data)
 
         # An ``async def``, or a classmethod that builds a new instance, would silently restore nothing.
@@ -137,6 +138,7 @@ class CompositeMachine(KvMachine):
     def __init__(self, custom_machine: CustomStateMachine) -> None:
         super().__init__()
         self.custom_machine = custom_machine
+        # The time passed to the custom state machine: the highest entry time so far.
         self._now_ms = 0
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:

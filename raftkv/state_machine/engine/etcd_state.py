@@ -1,6 +1,7 @@
 """State that is specific to the etcd API: alarms, logins, and the progress of an import from etcd.
 
-As in etcd, changes to this state don't consume a revision, so it is kept outside the store's rows.
+As in etcd, changes to this state don't consume a revision, so it isn't stored as keys. Times are in *cluster
+time*, the replicated clock.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from raftkv.state_machine.store.row import ACCOUNTS_PREFIX
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
-# The last operation of every transaction that changes accounts (users, roles or tokens). In older logs, this
-# put has an empty value, and those transactions do consume a revision.
+# The last operation of every transaction that changes accounts (users, roles or tokens). It marks the
+# transaction as one that needn't consume a revision. In older logs, this put has an empty value, so it
+# doesn't match, and those transactions do consume a revision.
 ACCOUNTS_CHANGED = Put(ACCOUNTS_PREFIX + b"changed", b"1")
 
 
@@ -40,12 +42,12 @@ class ImportState:
 
     id: int = 0
     phase: int = ImportPhase.NONE
-    # The number of the last part that was applied.
+    # An import arrives as numbered commands, its *parts*. This is the number of the last applied part.
     last_part_number: int = 0
     # The cluster time at which that part was applied.
     time_ms: int = 0
-    # The store's revision, and the history's length and size, after that part. Used for
-    # ``ChangeHistory.extra_retention``.
+    # The store's revision, and the history's length and size, after that part. They let the history retain
+    # the imported changes in addition to its usual limits (``ChangeHistory.extra_retention``).
     revision: int = 0
     changes: int = 0
     size_bytes: int = 0
@@ -128,4 +130,6 @@ class EtcdState:
         if len(values) < alarms_start or not all(type(value) is int for value in values):
             raise ValueError("invalid etcd API state")
         self.last_import = ImportState(*values[:alarms_start])
-        self.alarms = list(zip(values[alarms_start::2], values[alarms_start + 1 :: 2], strict=True))
+        member_ids = values[alarms_start::2]
+        alarm_types = values[alarms_start + 1 :: 2]
+        self.alarms = list(zip(member_ids, alarm_types, strict=True))

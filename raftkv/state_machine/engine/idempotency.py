@@ -2,6 +2,11 @@
 
 The first execution stores its result, and retries receive the stored result. The tables that hold these
 results are in ``state_machine/idempotency/``.
+
+An idempotency key is either a string chosen by the user, or a *numbered key*: a client id and a sequence
+number. A *numbered write* (``OnceForClient``) is a command with such a key. Keys are *scoped* to their user,
+so that different users' keys don't collide. A *fingerprint* identifies the request, to detect the reuse of a
+key for a different request.
 """
 
 from __future__ import annotations
@@ -42,6 +47,7 @@ def execute_new_numbered_writes(
     table = state.numbered_keys
     time_ms = state.time_ms
     shards = state.shards
+    # Only the scoped client id is needed, so the key's sequence numbers are placeholders.
     scoped_client = table.scope_key(state.user, NumberedKey(client, 0, 0)).client
     new_writes = table.select_new_writes(scoped_client, writes, time_ms)
     if not new_writes:
@@ -58,7 +64,10 @@ def execute_new_numbered_writes(
 
 
 def as_plain_write(command: object) -> PlainWrite | None:
-    """Convert a put or delete without a condition or lease to a ``PlainWrite``; otherwise return None."""
+    """Return ``(key, value, content_type)`` for a put or delete without a condition, lease or TTL.
+
+    The value is None for a delete. For any other command, return None.
+    """
     if type(command) is Put and command.condition is None and not (command.lease or command.ttl_ms):
         return command.key, command.value, command.content_type
     if type(command) is Delete and command.condition is None:
@@ -75,16 +84,18 @@ def execute_once(
 ) -> Sliced[Result]:
     """Execute ``command`` and store its result, or return the stored result if this is a retry.
 
-    In a sharded store, a ``Batch`` is executed once per shard
-    (``state_machine/idempotency/stored_result.py``).
+    In a sharded store, a client's batch is split into one ``Batch`` per shard, all with the same key. Each of
+    them is executed once (``state_machine/idempotency/stored_result.py``).
     """
     table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
     scoped_key = table.scope_key(state.user, key)
+    # The stored result, None for a new key, or the reason why the key can't be used.
     existing = table.look_up(scoped_key, state.time_ms)
     revision = state.store.revision
     if isinstance(existing, RejectionReason):
         return RejectedResult(*existing, revision)
     shard = None if state.shards is None else state.shards.shard_of_command(command)
+    # Set only for a ``Batch`` in a sharded store. A batch that accesses no shard is filed under shard 0.
     batch_shard: int | None = None
     if state.shards is not None and isinstance(command, Batch):
         batch_shard = shard or 0
@@ -93,6 +104,7 @@ def execute_once(
         if not existing.fingerprint.startswith(fingerprint):
             detail = "this idempotency key was already used for a different request"
             return RejectedResult(RejectionCode.KEY_REUSED, detail, revision)
+        # There is no previous result if the batch has so far been executed only for other shards.
         if (previous_result := existing.decode_for_retry(batch_shard)) is not None:
             return cast(Result, previous_result)
     result = yield from execute(command)

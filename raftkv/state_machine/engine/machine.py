@@ -1,11 +1,20 @@
 """``KvMachine``, the deterministic state machine that applies log entries to the key-value store.
 
 ``apply_in_slices`` decodes an entry's batch, removes expired leases and, unless the batch is a duplicate,
-executes its commands in order. Methods that return ``Sliced`` are generators. They yield between *slices* of
-a few milliseconds, so that a long command doesn't block the node (``state_machine/store/slices.py``).
+executes its commands in order. Every committed entry produces the same result on every node. Invalid content
+never raises an exception: a malformed batch is ignored, and a malformed command gets an error result.
 
-Every committed entry produces the same result on every node. Invalid content never raises an exception: a
-malformed batch is ignored, and a malformed command gets an error result.
+Terms:
+
+- A *batch* is the list of commands in one log entry. In contrast, ``Batch`` is a single command, which groups
+  the operations of one client request.
+- Work is counted in *steps*. A command that exceeds its ``WorkBudget`` is rejected. Once a batch has used too
+  many steps, its remaining budgeted commands are *postponed*: their node proposes them again.
+- A *plain write* is a put or delete without a condition, lease or TTL.
+- A *numbered write* (``OnceForClient``) has a client id and a sequence number as its idempotency key.
+- Methods that return ``Sliced`` are generators. They yield between *slices* of a few milliseconds, so that a
+  long command doesn't block the node (``state_machine/store/slices.py``).
+- ``time_ms`` is *cluster time*, the replicated clock by which leases expire. ``wall_ms`` is Unix time.
 """
 
 from __future__ import annotations
@@ -85,7 +94,8 @@ from raftkv.state_machine.store.row import unpack_item
 from raftkv.state_machine.store.slices import Sliced, batched, run_to_completion
 from raftkv.state_machine.store.store import PlainWrite
 
-# After a snapshot replaces the store, each batch frees this many of the old buckets, in about 0.5 ms.
+# After a snapshot replaces the store, each batch frees this many of the old store's buckets (dicts of up to
+# several hundred keys), in about 0.5 ms.
 _BUCKETS_FREED_PER_BATCH = 8
 
 # Predefined because a union written inside an ``isinstance`` call would be rebuilt for every command.
@@ -105,7 +115,9 @@ class HistoryListener(Protocol):
         """Handle the replacement of the state by a snapshot, which may leave a gap in the history."""
         ...
 
-    def on_purge(self, key: bytes, prefix: bytes) -> None: ...
+    def on_purge(self, key: bytes, prefix: bytes) -> None:
+        """Erase the old versions of ``key`` and, unless ``prefix`` is empty, of all keys with that prefix."""
+        ...
 
 
 class KvMachine(MachineState):
@@ -170,6 +182,7 @@ class KvMachine(MachineState):
         return run_to_completion(self.apply_in_slices(time_ms, data))
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
+        """Apply a batch. Return None if it is malformed; a duplicate has ``results`` of None."""
         try:
             logged = decode_batch(data)
         except ValueError:
@@ -254,6 +267,7 @@ class KvMachine(MachineState):
         The work budget doesn't limit this deletion.
         """
         store = self.store
+        # In the store's format for changes, a key that maps to None is deleted.
         deletions: dict[bytes, None] = {}
         for keys in batched(store.leased_keys.iter_keys(lease), store.slice_rows):
             if deletions:
@@ -262,6 +276,7 @@ class KvMachine(MachineState):
             self._batch_steps += revocation_cost(keys)
         if deletions:
             yield from store.commit_in_slices(deletions)
+            # The store lists the leases that have lost their last key. This lease is removed right below.
             store.emptied_leases.clear()
         self.leases.remove(lease)
         return len(deletions)
@@ -274,12 +289,13 @@ class KvMachine(MachineState):
     def _execute_all(self, commands: _Commands, work: WorkBudget | None = None) -> Sliced[list[Result]]:
         """Execute ``commands`` in order. ``work`` is the budget of the enclosing ``Batch`` command, if any.
 
-        Each iteration executes either a single command or a whole *run*. A run is a sequence of adjacent puts
-        and deletes from one user, without conditions or leases, that either have no idempotency keys or are
-        all numbered writes (``OnceForClient``) from one client. Executing a run in bulk has the same effect
-        as executing its commands one by one, but is much faster.
+        Each iteration executes either a single command or a whole *run*. A run is a sequence of adjacent
+        plain writes from one user, which either have no idempotency keys or are all numbered writes from one
+        client. Executing a run in bulk has the same effect as executing its commands one by one, but is much
+        faster.
         """
         results: list[Result] = []
+        # The user of commands without an ``AsUser`` wrapper: the user of the enclosing ``Batch``, if any.
         outer_user = self.user
         # Every command produces one result, so the result count is the position of the next command.
         while (position := len(results)) < len(commands):
@@ -427,13 +443,14 @@ class KvMachine(MachineState):
             row = self.store.get_row(command.key)
             if row is None:
                 return GetResult(None, self.store.revision)
+            # A row (the packed value and metadata) under 1 KiB has no read cost.
             if not read_cost(len(row)) and len(row) + len(command.key) <= work.remaining_bytes:
                 work.remaining_bytes -= len(row) + len(command.key)
                 return GetResult(unpack_item(row), self.store.revision)
         return (yield from self._dispatch(command, work))
 
     def _write_one(self, command: Put | Delete) -> Result:
-        """Execute a plain put or delete that has a condition or an idempotency key."""
+        """Execute a put or delete outside a run. It may have a condition, but no lease or TTL."""
         store = self.store
         key = command.key
         if command.condition is not None and not command.condition.is_met(store.mod_revision(key)):
@@ -554,6 +571,7 @@ class KvMachine(MachineState):
             if isinstance(command, Grant):
                 return txn.grant_lease(command.ttl_ms, command.lease, command.key)
             result = yield from txn.execute(command)
+            # The only transactions allowed during an import are account changes (users, roles, tokens).
             if self.etcd.last_import.is_running or self._needs_no_revision(command):
                 txn.commit_without_revision()
             else:
@@ -572,6 +590,7 @@ class KvMachine(MachineState):
         There are two exceptions. In a sharded store, groups compare revisions to find the newer copy of the
         accounts. In a store at revision 0, the first row needs revision 1, which is etcd's initial revision.
         """
+        # Such a transaction ends with the marker operation ``ACCOUNTS_CHANGED``.
         changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
 
@@ -579,6 +598,7 @@ class KvMachine(MachineState):
         return self._reject(RejectionCode.TOO_COSTLY, format_budget_error(self._batch_work_limit))
 
     def _compact(self, command: Compact | Trim) -> Result:
+        """Discard old in-memory history. Unlike ``Trim``, ``Compact`` also covers the on-disk history."""
         history = self.store.history
         current_revision = self.store.revision
         if command.revision > current_revision:
@@ -591,6 +611,7 @@ class KvMachine(MachineState):
         return CompactResult(history.compacted, current_revision)
 
     def _purge(self, key: bytes, prefix: bytes) -> Result:
+        """Discard all in-memory history, and have the listener erase the keys' old versions from disk."""
         self.store.history.compact(self.store.revision)
         self.store.revision += 1
         self.timeline.purged = self.store.revision

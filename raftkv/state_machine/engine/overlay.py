@@ -1,4 +1,8 @@
-"""A transaction's private view of the store, which includes the transaction's uncommitted changes."""
+"""A transaction's private view of the store, which includes the transaction's uncommitted changes.
+
+A *row* is a key's value and metadata, packed into bytes. The type ``Row`` also allows None, for a missing
+key. Ranges are ``[start, end)``, and an ``end`` of None means no upper bound.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,9 @@ from raftkv.state_machine.store.store import Row, Store
 
 RowsByKey = dict[bytes, bytes]
 ScanPage = list[tuple[bytes, bytes]]
+
+# Counting a row is cheaper than changing it, so ``count`` handles this many times more rows between yields.
+_COUNT_SLICE_FACTOR = 16
 
 
 class TxnOverlay:
@@ -44,10 +51,11 @@ class TxnOverlay:
                 del self.rows[key]
 
     def count(self, start: bytes, end: bytes | None) -> Sliced[int]:
-        """Count the keys in a range. This scans every change in the overlay."""
+        """Count the keys in a range. This scans every change, and yields so as not to block the node."""
         store = self._store
         count = store.count(start, end)
-        for slice_index, changes in enumerate(batched(self.rows.items(), 16 * store.slice_rows)):
+        rows_per_slice = _COUNT_SLICE_FACTOR * store.slice_rows
+        for slice_index, changes in enumerate(batched(self.rows.items(), rows_per_slice)):
             if slice_index > 0:
                 yield
             for key, row in changes:

@@ -28,8 +28,8 @@ def may_write(command: object) -> bool:
 def is_bounded_read(command: object) -> bool:
     """Return whether ``command`` is read-only, and its work is bounded by the request limits.
 
-    A transaction with a range comparison doesn't qualify. It may visit any number of keys, and only going
-    through the log keeps the store unchanged for that long.
+    A transaction with a range comparison doesn't qualify. It may visit any number of keys, so it must yield
+    to the event loop along the way. It therefore goes through the log, where no write can run in between.
     """
     if isinstance(command, Txn):
         compares_single_keys = all(compare.end is None for compare in command.compares)

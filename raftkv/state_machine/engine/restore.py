@@ -5,12 +5,15 @@ writes. The conversion ensures that nothing a client remembers takes on a differ
 
 - The revision skips ahead (see ``choose_unused_revision``), and all earlier revisions count as compacted.
 - Lease ids skip ahead by the same amount, so that no client renews or revokes another client's lease.
-- The history and the timeline start out empty.
+- The history of changes, and the record of their times, start out empty.
 - The etcd API's alarms and import state are dropped.
-- Batch deduplication sessions are dropped, because the new nodes have no batches yet, and may have the same
-  names as the old nodes.
+- The *sessions*, which detect duplicate log entries from each node, are dropped, because the new nodes have
+  proposed nothing yet, and may have the same names as the old nodes.
 
 The state of a custom state machine is copied unchanged.
+
+A snapshot's chunks are in this order: custom state, header, etcd state, sessions, leases, results stored for
+retries, history, keys. The header has the number of rows in each section (``snapshot.py``).
 """
 
 from __future__ import annotations
@@ -36,6 +39,11 @@ from raftkv.state_machine.store.row import MAX_REVISION
 # The number of revisions to skip if the clock-based revision isn't ahead of the known revision.
 _BUMP_WITHOUT_CLOCK = 1_000_000_000
 
+# A chunk is a flat array, in which each lease, stored result, client or change takes this many values.
+_VALUES_PER_ROW = 4
+# The longest array that is decoded. It has headroom, because a chunk can slightly exceed ``CHUNK_VALUES``.
+_MAX_CHUNK_VALUES = 2 * CHUNK_VALUES
+
 
 def choose_unused_revision(known_revision: int, now_s: float) -> int:
     """Return a revision that a cluster last seen at ``known_revision`` can't have reached by ``now_s``.
@@ -54,7 +62,7 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     Raises ``ValueError`` if the revision is too large or the header is invalid. The other chunks aren't
     validated here; use ``snapshot.SnapshotChecker`` for that.
     """
-    remaining = filter(None, chunks)
+    remaining = filter(None, chunks)  # skip empty chunks
     while is_custom_chunk(chunk := next(remaining, b"")):
         yield chunk
     old_header = decode_state_header(chunk)
@@ -62,20 +70,23 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     skipped = revision - old_header.revision
     if revision > MAX_REVISION:
         raise ValueError(f"revision {old_header.revision} can't be raised by {skipped}")
+    # Lease ids skip no further than the largest id that a client may choose, so that they can't run out.
+    next_lease_after_skip = min(old_header.next_lease + skipped, MAX_CHOSEN_ID)
     new_header = old_header._replace(
         version=VERSION_WITHOUT_ETCD,
         level=FEATURE_LEVEL,
         revision=revision,
         compacted=revision,
         restored_revision=revision,
-        next_lease=max(1, old_header.next_lease, min(old_header.next_lease + skipped, MAX_CHOSEN_ID)),
+        next_lease=max(1, old_header.next_lease, next_lease_after_skip),
         sessions=0,
         changes=0,
         checksum=0,
     )
     yield bytes(msgpack.packb(new_header))
 
-    # Drop the etcd state, if any, and the sessions. Each occupies one chunk.
+    # Drop the etcd state, which only the format ``VERSION`` has, and the sessions. The etcd state and each
+    # session occupy one chunk.
     etcd_chunks = 1 if old_header.version == VERSION else 0
     for _ in islice(remaining, etcd_chunks + old_header.sessions):
         pass
@@ -85,18 +96,19 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
         remaining, old_header.leases + old_header.idempotency_keys + old_header.clients
     )
 
-    # Drop the history, and keep the keys that follow it.
+    # Drop the history, whose chunks each start with a timestamp, and keep the keys that follow it.
     for _ in _take_row_chunks(remaining, old_header.changes, leading_values=1):
         pass
     yield from remaining
 
 
 def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, leading_values: int = 0) -> Iterator[bytes]:
-    """Yield chunks until ``row_count`` rows, of four values each, have been consumed.
+    """Yield chunks until ``row_count`` rows have been consumed.
 
     ``leading_values`` is the number of extra values that precede the rows in each chunk.
     """
     while row_count > 0:
         chunk = next(chunks)
         yield chunk
-        row_count -= (len(unpack_chunk(chunk, 2 * CHUNK_VALUES)) - leading_values) // 4
+        values = unpack_chunk(chunk, _MAX_CHUNK_VALUES)
+        row_count -= (len(values) - leading_values) // _VALUES_PER_ROW

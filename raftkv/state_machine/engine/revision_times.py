@@ -1,6 +1,6 @@
 """An in-memory index of the approximate wall-clock times of recent revisions.
 
-The times are only for display. The index isn't replicated, and works without an archive.
+The times are only for display. The index isn't replicated, and doesn't depend on the on-disk history.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class RevisionTimeIndex:
         self._times_ms = array("d")
 
     def record(self, revision: int, wall_ms: int) -> None:
-        """Record that the store was at ``revision`` just before a batch with the timestamp ``wall_ms``."""
+        """Record that the store was at ``revision`` just before the log entry created at ``wall_ms``."""
         if self._times_ms and abs(wall_ms - self._times_ms[-1]) < _SAMPLE_INTERVAL_MS:
             return
         if len(self._revisions) == _MAX_SAMPLES:
@@ -36,5 +36,6 @@ class RevisionTimeIndex:
 
     def wall_ms(self, revision: int) -> float:
         """Return a revision's Unix time in milliseconds, accurate to about a second, or 0 if unknown."""
+        # A sample precedes its entry's changes, so use the last sample with a lower revision.
         position = bisect_left(self._revisions, revision)
         return self._times_ms[position - 1] if position else 0

@@ -1,6 +1,8 @@
 """A group's shard state: which shards it serves, how shards move, and which shard a command belongs to.
 
-The group's own log is the authority on which shards it serves. The shard owner table is only a routing hint.
+A sharded store divides its keys into shards, and its shards among *groups*, each of which is a Raft cluster.
+One group, the *home cluster*, coordinates the others, and maintains a table of shard owners. That table is
+only a routing hint: a group's own log is the authority on which shards it serves.
 
 A shard moves from a source group to a target group in steps, each of which is a command in one group's log.
 Every move has a higher *epoch* than the previous move, so delayed, duplicated and reordered steps are safe::
@@ -11,9 +13,9 @@ Every move has a higher *epoch* than the previous move, so delayed, duplicated a
 Two groups never serve the same shard: the source stops before the target is activated, and resumes only after
 the target has applied ``Refuse``. ``tests/unit/state_machine/test_sharding.py`` tries every order of steps.
 
-A group serves no shards until the home cluster has confirmed it (``GroupStatus``). Each step identifies the
-incarnation of the home cluster that sent it, and a group only accepts steps from the incarnation that it
-follows (decision 48).
+A group serves no shards until the home cluster has confirmed it as a member (``GroupStatus``). Each step
+carries the home cluster's *incarnation*: its cluster id, which changes when it is restored from a backup. A
+group only accepts steps from one incarnation, which it *follows* (docs/decisions/48-identity-of-groups.md).
 """
 
 from __future__ import annotations
@@ -45,11 +47,14 @@ from raftkv.state_machine.store.store import prefix_end
 
 # The shard state is stored under this reserved key, so that snapshots and backups include it.
 STATE_KEY = b"\x00shards/held"
+# Error messages truncate keys to this length.
+_MAX_QUOTED_KEY_CHARS = 100
 
 
 class ShardStage(IntEnum):
     """The stage of a shard within one group. The values are persisted, so don't change them."""
 
+    # The group doesn't own the shard, and isn't receiving it.
     NONE = 0
     # The shard is being copied to this group.
     STAGING = 1
@@ -85,13 +90,14 @@ class LocalShard(NamedTuple):
     departure_revision: int = 0
     # This group's revision when the shard arrived.
     arrival_revision: int = 0
-    # Whether the group has rows of the shard that must be swept before a new copy can be imported.
+    # Whether the group may store keys of the shard, other than those of a copy that is being imported. They
+    # must be deleted (``steps.Sweep``) before a new copy can be imported.
     has_rows: bool = False
-    # The number of the last imported chunk (see ``moves.chunk_number``).
+    # The number of the last chunk imported from the source group (see ``moves.chunk_number``), or 0 if none.
     last_chunk: int = 0
     # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
     frozen_revision: int = 0
-    # The cluster time at ``frozen_revision``.
+    # The cluster time (the group's replicated clock) at ``frozen_revision``.
     frozen_ms: int = 0
 
     @property
@@ -107,6 +113,7 @@ def apply_move_step(shard: LocalShard, step: type[steps.OfMove], epoch: int) -> 
     stage = shard.stage
     match step:
         case steps.Prepare if is_newer and stage is not ShardStage.SERVING:
+            # The chunks of an unfinished earlier copy become leftover rows. The same goes for ``Refuse``.
             return LocalShard(ShardStage.STAGING, epoch, has_rows=shard.has_rows or shard.last_chunk > 0)
         case steps.Freeze if is_newer and stage is ShardStage.SERVING:
             return shard._replace(stage=ShardStage.FROZEN, epoch=epoch)
@@ -119,6 +126,8 @@ def apply_move_step(shard: LocalShard, step: type[steps.OfMove], epoch: int) -> 
         case steps.Thaw if (is_current and stage is ShardStage.FROZEN) or (
             is_newer and stage is ShardStage.SERVING
         ):
+            # If the epoch is newer, the move was aborted before ``Freeze`` arrived. Adopting the epoch
+            # ensures that a delayed ``Freeze`` is rejected.
             return shard._replace(stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_ms=0)
         case steps.Drop if (is_current or is_newer) and stage is ShardStage.FROZEN:
             return shard._replace(stage=ShardStage.NONE, has_rows=True)
@@ -135,7 +144,7 @@ class GroupMembership(NamedTuple):
     # The incarnation of the home cluster that the group follows; "" after a restore, until it follows one.
     home: str
     status: GroupStatus
-    # Lease ids from this value onward encode their shard.
+    # Lease ids from this value onward encode their shard, as the id modulo ``SHARDS``.
     first_lease: int = 0
     # The store's ``restored_revision`` when ``home`` was set. A mismatch reveals a later restore.
     restored_revision: int = 0
@@ -188,13 +197,15 @@ class GroupShardState:
         """
         unpacker = msgpack.Unpacker()
         unpacker.feed(data)
-        membership_fields, *rows = unpacker
+        membership_fields, *shard_fields = unpacker
         membership = GroupMembership(*membership_fields)
         if membership.restored_revision == restored_revision:
             membership = membership._replace(status=GroupStatus(membership.status))
         else:
             membership = membership._replace(home="", status=GroupStatus.WAITING)
-        return GroupShardState(membership, [LocalShard(_STAGES[stage], *rest) for stage, *rest in rows])
+        return GroupShardState(
+            membership, [LocalShard(_STAGES[stage], *rest) for stage, *rest in shard_fields]
+        )
 
     def shard_of_lease(self, lease: int) -> int | None:
         """Return a lease's shard, or None if the lease predates sharding and may have keys in any shard."""
@@ -205,10 +216,11 @@ class GroupShardState:
     def rejection_reason(self, command: Command, *, is_stored: bool = False) -> RejectionReason | None:
         """Return why this group can't execute ``command``, or None if sharding doesn't prevent it.
 
-        ``is_stored`` means that the result will be stored for retries. A ``Batch`` is then checked as a
-        whole, because a shard rejection of one of its commands would be replayed to every retry.
+        ``is_stored`` means that the command has an idempotency key, so its result will be stored for retries.
+        A ``Batch`` is then checked as a whole, because otherwise the rejection of one of its commands would
+        be stored, and replayed to every retry.
         """
-        # Fast path for the most common command.
+        # Fast path for the most common command. A key with a leading NUL may be internal, so it is excluded.
         if type(command) is Put and not command.lease:
             key = command.key
             if key[:1] != b"\0" and self.serving[shard_of_key(key)]:
@@ -220,6 +232,7 @@ class GroupShardState:
             case AsUser():
                 return self.rejection_reason(command.command)
             case Once() | OnceForClient():
+                # These wrappers add an idempotency key.
                 return self.rejection_reason(command.command, is_stored=True)
         try:
             shard = self.shard_of_command(command)
@@ -236,6 +249,7 @@ class GroupShardState:
         """
         match command:
             case Grant(lease=0):
+                # A new lease with an automatic id belongs to the shard of the key that the client names.
                 if command.key is None:
                     raise MultipleShardsError(
                         "in a sharded store, a lease is for the keys of one shard: name one of them (--key)"
@@ -261,6 +275,7 @@ class GroupShardState:
         Raises ``MultipleShardsError`` if they aren't confined to one shard.
         """
         common_shard: int | None = None
+        # The first key or lease, for the error message.
         first_name = b""
         for span in spans:
             if span.lease:
@@ -319,7 +334,9 @@ class MultipleShardsError(Exception):
 
 
 def _cross_shard_keys_error(first_key: bytes, second_key: bytes) -> MultipleShardsError:
-    names = " and ".join(repr(format_stored_key(key))[:100] for key in (first_key, second_key))
+    names = " and ".join(
+        repr(format_stored_key(key))[:_MAX_QUOTED_KEY_CHARS] for key in (first_key, second_key)
+    )
     return MultipleShardsError(
         f"{names} are in different shards. Give keys that belong together the same tag, such as "
         "{user:7}/cart and {user:7}/name"
@@ -327,7 +344,7 @@ def _cross_shard_keys_error(first_key: bytes, second_key: bytes) -> MultipleShar
 
 
 def _cross_shard_range_error(start: bytes) -> MultipleShardsError:
-    name = repr("" if start == FIRST_KEY else format_stored_key(start))[:100]
+    name = repr("" if start == FIRST_KEY else format_stored_key(start))[:_MAX_QUOTED_KEY_CHARS]
     return MultipleShardsError(
         f"the keys from {name} on are in different shards. Use a prefix with a tag, such as {{user:7}}/, or "
         "list the keys and handle them one by one"
@@ -339,20 +356,25 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
 
     An ``end`` of None means no upper bound. Raises ``MultipleShardsError`` if the range may span shards.
     """
+    # This maps the keys of a lock, an election or a service to its name, which determines their shard.
     effective_range = effective_key_range(start, end)
     if effective_range is None:
-        is_local = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
-        if end == start + b"\0" or (is_local and end is not None and end <= FIRST_KEY):
+        # The range starts among the reserved keys, which begin with NUL and sort below ``FIRST_KEY``.
+        is_internal = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
+        is_single_key = end == start + b"\0"
+        if is_single_key or (is_internal and end is not None and end <= FIRST_KEY):
             return None
         raise _cross_shard_range_error(start)
     start, end = effective_range
     if end == start + b"\0":
+        # A single key. A leading NUL is stored in escaped form, so unescape it before hashing.
         return shard_of_key(start if start[0] else to_client_key(start))
+    # As in Redis, only a key's tag is hashed: the part in braces, or else the whole key.
     tag = extract_hash_tag(start)
-    # A key without a tag is its own tag. If ``start`` has a real tag, the range lies in one shard provided
-    # that all of its keys share the prefix that ends with this tag.
     if tag != start:
-        tagged_prefix = start[: start.index(b"{" + tag + b"}") + len(tag) + 2]
+        # The range lies in one shard if all of its keys share the prefix that ends with the tag.
+        braced_tag = b"{" + tag + b"}"
+        tagged_prefix = start[: start.index(braced_tag) + len(braced_tag)]
         if end is not None and end <= (prefix_end(tagged_prefix) or end):
             return shard_of_key(start)
     raise _cross_shard_range_error(start)

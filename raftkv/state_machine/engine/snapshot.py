@@ -1,20 +1,24 @@
 """Export and restore of the state machine as a stream of snapshot chunks (docs/internals/snapshots.md).
 
-Every chunk is a flat msgpack array. Format version 3 has the following sections, in order. "..." means that a
-chunk holds several rows back to back.
+Every chunk is a flat msgpack array that holds *records* of one section. "..." means that a chunk holds
+several records back to back. A *row* is a key's value and metadata, packed into bytes
+(``state_machine/store/row.py``). Format version 3 has the following sections, in order:
 
 - Header: ``StateHeader``, followed by ``Timeline.export_values``.
-- Sessions, one chunk per node, sorted by name: ``[node, incarnation, low_watermark, applied_seqs]``.
-  ``applied_seqs`` holds sorted, 8-byte little-endian numbers.
-- Leases, sorted by id: ``[id, ttl_ms, expires_ms, origin ...]`` (see ``Lease.origin``).
-- Idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``.
-- Clients with numbered keys, least recently used first: ``[client, used_ms, low_watermark, results ...]``.
-  ``results`` is an encoded msgpack array ``[seq, time_ms, fingerprint, result ...]``.
-- History, oldest first: ``[block_start_ms, revision, key, new, old ...]``. ``block_start_ms`` occurs once per
-  chunk. It is the start time of a history block, or nil if the chunk continues a block. ``old`` is False if
+- Sessions, which deduplicate the command batches of each node. One chunk per node, sorted by name:
+  ``[node, incarnation, low_watermark, applied_seqs]`` (see ``AppliedBatches``). ``applied_seqs`` holds
+  sorted, 8-byte little-endian numbers.
+- Leases, sorted by id: ``[id, ttl_ms, expires_ms, origin ...]``. ``origin`` says how the lease was created,
+  and by which user.
+- User-supplied idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``.
+- Clients that generate their idempotency keys from sequence numbers (*numbered keys*), least recently used
+  first: ``[client, used_ms, low_watermark, results ...]``. ``results`` is an encoded msgpack array
+  ``[seq, time_ms, fingerprint, result ...]``.
+- History, oldest first: ``[block_start_ms, revision, key, new, old ...]``. The history groups its changes
+  into blocks. ``block_start_ms`` occurs once per chunk, and is the start time of a new block, or nil if the
+  chunk continues a block. ``new`` and ``old`` are rows, or nil if the key doesn't exist. ``old`` is False if
   it equals ``new`` in the previous change to the same key.
-- Keys, sorted: ``[key, row, key, row ...]``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` rows per chunk.
-  ``state_machine/store/row.py`` defines the row layout.
+- Keys, sorted: ``[key, row ...]``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` records per chunk.
 
 Version 4 adds ``EtcdState.export_values`` as the second chunk, and is only written if that list isn't empty.
 
@@ -60,28 +64,39 @@ VERSION_WITHOUT_ETCD = 3
 # More than a header needs, so that a later version's longer header can be distinguished from garbage.
 _MAX_HEADER_VALUES = 64
 _ETCD_SECTION = "states of etcd's API"
-# A metadata chunk is complete once it reaches either of these limits.
+# In the *metadata* sections (all but the keys), a chunk is complete once it reaches either of these limits.
 CHUNK_VALUES = 1_024
 _CHUNK_BYTES = 64 << 10
+# The number of values in the record of a session, a lease, an idempotency key, a client or a change.
+_METADATA_RECORD_VALUES = 4
+# The number of values in the record of a key: the key and its row.
+_KEY_RECORD_VALUES = 2
+# Limits for decoding. A chunk's last record may overshoot ``CHUNK_VALUES``. A history chunk also has a start
+# time, for which its limit leaves ample margin.
+_MAX_TABLE_CHUNK_VALUES = CHUNK_VALUES + _METADATA_RECORD_VALUES
+_MAX_HISTORY_CHUNK_VALUES = CHUNK_VALUES * 2
 
 Machine = TypeVar("Machine")
 
 
 class StateHeader(NamedTuple):
-    """The first chunk of a snapshot. Fields with plural names are the row counts of the later sections."""
+    """The first chunk of a snapshot. Fields with plural names are the record counts of later sections."""
 
     version: int
     revision: int
     keys: int
     sessions: int
+    # The feature level, which identifies the commands that all members support.
     level: int
     time_ms: int
+    # The revision up to which the history was discarded.
     compacted: int
     checksum: int
     next_lease: int
     leases: int
     idempotency_keys: int
     changes: int
+    # The first revision after the cluster was restored from a backup or recovered, or 0 if it never was.
     restored_revision: int
     clients: int
 
@@ -161,21 +176,24 @@ def _export_metadata(
         "restored_revision": machine.store.restored_revision,
         "clients": len(clients),
     }
-    lease_rows = ((lease, row.ttl_ms, row.expires_ms, row.origin) for lease, row in leases)
-    result_rows = ((name, *stored_result) for name, stored_result in idempotency_keys)
-    client_rows = map(pack_client, clients)
+    lease_records = ((lease_id, lease.ttl_ms, lease.expires_ms, lease.origin) for lease_id, lease in leases)
+    result_records = ((name, *stored_result) for name, stored_result in idempotency_keys)
+    client_records = map(pack_client, clients)
     return header_fields, chain(
-        _chunk_rows(lease_rows), _chunk_rows(result_rows), _chunk_rows(client_rows), _chunk_history(blocks)
+        _chunk_rows(lease_records),
+        _chunk_rows(result_records),
+        _chunk_rows(client_records),
+        _chunk_history(blocks),
     )
 
 
-def _chunk_rows(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
-    """Flatten ``rows`` into chunks of bounded size, without splitting a row."""
+def _chunk_rows(records: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
+    """Flatten ``records`` into chunks of bounded size, without splitting a record."""
     chunk: list[Any] = []
     size_bytes = 0
-    for row in rows:
-        chunk += row
-        size_bytes += sum([len(value) for value in row if type(value) is bytes])
+    for record in records:
+        chunk += record
+        size_bytes += sum([len(value) for value in record if type(value) is bytes])
         if len(chunk) >= CHUNK_VALUES or size_bytes >= _CHUNK_BYTES:
             yield chunk
             chunk = []
@@ -191,7 +209,7 @@ def _chunk_history(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
     def encode_changes(changes: list[Any]) -> Iterator[tuple[Any, ...]]:
         for revision, key, old, new in changes:
             # ``old`` usually repeats the key's previous row, and is then replaced by False. The two can
-            # differ if the key was in another group in between.
+            # differ in a sharded store, if the key's shard moved away and came back in between.
             is_repeated = key in latest_rows and latest_rows[key] == old
             yield revision, key, new, False if is_repeated else old
             latest_rows[key] = new
@@ -219,9 +237,9 @@ class StateRestorer(Generic[Machine]):
         self._last_key: bytes | None = None
         # The latest row of each key in the history so far.
         self._latest_rows: dict[bytes, bytes | None] = {}
-        # Row count per section according to the header, in snapshot order.
+        # Record count per section according to the header, in snapshot order.
         self._expected_counts: dict[str, int] = {}
-        # Rows still to be read, per section.
+        # Records still to be read, per section.
         self._remaining_counts: dict[str, int] = {}
         self._next_handler: Callable[[bytes], None] = self._load_header
 
@@ -234,6 +252,7 @@ class StateRestorer(Generic[Machine]):
         self._next_handler = _reject_chunk
         handler(chunk)
         incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
+        # Once all sections are complete, the handler for keys rejects any surplus chunk.
         self._next_handler = self._chunk_handler(next(incomplete_sections, "keys"))
 
     def finish(self) -> Machine:
@@ -243,6 +262,7 @@ class StateRestorer(Generic[Machine]):
         if handler == self._load_header:
             raise ValueError("no chunk was fed")
         if handler == _reject_chunk:
+            # Raise the same error as ``feed`` would.
             _reject_chunk(b"")
         for section, expected in self._expected_counts.items():
             if self._remaining_counts[section]:
@@ -282,6 +302,7 @@ class StateRestorer(Generic[Machine]):
         if max(timeline.begins_after, timeline.compacted, timeline.purged) > header.revision:
             raise ValueError("the first chunk has invalid numbers")
         if timeline.begins_after < header.restored_revision:
+            # The history can't reach back beyond a restore from a backup.
             timeline.start_history_at(header.restored_revision)
         self._expected_counts = {_ETCD_SECTION: 1 if header.version == VERSION else 0}
         for section in ("sessions", "leases", "idempotency_keys", "clients", "changes", "keys"):
@@ -293,22 +314,26 @@ class StateRestorer(Generic[Machine]):
         self._remaining_counts[_ETCD_SECTION] -= 1
 
     def _load_session(self, chunk: bytes) -> None:
-        self._state.sessions.restore_row(unpack_chunk(chunk, 4))
+        self._state.sessions.restore_row(unpack_chunk(chunk, _METADATA_RECORD_VALUES))
         self._remaining_counts["sessions"] -= 1
 
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
-        for lease, ttl_ms, expires_ms, origin in self._decode_rows(chunk, "leases"):
-            if not all(type(value) is int for value in (lease, ttl_ms, expires_ms)):
+        for lease_id, ttl_ms, expires_ms, origin in self._decode_rows(chunk, "leases"):
+            if not all(type(value) is int for value in (lease_id, ttl_ms, expires_ms)):
                 raise ValueError("not a lease")
-            is_unallocated = leases.next_id <= lease <= MAX_CHOSEN_ID
-            has_valid_id = lease != 0 and lease <= MAX_ID and not is_unallocated
+            # ``next_id`` exceeds every id in use, except for ids above ``MAX_CHOSEN_ID`` (the limit for ids
+            # that REST clients choose), which etcd clients can choose without advancing it.
+            is_unallocated = leases.next_id <= lease_id <= MAX_CHOSEN_ID
+            has_valid_id = lease_id != 0 and lease_id <= MAX_ID and not is_unallocated
+            # A lease whose countdown is paused has a sentinel expiry time in the far future.
+            # ``PAUSED_WITHOUT_SHARD_MS`` is the largest such value.
             has_valid_times = (
                 0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= PAUSED_WITHOUT_SHARD_MS
             )
-            if not has_valid_id or not has_valid_times or leases.get(lease) is not None:
+            if not has_valid_id or not has_valid_times or leases.get(lease_id) is not None:
                 raise ValueError("a lease has invalid numbers")
-            leases.add(lease, Lease.from_origin(ttl_ms, expires_ms, origin))
+            leases.add(lease_id, Lease.from_origin(ttl_ms, expires_ms, origin))
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
@@ -325,21 +350,23 @@ class StateRestorer(Generic[Machine]):
             table.add(name, StoredResult(time_ms, fingerprint, result).validate())
 
     def _load_clients(self, chunk: bytes) -> None:
-        for row in self._decode_rows(chunk, "clients"):
-            self._state.numbered_keys.restore_row(unpack_client(row))
+        for record in self._decode_rows(chunk, "clients"):
+            self._state.numbered_keys.restore_row(unpack_client(record))
 
     def _load_changes(self, chunk: bytes) -> None:
         history = self._state.store.history
         latest_rows = self._latest_rows
         min_revision = max(history.last_revision, history.compacted + 1)
-        values = unpack_chunk(chunk, CHUNK_VALUES * 2)
+        values = unpack_chunk(chunk, _MAX_HISTORY_CHUNK_VALUES)
         block_start_ms = values[0] if values else None
-        rows = values[1:]
+        change_values = values[1:]
         changes = []
-        # A chunk must either start a block, or continue the block of an earlier chunk.
-        if type(block_start_ms) is not int and (block_start_ms is not None or not latest_rows):
+        starts_block = type(block_start_ms) is int
+        continues_block = block_start_ms is None and bool(latest_rows)
+        if not (starts_block or continues_block):
             raise ValueError("a history chunk has no valid start time")
-        for revision, key, new, old in self._split_into_rows(rows, 4, "changes"):
+        records = self._split_into_rows(change_values, _METADATA_RECORD_VALUES, "changes")
+        for revision, key, new, old in records:
             if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")
             if type(key) is not bytes or (old is False and key not in latest_rows):
@@ -359,8 +386,8 @@ class StateRestorer(Generic[Machine]):
         history.time_ms = self._state.time_ms
 
     def _load_rows(self, chunk: bytes) -> None:
-        values = unpack_chunk(chunk, 2 * MAX_CHUNK_ROWS)
-        self._count_rows(values, 2, "keys")
+        values = unpack_chunk(chunk, _KEY_RECORD_VALUES * MAX_CHUNK_ROWS)
+        self._count_rows(values, _KEY_RECORD_VALUES, "keys")
         if set(map(type, values)) != {bytes}:
             raise ValueError("a key or row is not bytes")
         keys = values[::2]
@@ -387,16 +414,18 @@ class StateRestorer(Generic[Machine]):
         self._state.store.extend(keys, rows)
 
     def _decode_rows(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
-        return self._split_into_rows(unpack_chunk(chunk, CHUNK_VALUES + 4), 4, section)
+        """Decode a chunk of leases, idempotency keys or clients into its records."""
+        values = unpack_chunk(chunk, _MAX_TABLE_CHUNK_VALUES)
+        return self._split_into_rows(values, _METADATA_RECORD_VALUES, section)
 
     def _split_into_rows(self, values: list[Any], width: int, section: str) -> Iterator[tuple[Any, ...]]:
-        """Group ``values`` into rows of ``width`` values, and count the rows toward ``section``."""
+        """Group ``values`` into records of ``width`` values, and count the records toward ``section``."""
         self._count_rows(values, width, section)
         iterator = iter(values)
         return zip(*[iterator] * width, strict=True)
 
     def _count_rows(self, values: list[Any], width: int, section: str) -> None:
-        """Deduct a chunk's rows from the section's remaining count. Raises ``ValueError`` on a mismatch."""
+        """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
         if not values or len(values) % width:
             raise ValueError("a chunk has no rows, or an incomplete one")
         self._remaining_counts[section] -= len(values) // width
@@ -407,7 +436,8 @@ class StateRestorer(Generic[Machine]):
 class SnapshotChecker(StateRestorer[None]):
     """Validates chunks like ``StateRestorer``, but counts keys instead of storing them.
 
-    Also accepts snapshots that include a custom state machine.
+    Also accepts snapshots that include an application's custom state machine, whose chunks precede the
+    header.
     """
 
     def __init__(self) -> None:
@@ -446,6 +476,7 @@ class SnapshotChecker(StateRestorer[None]):
             self._append_row(key, row)
 
     def _append_row(self, key: bytes, row: bytes) -> None:
+        """Count a key. Subclasses extend this hook to inspect each key."""
         self.keys += 1
 
 

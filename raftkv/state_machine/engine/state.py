@@ -21,15 +21,20 @@ class MachineState:
     def __init__(self) -> None:
         self.store = Store()
         self.leases = LeaseTable()
+        # The results of recent writes, by user-supplied idempotency key.
         self.idempotency_keys = IdempotencyTable()
+        # The same for *numbered keys*: idempotency keys that clients generate from sequence numbers.
         self.numbered_keys = NumberedKeyTable()
+        # Which of each node's command batches were applied, so that duplicates are skipped.
         self.sessions = AppliedBatches()
-        # This group's shards, decoded from a row of the store. None if the store isn't sharded.
+        # The shards that this cluster serves, decoded from a reserved key. None if the store isn't sharded.
         self.shards: GroupShardState | None = None
         self.etcd = EtcdState()
+        # The clock that timestamps changes, and the bounds of the history.
         self.timeline = Timeline()
+        # Identifies the commands that all members support.
         self.feature_level = OLDEST_LEVEL
-        # The cluster time of the last batch.
+        # The *cluster time* of the last batch: a replicated clock that only runs while there is a leader.
         self.time_ms = 0
         # The user of the command that is being executed. Not stored in snapshots.
         self.user = NO_USER
@@ -47,14 +52,17 @@ class MachineState:
     def is_lease_visible(self, lease_id: int, lease_state: Lease) -> bool:
         """Return whether a lease is visible to readers.
 
-        An implicit lease (created for one key with a TTL) appears and disappears atomically with its key,
-        even if the command is applied over many slices.
+        An implicit lease (created for one key with a TTL) is only visible while it has a key. Both thus
+        appear and disappear atomically, even if reads interleave with a long-running command.
         """
         return not lease_state.is_implicit or lease_id in self.store.leased_keys.counts
 
     @property
     def next_expiry_ms(self) -> float:
-        """The earliest cluster time at which a lease may expire. An idle cluster needs a ``Tick`` then."""
+        """The earliest cluster time at which a lease may expire, or infinity if none can.
+
+        An idle cluster must then apply a ``Tick`` command, which advances the cluster time.
+        """
         return self.leases.next_expiry_ms
 
     @property

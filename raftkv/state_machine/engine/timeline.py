@@ -1,10 +1,10 @@
 """The timeline assigns times to changes, and records the history's start, last compaction and last purge.
 
 The timeline is replicated state, so all members agree on it, no matter how much history each of them retains
-(decision 82). Times are in milliseconds. This module uses these terms:
+(docs/decisions/82-history-and-undo.md). Times are in milliseconds. This module uses these terms:
 
-- *Wall time* is the time that the nodes' clocks show. A batch's timestamp is a wall time
-  (``archive/clock.py``).
+- *Wall time* is the time that the nodes' clocks show. Each *batch* (the commands in one log entry) can have a
+  timestamp, which is a wall time (``archive/clock.py``).
 - A *rewind* occurs when the clocks are set back.
 - *History time* is wall time plus the sum of all rewinds so far. It never decreases, and changes are dated
   with it.
@@ -60,13 +60,14 @@ class Timeline:
     is_undated: bool = False
     # The revision up to which a client has compacted the history. Earlier revisions can't be read by number.
     compacted: int = 0
-    # The revision of the last purge.
+    # The revision of the last purge, which erases a key's old versions from the history.
     purged: int = 0
     # The time of the last batch, or 0 if no batch has had a timestamp.
     now_ms: int = 0
     # The cluster time of the last batch.
     cluster_ms: int = 0
-    # The time of the last forward jump in the timestamps, due to the clocks or to a leaderless period.
+    # The time since which the timestamps have advanced without a forward jump. A jump occurs when the clocks
+    # are set forward, and after a leaderless period.
     steady_ms: int = 0
     # The cluster time since which all timestamps have been lagging, or 0 if they aren't lagging.
     behind_cluster_ms: int = 0
@@ -85,6 +86,7 @@ class Timeline:
         history_ms = timestamp_ms + self._offset_ms
         expected_ms = self._expected_time_ms(cluster_ms)
         if history_ms >= expected_ms - TOLERANCE_MS:
+            # The timestamp is on time or ahead, so trust it.
             self.now_ms = max(self.now_ms, history_ms)
             self.behind_cluster_ms = 0
             if history_ms > expected_ms + TOLERANCE_MS:
@@ -138,7 +140,7 @@ class Timeline:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the history covers all past times: it was never restored, imported or dropped."""
+        """Whether the history covers all past times: no restore, import or reset has moved its start."""
         return self.covers_time(0)
 
     def covers_time(self, history_ms: int) -> bool:
@@ -165,25 +167,32 @@ class Timeline:
 
         Such a batch dates the start of the history, or helps to confirm or rule out a suspected rewind.
         """
-        if self.is_undated or not wall_now_ms:
-            return bool(wall_now_ms)
+        if not wall_now_ms:
+            # This node has no wall time to offer.
+            return False
+        if self.is_undated:
+            return True
+        is_rewind_suspected = self.behind_cluster_ms > 0
         if not self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
             # If a delayed batch raised a suspicion, clear it with a fresh timestamp. Otherwise, a second
             # delayed batch could falsely confirm a rewind.
-            return self.behind_cluster_ms > 0
-        return not self.behind_cluster_ms or cluster_ms - self.behind_cluster_ms >= REWIND_CONFIRMATION_MS
+            return is_rewind_suspected
+        # The clock appears to be set back. One batch raises the suspicion, and a later batch confirms it.
+        return not is_rewind_suspected or cluster_ms - self.behind_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def resolve_wall_time(
         self, wall_ms: int, wall_now_ms: int, cluster_ms: int, *, is_age: bool
     ) -> HistoryTimeRange:
         """Return the range of history times that the wall time ``wall_ms`` may refer to.
 
-        ``is_age`` means that ``wall_ms`` was computed by subtracting an age from ``wall_now_ms``, rather than
-        read from a clock. ``cluster_ms`` is the current cluster time.
+        ``is_age`` means that the user gave a relative time, such as "5 minutes ago", which was subtracted
+        from ``wall_now_ms`` to get ``wall_ms``. ``cluster_ms`` is the current cluster time.
         """
         rewinds = self.rewinds
         if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
-            # Until the log has recorded the rewind, a single node's clock may only widen the range.
+            # Treat the apparent rewind as if it happened now. The only evidence is this node's clock, which
+            # may be wrong. For an absolute time, a steady time of 0 therefore keeps the interpretation
+            # without the rewind in the range.
             steady_ms = self.steady_ms if is_age else 0
             rewinds += (ClockRewind(self._expected_time_ms(cluster_ms), behind_ms, steady_ms),)
         latest_ms = wall_ms + self._offset_ms + behind_ms
@@ -193,6 +202,7 @@ class Timeline:
 
     def export_values(self) -> list[int]:
         """Flatten the timeline into integers for a snapshot. An unused timeline gives an empty list."""
+        # All fields are scalars, except the last: ``rewinds``.
         values = [int(getattr(self, field.name)) for field in fields(self)[:-1]]
         return [*values, *chain(*self.rewinds)] if any(values) else []
 
@@ -218,16 +228,20 @@ class Timeline:
 def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *, is_age: bool) -> int:
     """Return the earliest history time that a requested point in time may refer to.
 
-    ``latest_ms`` assumes that the clocks were ahead until each rewind corrected them. If they weren't ahead
-    yet at the requested time, or the user read the time from those clocks, the intended time is earlier by
-    that rewind's step.
+    ``latest_ms`` is the requested wall time plus the steps of all rewinds. That is the intended time if the
+    clocks were already ahead then, and the user means the true time. Subtract the step of each rewind for
+    which that is in doubt.
     """
     earliest_ms = latest_ms
     for at_ms, step_ms, steady_ms in reversed(rewinds):
         if is_age:
+            # The age reaches back across a forward jump, which may be when the clocks went wrong.
             is_ambiguous = earliest_ms < steady_ms
         else:
-            is_ambiguous = earliest_ms < at_ms or steady_ms <= earliest_ms - step_ms < at_ms
+            precedes_rewind = earliest_ms < at_ms
+            # The user may have read the time from the clocks while they were ahead.
+            was_shown_before_rewind = steady_ms <= earliest_ms - step_ms < at_ms
+            is_ambiguous = precedes_rewind or was_shown_before_rewind
         if is_ambiguous:
             earliest_ms -= step_ms
     return max(0, earliest_ms)

@@ -4,8 +4,14 @@ Writes are buffered in an overlay, and reach the store only in ``commit``, so a 
 trace. Each operation sees the effects of the previous operations. Several writes to the same key result in a
 single change.
 
-Methods that scan a range are generators that work in slices (``state_machine/store/slices.py``). Their work
-is charged to the command's work budget (``state_machine/commands/cost.py``).
+A *row* is a key's value and metadata, packed into bytes, and an ``Item`` is a decoded row. A lease id of 0
+means no lease.
+
+Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node responsive.
+All work is charged to the command's *work budget*, in units called *steps*, which is also the unit of the
+``*_COST`` constants (``state_machine/commands/cost.py``).
+
+Error messages can be stored for retries. That makes them replicated state, so they must not be reworded.
 """
 
 from __future__ import annotations
@@ -80,7 +86,9 @@ from raftkv.state_machine.store.row import (
 from raftkv.state_machine.store.slices import Sliced, batched
 from raftkv.state_machine.store.store import Row, Store, prefix_end
 
+# The maximum length of a value that can be incremented, including its sign.
 MAX_DIGITS = 20
+# Stands in for a missing key: it has no content type and no lease.
 _NO_ITEM = Item(b"", 0, 0, 0, None)
 
 
@@ -151,7 +159,7 @@ class TxnExecutor:
         """
         store = self._store
         store.import_rows(
-            (key, pack_row(unpack_item(row).value, store.revision, store.revision, 1, None) if row else row)
+            (key, _as_created_at(row, store.revision) if row else row)
             for key, row in self._overlay.rows.items()
         )
         if self._overlay:
@@ -182,6 +190,7 @@ class TxnExecutor:
     # -- operations ----------------------------------------------------------------------------------------
 
     def execute(self, operation: Operation) -> Sliced[OperationResult]:
+        """Execute one operation, which may be a nested transaction, against the overlay."""
         self._budget.spend(operation.cost)
         match operation:
             case Put():
@@ -222,6 +231,7 @@ class TxnExecutor:
         if put.ttl_ms:
             if put.ttl_ms < MIN_TTL_MS:
                 raise malformed_error(f"a time to live must be at least {MIN_TTL_MS} ms")
+            # A key with a TTL gets its own *implicit* lease, which is removed along with the key.
             lease = self._add_lease(put.ttl_ms, is_implicit=True, key=key)
         elif lease:
             self._attach_to_lease(lease)
@@ -230,6 +240,7 @@ class TxnExecutor:
     def _write(
         self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
     ) -> PutResult:
+        """Buffer a put. ``sub_revision`` is its position in the transaction, and is only set for etcd."""
         old_row = self._overlay.get_row(key)
         revision = self._store.revision + 1
         create_revision, version = _next_version(old_row, revision)
@@ -245,6 +256,7 @@ class TxnExecutor:
         return DeleteResult(int(exists), self.revision)
 
     def _attach_to_lease(self, lease: int) -> None:
+        """Check that ``lease`` exists, and record it so that ``commit`` checks its key limit."""
         self._require_lease(lease)
         self._attached_leases.add(lease)
 
@@ -269,7 +281,11 @@ class TxnExecutor:
         return IncrementResult(value, revision, version)
 
     def _claim(self, claim: Claim) -> Sliced[ClaimResult]:
-        """Claim the first unclaimed key. If there is none, register the waiter, if any. See ``Claim``."""
+        """Claim the first unclaimed key in a range, such as the next job in a queue, for ``claim.lease``.
+
+        A key is claimed while its marker key, ``key + CLAIM_SUFFIX``, exists. If no key is available and
+        ``claim.waiter`` is set, register the lease as a *waiter*, to which a key can be assigned later.
+        """
         self._attach_to_lease(claim.lease)
         unclaimed = yield from self._find_unclaimed_key(claim)
         waiter_key = claim.waiter_prefix + claim.waiter
@@ -283,18 +299,27 @@ class TxnExecutor:
         return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
     def _assign_to_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
-        """Claim the first unclaimed key on behalf of the first waiter, and write that waiter's receipt."""
+        """Claim the first unclaimed key on behalf of the first waiter.
+
+        The waiter is notified by a *receipt*: a key whose value is ``<key length>:<key><value>`` of the
+        claimed key, or is empty if that is too large.
+        """
         waiters = yield from self._read_first_rows(
-            self._iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), 1
+            self._iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), limit=1
         )
-        waiter_key, lease = next(((key, unpack_lease_id(row)) for key, row in waiters.items()), (b"", 0))
+        if not waiters:
+            return ClaimResult(None, self.revision)
+        waiter_key, waiter_row = waiters.popitem()
+        lease = unpack_lease_id(waiter_row)
         if not lease:
             return ClaimResult(None, self.revision)
         unclaimed = yield from self._find_unclaimed_key(claim)
         if unclaimed is None:
             return ClaimResult(None, self.revision)
         key, item = unclaimed
-        # The waiter may have died, so it only gets a key that has never been claimed (see ``Claim``).
+        # A key's version counts its claims. The waiter may have died, so it only gets a key that has never
+        # been claimed. Otherwise, one key could pass through many dead waiters, and appear to have crashed
+        # them.
         if item.version > 1:
             return ClaimResult(None, self.revision)
         self._attach_to_lease(lease)
@@ -307,7 +332,7 @@ class TxnExecutor:
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
-        """Return the first claimable key and its item. Its claim key must be within the range, too."""
+        """Return the first claimable key and its item. Its marker key must be within the range, too."""
         for page in self._iter_pages(claim.start, claim.end):
             for key, row in page:
                 self._budget.spend(ROW_VISIT_COST + ROW_FETCH_COST)
@@ -322,7 +347,7 @@ class TxnExecutor:
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
-        """Write the claim key for ``key``, and return the updated item of ``key``.
+        """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item.
 
         Version 1 means that a key has never been claimed, so a claimed key gets at least version 2, even if
         this transaction created it.
@@ -341,6 +366,7 @@ class TxnExecutor:
         budget = self._budget
         pages = self._iter_pages(operation.start, operation.end, reverse=operation.reverse)
         max_rows = min(operation.limit, budget.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST))
+        # Read one extra row, to learn whether the range has more.
         rows = yield from self._read_first_rows(pages, max_rows + 1)
         items: list[tuple[bytes, Item]] = []
         size_bytes = 0
@@ -373,21 +399,23 @@ class TxnExecutor:
         rows = yield from self._read_first_rows(pages, max_rows + 1)
         has_more = len(rows) > max_rows
         if has_more:
+            # Drop the extra row, which was only read to detect this case.
             rows.popitem()
-            if not limit or max_rows < limit:
+            is_cut_short_by_budget = not limit or max_rows < limit
+            if is_cut_short_by_budget:
                 raise budget.exhaust()
         while limit and len(rows) > 1 and deletion_cost(rows) > budget.remaining_steps:
             rows = dict(islice(rows.items(), len(rows) // 2))
             has_more = True
-        steps = 0
+        total_cost = 0
         for chunk in map(dict, batched(rows.items(), self._store.slice_rows)):
-            steps += deletion_cost(chunk)
-            if steps > budget.remaining_steps:
-                # Use up the budget. Otherwise a batch could repeat this work for free.
+            total_cost += deletion_cost(chunk)
+            if total_cost > budget.remaining_steps:
+                # Use up the budget. Otherwise, later commands that share it could repeat this work for free.
                 raise budget.exhaust()
             self._overlay.remove(chunk)
             yield from budget.maybe_yield(ROW_VISIT_COST * len(chunk))
-        budget.spend(steps)
+        budget.spend(total_cost)
         return rows, has_more
 
     def _iter_pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[ScanPage]:
@@ -408,7 +436,10 @@ class TxnExecutor:
         return rows
 
     def grant_lease(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:
-        """Create a lease: see ``Grant``."""
+        """Create a lease with the id ``lease``, or with the next free id if that is 0.
+
+        In a sharded store, an automatic id is chosen so that the lease belongs to the shard of ``key``.
+        """
         self._budget.spend(GRANT_COST)
         return LeaseResult(self._add_lease(ttl_ms, lease=lease, key=key), ttl_ms, self._time_ms + ttl_ms)
 
@@ -416,11 +447,11 @@ class TxnExecutor:
         self, ttl_ms: int, *, is_implicit: bool = False, lease: int = 0, key: bytes | None = None
     ) -> int:
         user = self._user
-        shares = self._leases.shares
-        if not shares.has_capacity(user, MAX_LEASES):
+        leases_per_user = self._leases.shares
+        if not leases_per_user.has_capacity(user, MAX_LEASES):
             detail = (
                 format_share_exhausted(user, "leases")
-                if shares[user]
+                if leases_per_user[user]
                 else f"there are {MAX_LEASES} leases already"
             )
             raise TxnFailed(self._reject(RejectionCode.TOO_MANY_LEASES, detail))
@@ -457,6 +488,7 @@ class TxnExecutor:
                 raise TxnFailed(ConditionNotMet(self._store.mod_revision(key), self._store.revision))
 
     def _evaluate_compares(self, compares: Iterable[Compare]) -> Sliced[bool]:
+        """Return whether all comparisons hold. An ``end`` of None means one key, and b"" no upper bound."""
         for compare in compares:
             key = compare.key
             if compare.end is None:
@@ -486,3 +518,10 @@ def _next_version(old_row: Row, revision: int) -> tuple[int, int]:
     if mod_revision != revision:
         version += 1
     return create_revision, version
+
+
+def _as_created_at(row: bytes, revision: int) -> bytes:
+    """Return a row with the value of ``row``, and the metadata of a key that was created at ``revision``."""
+    return pack_row(
+        unpack_item(row).value, create_revision=revision, mod_revision=revision, version=1, content_type=None
+    )

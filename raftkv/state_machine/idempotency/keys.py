@@ -1,12 +1,12 @@
 """The table of user-supplied idempotency keys, which make a command safe to retry through any node.
 
-A key's result is retained for ``RETENTION_MS`` of cluster time. When the table is full, new keys are
-rejected; keys are never evicted early. A *fingerprint* of the command is stored with the result, to detect a
-key that is reused for a different command. Keys that clients generate automatically are in
-``numbered_keys.py``.
+A key's result is retained for ``RETENTION_MS`` of cluster time, the replicated clock that all ``time_ms``
+values come from. When the table is full, new keys are rejected; keys are never evicted early. A *fingerprint*
+of the command is stored with the result, to detect a key that is reused for a different command. Keys that
+clients generate automatically are in ``numbered_keys.py``.
 
-Each user has a separate key namespace and a share of the capacity (``fair_share``), so both tables are
-indexed by *scoped keys*: keys prefixed with the user's name.
+Each user has a separate key namespace and a share of the capacity (``FairShareQuota``), so the tables of both
+modules are indexed by *scoped keys*: keys prefixed with the user's name.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ def resolve_scoped_key(table: Container[str], shares: FairShareQuota, user: str,
     scoped_key = _make_scoped_key(user, key)
     if scoped_key in table:
         return scoped_key
+    # ``NO_USER`` means that authentication is disabled. ``shares`` knows which users have keys in the table.
     fallback_users = shares.users() if user == NO_USER else [NO_USER]
     for fallback_user in fallback_users:
         if (fallback_key := _make_scoped_key(fallback_user, key)) in table:
@@ -49,6 +50,7 @@ def _make_scoped_key(user: str, key: str) -> str:
 
 
 def parse_user(scoped_key: str) -> str:
+    """Return the user of a scoped key, or ``NO_USER`` if it has none."""
     return scoped_key.rpartition(_USER_SEPARATOR)[0]
 
 
@@ -72,9 +74,11 @@ class IdempotencyTable:
         return resolve_scoped_key(self._results, self._bytes_by_user, user, key)
 
     def look_up(self, scoped_key: str, time_ms: int) -> StoredResult | RejectionReason | None:
-        """Return the key's stored result, or a rejection reason if there is no capacity for a new key.
+        """Evict expired keys, and decide how to handle a command with this key. Return one of:
 
-        None means that the key is new: the caller should apply the command, and ``add`` its result.
+        - The stored result, if the command is a retry.
+        - None, if the key is new. The caller should apply the command, and ``add`` its result.
+        - A rejection reason, if the key is new but there is no capacity for it.
         """
         self._evict_expired(time_ms)
         stored = self._results.get(scoped_key)
@@ -96,10 +100,14 @@ class IdempotencyTable:
         return RejectionReason(RejectionCode.TOO_MANY_KEYS, detail)
 
     def get(self, scoped_key: str) -> StoredResult | None:
+        """Return the key's result, even if it has expired. Unlike ``look_up``, this has no side effects."""
         return self._results.get(scoped_key)
 
     def add(self, scoped_key: str, result: StoredResult) -> None:
-        """Store a result, merging it into the key's existing result, if any (see ``StoredResult.merge``)."""
+        """Store a command's result.
+
+        A batch that spans shards is applied in parts under one key, so the result may extend an existing one.
+        """
         if (existing := self._results.get(scoped_key)) is not None:
             self._bytes_by_user.add(parse_user(scoped_key), -len(scoped_key) - existing.size_bytes)
             result = existing.merge(result)
@@ -107,7 +115,11 @@ class IdempotencyTable:
         self._bytes_by_user.add(parse_user(scoped_key), len(scoped_key) + result.size_bytes)
 
     def merge(self, scoped_key: str, result: StoredResult) -> None:
-        """Store a result from another group. If the key already has a result, the newer takes precedence."""
+        """Store a result that arrived with a moved shard.
+
+        If the key already has a result, the newer takes precedence. If both are parts of one batch, they are
+        combined, unless the older had expired by then.
+        """
         if scoped_key in self._results:
             older, result = sorted([result, self._remove(scoped_key)], key=lambda stored: stored.time_ms)
             if result.time_ms < older.time_ms + RETENTION_MS:

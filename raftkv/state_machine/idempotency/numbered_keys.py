@@ -8,8 +8,8 @@ the client's *low watermark*. All writes below the watermark are *settled*, mean
 received their responses or abandoned them. Their results are discarded, and a delayed duplicate of a settled
 write is rejected, however late it arrives.
 
-A client is evicted after ``RETENTION_MS`` of cluster time without a write, so it must not retry a write for
-longer than that. ``MAX_RETRY_MS`` leaves a margin for requests in flight.
+A client is evicted after ``RETENTION_MS`` without a write, so it must not retry a write for longer than that.
+``MAX_RETRY_MS`` leaves a margin for requests in flight. All times come from the cluster's replicated clock.
 """
 
 from __future__ import annotations
@@ -41,11 +41,14 @@ MAX_CLIENTS = 50_000
 MAX_BYTES = 32 << 20
 # One call of ``_evict_idle_clients`` removes at most this many clients.
 _EVICTION_BATCH_SIZE = 100
-# The stored result of a plain put or delete is smaller than this.
+# The stored result of a *plain* put or delete (without a condition, lease or TTL) is smaller than this.
 _MAX_PLAIN_RESULT_BYTES = 300
 
 _HEX = frozenset("0123456789abcdef")
+_CLIENT_ID_CHARS = 32
 _MAX_DIGITS = 15
+# A result is encoded as its sequence number, followed by the three fields of ``StoredResult``.
+_VALUES_PER_RESULT = 4
 
 MAX_SEQ: int = 10**_MAX_DIGITS - 1
 """The highest sequence number. A client may skip numbers."""
@@ -70,7 +73,7 @@ def parse_numbered_key(key: str) -> NumberedKey | None:
     if not key.startswith("client:"):
         return None
     match key.split(":"):
-        case [_, client, seq, low] if len(client) == 32 and _HEX.issuperset(client):
+        case [_, client, seq, low] if len(client) == _CLIENT_ID_CHARS and _HEX.issuperset(client):
             parsed = NumberedKey(client, _parse_number(seq), _parse_number(low))
             return parsed if is_seq_in_window(parsed.seq, parsed.low_watermark) else None
         case _:
@@ -85,12 +88,12 @@ def make_idempotent(key: str, fingerprint: bytes, command: UserCommand) -> Once 
 
 
 def _parse_number(text: str) -> int:
-    """Parse a decimal number. Return 0 if ``text`` is invalid."""
+    """Parse a decimal number. If ``text`` is invalid, return 0, which ``is_seq_in_window`` rejects."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else 0
 
 
 class ClientRow(NamedTuple):
-    """A client's entry in a snapshot."""
+    """An immutable copy of a client's session, for snapshots and shard moves."""
 
     client: str
     last_used_ms: int
@@ -131,11 +134,19 @@ class NumberedKeyTable:
         )
 
     def get(self, key: NumberedKey) -> StoredResult | None:
+        """Return the key's stored result, if any. Unlike ``look_up``, this has no side effects."""
         session = self._clients.get(key.client)
         return None if session is None else session.results.get(key.seq)
 
     def look_up(self, key: NumberedKey, time_ms: int) -> StoredResult | RejectionReason | None:
-        """Look up a key like ``IdempotencyTable.look_up``, discarding the results below its low watermark."""
+        """Decide how to handle a write with this key. Return one of:
+
+        - The stored result, if the write is a retry.
+        - None, if the write is new. The caller should apply it, and ``add`` its result.
+        - A rejection reason, if the write is already settled, or there is no capacity for it.
+
+        This also evicts idle clients, marks this client as active, and advances its low watermark.
+        """
         self._evict_idle_clients(time_ms)
         session = self._clients.get(key.client)
         if session is not None:
@@ -165,8 +176,9 @@ class NumberedKeyTable:
     ) -> list[OnceForClient]:
         """Look up one client's plain puts and deletes in bulk, and return the leading writes that are new.
 
-        The selection stops at the first write that wouldn't be new, or might not fit, once the preceding
-        writes were added. The caller must apply the returned writes, and then call ``add_new_results``.
+        This is a fast path for ``look_up``, with the same side effects. It stops at the first write that
+        needs the regular path, and returns nothing for an unknown client. The caller must apply the returned
+        writes, and then call ``add_new_results``.
         """
         self._evict_idle_clients(time_ms)
         new_writes: dict[int, OnceForClient] = {}
@@ -180,7 +192,9 @@ class NumberedKeyTable:
         for write in islice(writes, max_writes):
             seq = write.seq
             min_seq = min(min_seq, seq)
-            if min_seq < low_watermark or min_seq < write.low or seq in new_writes or seq in session.results:
+            # Whether this write is settled, or its watermark (``write.low``) settles a write selected above.
+            is_any_settled = min_seq < low_watermark or min_seq < write.low
+            if is_any_settled or seq in new_writes or seq in session.results:
                 break
             low_watermark = max(low_watermark, write.low)
             new_writes[seq] = write
@@ -209,7 +223,7 @@ class NumberedKeyTable:
         session.low_watermark = low_watermark
 
     def add(self, key: NumberedKey, result: StoredResult) -> None:
-        """Store a write's result, like ``IdempotencyTable.add``. Call ``look_up`` with ``key`` first."""
+        """Store a write's result. Call ``look_up`` with ``key`` first."""
         self._store_result(
             self._get_or_create_client(key.client, result.time_ms, key.low_watermark), key.seq, result
         )
@@ -227,6 +241,7 @@ class NumberedKeyTable:
         return session
 
     def _store_result(self, session: _ClientSession, seq: int, result: StoredResult) -> None:
+        # A batch that spans shards is applied in parts under one key, and their results are combined.
         if (existing := session.results.get(seq)) is not None:
             self._bytes_by_user.add(session.user, -existing.size_bytes)
             result = existing.merge(result)
@@ -265,7 +280,7 @@ class NumberedKeyTable:
             self._store_result(session, seq, result)
 
     def merge(self, row: ClientRow) -> None:
-        """Merge a client's session from another group into any local session, and mark it as just used."""
+        """Merge a session that arrived with a moved shard into any local session, and mark it as active."""
         session = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
         session.last_used_ms = row.last_used_ms
         self._clients.move_to_end(row.client)
@@ -283,15 +298,17 @@ def pack_client(row: ClientRow) -> tuple[str, int, int, bytes]:
 
 def unpack_client(values: Sequence[Any]) -> ClientRow:
     """Decode the output of ``pack_client``. Raises ValueError if it is invalid."""
+    # The guard excludes booleans, which ``int(...)`` also matches.
     match values:
         case [str(client), int(used_ms), int(low), bytes(packed)] if type(used_ms) is type(low) is int:
             pass
         case _:
             raise ValueError("not a client entry")
     try:
-        flat = iter(msgpack.unpackb(packed, max_array_len=4 * MAX_SEQ_WINDOW, max_map_len=0, max_ext_len=0))
-        # Each result is four consecutive values: the sequence number, and the fields of ``StoredResult``.
-        results = [_decode_stored_result(fields) for fields in zip(flat, flat, flat, flat, strict=True)]
+        max_values = _VALUES_PER_RESULT * MAX_SEQ_WINDOW
+        flat = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
+        # Zipping an iterator with itself groups consecutive values.
+        results = [_decode_stored_result(fields) for fields in zip(*[flat] * _VALUES_PER_RESULT, strict=True)]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"a client entry can't be decoded: {error}") from None
     return ClientRow(client, used_ms, low, tuple(results))

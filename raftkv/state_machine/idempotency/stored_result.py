@@ -1,13 +1,14 @@
-"""The record stored for an idempotency key: the request's fingerprint, its shards, and its result.
+"""The record stored for an idempotency key: the request's fingerprint (hash), its shards, and its result.
 
-In a sharded store, a result must move with its shard, so a *shard suffix* is appended to the fingerprint. The
-suffix has one of three forms:
+In a sharded store, shards move between *groups* (Raft clusters). A result must move with its shard, so a
+*shard suffix* is appended to the fingerprint. The suffix has one of three forms:
 
 - Empty: the result predates sharding, or belongs to no shard.
 - One byte: the result's shard.
-- A bitmask with one bit per shard: the shards in which a batch has been applied. A batch is applied shard by
-  shard, always with the key and fingerprint of the whole batch, because any shard may move before a retry.
-  The result is encoded as ``[revision, [results of each of these shards ...] | nil]`` (decision 38).
+- A bitmask with one bit per shard: the shards in which a *batch* (a request with many independent operations)
+  has been applied. A batch is applied shard by shard, always with the key and fingerprint of the whole batch,
+  because any shard may move before a retry (docs/decisions/38-requests-between-groups.md). The result is
+  encoded as ``[revision, results]``: see ``_StoredBatch``.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _EMPTY_TUPLE_BYTES = len(pack_result(()))
 class StoredResult(NamedTuple):
     """The encoded result of an applied command, retained so that a retry can return it."""
 
-    # The cluster time at which the command was applied.
+    # The time at which the command was applied, on the cluster's replicated clock.
     time_ms: int
     # The request's fingerprint, followed by the shard suffix.
     fingerprint: bytes
@@ -51,6 +52,7 @@ class StoredResult(NamedTuple):
     @staticmethod
     def for_batch(time_ms: int, fingerprint: bytes, shard: int, result: BatchResult) -> StoredResult:
         """Create the record for a batch's operations in one shard."""
+        # This round trip replaces the operations' results by None if they are too large to store.
         retry_result = unpack_result(pack_for_retry(result, result.revision))
         assert isinstance(retry_result, BatchResult)
         results = None if retry_result.results is None else [pack_result(retry_result.results)]
@@ -82,11 +84,12 @@ class StoredResult(NamedTuple):
         """Decode the result to return for a retry.
 
         If ``batch_shard`` is given, return only the result of the batch's operations in that shard, or None
-        if they haven't been applied yet.
+        if they haven't been applied yet. ``BatchResult(None, ...)`` means that the operations were applied,
+        but their individual results aren't available.
         """
         if not self._is_sharded_batch:
             result = unpack_result(self.result)
-            # A batch result without a shard mask covers all shards.
+            # A batch result without a shard mask covers all shards, and can't be split by shard.
             if batch_shard is not None and isinstance(result, BatchResult):
                 return BatchResult(None, result.revision)
             return result
@@ -160,6 +163,7 @@ class _StoredBatch(NamedTuple):
         return (self.shard_mask & ((1 << shard) - 1)).bit_count()
 
     def merge(self, other: _StoredBatch) -> _StoredBatch:
+        """Add the shards that only ``other`` covers. The results become None if they grow too large."""
         added_mask = other.shard_mask & ~self.shard_mask
         if not added_mask:
             return self

@@ -2,7 +2,7 @@
 
 A user may add to a table only while that user's usage is less than the table's free capacity. As a result,
 one user can fill at most half of the table, the next user half of the remainder, and light users still find
-space. The rule needs no configuration, and never evicts anything (decision 36).
+space. The rule needs no configuration, and never evicts anything (docs/decisions/36-security.md).
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class FairShareQuota:
         usage = self._by_user.get(user, 0)
         if usage < capacity - self.total:
             return True
-        # Incoming shards can push one user above half of the capacity. Ignore that excess, so that it doesn't
-        # lock out the other users.
+        # Entries that arrive with a moved shard bypass this check, and can push one user above half of the
+        # capacity. Ignore that excess, so that it doesn't lock out the other users.
         excess = max(0, max(self._by_user.values(), default=0) - (capacity + 1) // 2)
         return usage < capacity - self.total + excess
 

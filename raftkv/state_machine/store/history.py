@@ -1,12 +1,13 @@
 """The in-memory history of recent changes, which serves watches and reads at earlier revisions.
 
-Each write appends one ``Change`` tuple. The changes of a revision are adjacent, with at most one per key. A
-read at an earlier revision walks backwards from the current row: the row's mod_revision identifies the change
-that wrote it, that change holds the previous row, and so on.
+Each write appends one ``Change`` tuple, with the key's old and new *row*: its value and metadata, packed into
+bytes. The changes of a revision are adjacent, with at most one per key. A read at an earlier revision walks
+backwards from the current row: the row's mod_revision identifies the change that wrote it, that change holds
+the previous row, and so on.
 
-The history retains the last ``MAX_CHANGES`` changes, up to ``MAX_BYTES``. Changes are stored in *blocks* of
-about ``BLOCK_BYTES``, and old changes are discarded a whole block at a time. The garbage collector traverses
-the blocks, but visits each tuple only once, because it stops tracking tuples of bytes.
+The history retains about the last ``MAX_CHANGES`` changes, up to about ``MAX_BYTES``. Changes are stored in
+*blocks* of about ``BLOCK_BYTES``, and these limits are enforced a whole block at a time. Changes are plain
+tuples, because the garbage collector stops tracking a tuple of numbers and bytes after its first visit.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ _FREE_BATCH_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
 _FREE_COST_PER_CHANGE_BYTES = 2 << 10
 _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
+# The maximum length of ``ChangeHistory.last_compacted_changes``.
 _MAX_LAST_COMPACTED = 10_000
+# The memory overhead of one change, in addition to its key and new row.
 _TUPLE_BYTES = 80
 # Below this number, changes may have large values, and are cheaper to append individually.
 _MIN_BULK_CHANGES = 8
@@ -58,7 +61,7 @@ class CompactedError(Exception):
 class ExtraRetention(NamedTuple):
     """An allowance on top of ``MAX_CHANGES`` and ``MAX_BYTES``, valid until ``revision`` is compacted.
 
-    It is needed because an imported history can have any length.
+    It is needed because a history imported from etcd can have any length.
     """
 
     revision: int = 0
@@ -66,6 +69,7 @@ class ExtraRetention(NamedTuple):
     size_bytes: int = 0
 
 
+# ``MAX_REVISION`` also serves as a count and a size that are never reached.
 _UNLIMITED = ExtraRetention(MAX_REVISION, MAX_REVISION, MAX_REVISION)
 
 
@@ -79,13 +83,14 @@ class ChangeHistory:
     def __init__(self, compacted: int, checksum: int = 0) -> None:
         self.compacted = compacted
         self.checksum = checksum
-        # The revision and the checksum at the end of the last full block.
+        # The revision and the checksum at the end of the last full block. Nodes compare it to detect
+        # divergence.
         self.checksum_checkpoint: tuple[int, int] | None = None
         self.extra_retention = ExtraRetention()
         # The changes at revision ``compacted``, where etcd watches may still start. As in etcd, they omit the
         # old rows. None if they are unknown or too numerous. Not stored in snapshots.
         self.last_compacted_changes: list[Change] | None = None
-        # The current cluster time.
+        # The current cluster time (the replicated clock), which the state machine keeps up to date.
         self.time_ms = 0
         # The next four lists have one element per block. A revision never spans blocks. The first revision
         # and start time of the first block are never read.
@@ -120,18 +125,23 @@ class ChangeHistory:
     @property
     def last_revision(self) -> int:
         """The revision of the last change; ``compacted`` if there is none."""
-        return self._last_block[-1][0] if self._last_block else self.compacted
+        if not self._last_block:
+            return self.compacted
+        revision, _, _, _ = self._last_block[-1]
+        return revision
 
     # -- changing the history ------------------------------------------------------------------------------
 
     def extend(self, changes: Iterable[Change]) -> None:
         """Append ``changes``, which must be in revision order, and not older than the last change."""
+        # This is a hot loop, so it works on local copies of the attributes.
         block = self._last_block
         free_bytes = self._free_bytes
         checksum = self.checksum
         last_deletions = self._last_deletions
         for change in changes:
             revision, key, _, new = change
+            # A full block still accepts the remaining changes of its last revision.
             if free_bytes <= 0 and block[-1][0] != revision:
                 self._free_bytes = free_bytes
                 self.checksum = checksum
@@ -141,7 +151,8 @@ class ChangeHistory:
             block.append(change)
             if new is None:
                 free_bytes -= len(key) + _TUPLE_BYTES
-                checksum = crc32(key, checksum ^ revision & 0xFFFFFFFF)
+                # A row contains its revision. A deletion has no row, so mix in the revision's low 32 bits.
+                checksum = crc32(key, checksum ^ (revision & 0xFFFFFFFF))
                 if key in last_deletions:
                     self._earlier_deletions.setdefault(key, []).append(last_deletions[key])
                 last_deletions[key] = revision
@@ -166,7 +177,7 @@ class ChangeHistory:
         self.extend(changes)
 
     def create_draft(self) -> ChangeHistory:
-        """Return an empty history in which to collect the next revision's changes, for ``publish_draft``.
+        """Return an empty history that collects a revision's changes, invisibly until ``publish_draft``.
 
         The draft shares this history's deletion index. That is safe because readers ignore later revisions in
         the index.
@@ -194,7 +205,7 @@ class ChangeHistory:
         self.extra_retention = _UNLIMITED
         if block_start_ms is not None and self._last_block:
             self.time_ms = block_start_ms
-            self._start_block(changes[0][0])
+            self._start_block(_REVISION(changes[0]))
         self.extend(changes)
         self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms = saved_state
 
@@ -204,7 +215,9 @@ class ChangeHistory:
 
     def _start_block(self, revision: int) -> None:
         """Close the last block, start a new block at ``revision``, and enforce the size limits."""
-        self.checksum_checkpoint = max(self._last_block[-1][0], self.extra_retention.revision), self.checksum
+        # An import may have raised the store's revision beyond that of the last change.
+        checkpoint_revision = max(_REVISION(self._last_block[-1]), self.extra_retention.revision)
+        self.checksum_checkpoint = checkpoint_revision, self.checksum
         closed_block_bytes = self._sizes[-1] = BLOCK_BYTES - self._free_bytes
         self._bytes += closed_block_bytes
         self._len += len(self._last_block)
@@ -214,10 +227,10 @@ class ChangeHistory:
         self._first_revisions.append(revision)
         self._start_times_ms.append(self.time_ms)
         self._sizes.append(0)
-        # Always retain the block that was just closed, however large, because watchers may not have read it
-        # yet.
+        # Always retain two blocks: the new block, and the block that was just closed, however large, because
+        # watchers may not have read it yet.
         while self._is_too_long() and len(self._blocks) > 2:
-            self.compact(self._blocks[0][-1][0])
+            self.compact(_REVISION(self._blocks[0][-1]))
         # Free as many bytes as were added, so that freeing keeps up even with large log entries.
         self.free_compacted(closed_block_bytes)
 
@@ -236,7 +249,7 @@ class ChangeHistory:
         ]
         if next(last_changes, None) is not None:
             self.last_compacted_changes = None
-        while len(self._blocks) > 1 and self._blocks[0][-1][0] <= revision:
+        while len(self._blocks) > 1 and _REVISION(self._blocks[0][-1]) <= revision:
             self._blocks_to_free.append(self._blocks[0])
             self._bytes -= self._sizes[0]
             self._len -= len(self._blocks[0])
@@ -252,7 +265,7 @@ class ChangeHistory:
         """
         while self._blocks_to_free and budget_bytes > 0:
             block = self._blocks_to_free.popleft()
-            # A block with a large revision is freed in parts.
+            # Split a block that has too many changes, or too many bytes, to be freed in one batch.
             if len(block) > _FREE_BATCH_CHANGES:
                 self._blocks_to_free.extendleft(reversed([*batched(block, _FREE_BATCH_CHANGES)]))
                 continue
@@ -261,6 +274,7 @@ class ChangeHistory:
             if size_bytes > _FREE_BATCH_BYTES and (half := len(block) // 2):
                 self._blocks_to_free.extendleft((block[half:], block[:half]))
             else:
+                # The memory is freed implicitly, when the last reference to ``block`` is dropped.
                 self._prune_deletion_index(block)
                 budget_bytes -= size_bytes
 
@@ -274,7 +288,8 @@ class ChangeHistory:
         if not count:
             return
         self._blocks_to_free.append(block[:count])
-        # A large revision is always the last in its block, so this never iterates over its changes.
+        # The sum is cheap. A revision with very many changes always ends its block, so it is either removed
+        # with the whole block by ``compact``, or is covered by the ``count == len(self)`` shortcut.
         removed_bytes = self.size_bytes if count == len(self) else sum(map(_change_size_bytes, block[:count]))
         remainder = self._blocks[0] = block[count:]
         if block is self._last_block:
@@ -342,6 +357,8 @@ class ChangeHistory:
                 if change_revision <= revision:
                     return row
             row = self._find_old_row(change_revision, key)
+        # The key has changed too often. Its first change after ``revision`` has the wanted row as its old
+        # row.
         return next(
             old for _, changed_key, old, _ in self._iter_changes_from(revision + 1) if changed_key == key
         )
@@ -383,7 +400,7 @@ class ChangeHistory:
             if remaining_changes < keep and closed_ms >= before_ms and remaining_bytes <= max_bytes:
                 break
             remaining_bytes -= size_bytes
-            revision = block[-1][0]
+            revision = _REVISION(block[-1])
         return revision
 
     # -- snapshots -----------------------------------------------------------------------------------------

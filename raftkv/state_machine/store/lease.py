@@ -1,15 +1,15 @@
 """The lease table, which tracks when leases expire. The store tracks which keys are attached to them.
 
-Unless a lease is renewed, it expires and its keys are deleted. Leases run on cluster time, which stops while
-there is no leader, because clients can't renew leases then.
+Unless a lease is renewed, it expires and its keys are deleted. Leases run on *cluster time*, a replicated
+clock that stops while there is no leader, because clients can't renew leases then.
 
-For the same reason, leases are *paused* while their shard moves, and later *resume* with their remaining
-time. After an import or a restore, they resume with their full TTL.
+For the same reason, leases are *paused* while their shard moves to another group (Raft cluster), and later
+*resume* with their remaining time. After an import or a restore, they resume with their full TTL.
 
 There may be 200,000 leases, so pausing and resuming a shard doesn't iterate over them. Instead, each shard
-has a time offset, its *shift*. A lease's row stores a *base expiry*, and the actual expiry time is the base
-expiry plus the shard's shift. Pausing shifts a shard's leases into the far future (``PAUSED_MS``), and
-resuming shifts them back.
+has a time offset, its *shift*. A lease's *row* (its encoded form) stores a *base expiry*, and the actual
+expiry time is the base expiry plus the shard's shift. Pausing shifts a shard's leases into the far future
+(``PAUSED_MS``), and resuming shifts them back.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from raftkv.state_machine.store.ordered import OrderedRows
 from raftkv.state_machine.store.ring import SHARDS
 
 MIN_TTL_MS = 100
+# 100 years. etcd's API allows a longer TTL.
 MAX_TTL_MS = 100 * 365 * 24 * 3_600_000
 MAX_ETCD_TTL_MS = 9_000_000_000_000
 MAX_LEASES = 200_000
@@ -49,6 +50,8 @@ MAX_CHOSEN_ID = 1 << 52
 _ROW = Struct("<Qq?")
 # A key in an expiry index: base expiry and lease id. Big-endian, so that the bytes sort like the numbers.
 _EXPIRY_KEY = Struct(">QQ")
+# Added to a signed 64-bit number to make it unsigned, which preserves the order.
+_UNSIGNED_BIAS = 1 << 63
 
 
 class Lease(NamedTuple):
@@ -86,19 +89,20 @@ class LeaseTable:
         self.next_id = 1
         # The number of leases of each user.
         self.shares = FairShareQuota()
-        # Ids at or above this one encode the lease's shard as id modulo 256. None in an unsharded store.
+        # Ids at or above this one encode the lease's shard as id modulo SHARDS. None in an unsharded store.
         self.first_sharded_id: int | None = None
         # No lease expires before this cluster time.
         self.next_expiry_ms = float("inf")
         # The rows of all leases, by id.
         self._leases = OrderedRows()
-        # The ids of all leases, grouped by id modulo 256.
+        # The ids of all leases, grouped by id modulo SHARDS.
         self._by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
         # The shift of each shard that has ever been paused.
         self._shifts_ms: dict[int, int] = {}
-        # Each lease has one ``_EXPIRY_KEY``. The key goes into ``_expiry_index`` if the lease's shard has no
-        # shift when the row is written, and otherwise into the shard's index in ``_shifted_expiry_indexes``.
-        # If a shard gets a shift later, ``find_first_expired`` moves its keys lazily.
+        # Expiry indexes are sorted sets, so their values are empty. Each lease has one ``_EXPIRY_KEY``. The
+        # key goes into ``_expiry_index`` if the lease's shard has no shift when the row is written, and
+        # otherwise into the shard's index in ``_shifted_expiry_indexes``. If a shard gets a shift later,
+        # ``find_first_expired`` moves its keys lazily.
         self._expiry_index = OrderedRows()
         self._shifted_expiry_indexes: dict[int, OrderedRows] = {}
         # For each shard, a lower bound on the expiry times of the leases in its shifted index.
@@ -145,6 +149,7 @@ class LeaseTable:
         if current is None:
             return None
         renewed = Lease(current.ttl_ms, time_ms + current.ttl_ms, current.is_implicit, current.user)
+        # A paused lease without a shard stays paused. It resumes with its full TTL anyway.
         if current.expires_ms != PAUSED_WITHOUT_SHARD_MS:
             self._put(lease_id, renewed)
         return renewed
@@ -155,6 +160,7 @@ class LeaseTable:
         Adding a paused lease pauses its whole shard.
         """
         self._by_shard[lease_id % SHARDS].add(lease_id)
+        # Don't advance past a huge id that an etcd client chose. A sharded store has no etcd clients.
         if lease_id <= MAX_CHOSEN_ID or self.first_sharded_id is not None:
             self.next_id = max(self.next_id, lease_id + 1)
         self._put(lease_id, state)
@@ -179,9 +185,10 @@ class LeaseTable:
                 keys.append(key)
                 expiry_keys[lease_id] = _expiry_key_from_row(lease_id, row)
         self._leases.remove_all(keys)
-        removed_rows = self._expiry_index.remove_all([*expiry_keys.values()])
-        for (lease_id, expiry_key), removed_row in zip(expiry_keys.items(), removed_rows, strict=True):
-            if removed_row is None:
+        removed_values = self._expiry_index.remove_all([*expiry_keys.values()])
+        for (lease_id, expiry_key), removed_value in zip(expiry_keys.items(), removed_values, strict=True):
+            if removed_value is None:
+                # The key wasn't in the main index, so it is in its shard's index.
                 self._shifted_expiry_indexes[self.shard_of_lease(lease_id)].remove(expiry_key)
 
     def find_first_expired(self, time_ms: int) -> int | None:
@@ -225,13 +232,17 @@ class LeaseTable:
         return self._iter_leases(self._leases.copy(), MIN_ID)
 
     def list_without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
-        """Return the sorted ids of the shard's leases that have no keys, according to ``key_counts``."""
+        """Return the sorted ids of the shard's leases that have no keys.
+
+        ``key_counts`` maps lease ids to their number of keys, and omits leases without keys.
+        """
         unused = self._by_shard[shard].difference(key_counts)
         return sorted(lease_id for lease_id in unused if self.shard_of_lease(lease_id) == shard)
 
     def list_by_shard(self, shard: int) -> list[int]:
         """Return the sorted ids of the shard's leases."""
-        return self.list_without_keys(shard, {})
+        # With no key counts, no lease is filtered out.
+        return self.list_without_keys(shard, key_counts={})
 
     def shard_of_lease(self, lease_id: int) -> int:
         if self.first_sharded_id is None or lease_id < self.first_sharded_id:
@@ -263,14 +274,15 @@ class LeaseTable:
             if shard in self._shifted_expiry_indexes:
                 earliest = _peek_earliest_expiry(self._shifted_expiry_indexes[shard])
                 if earliest is not None:
-                    self._update_next_expiry(shard, earliest[0])
+                    base_expiry_ms, _ = earliest
+                    self._update_next_expiry(shard, base_expiry_ms)
 
     # -- rows and expiry indexes ---------------------------------------------------------------------------
 
     def _iter_leases(self, leases: OrderedRows, first_id: int) -> Iterator[tuple[int, Lease]]:
         shifts_ms = self._shifts_ms.copy()
         rows = (
-            (int.from_bytes(key) + MIN_ID, row)
+            (int.from_bytes(key) - _UNSIGNED_BIAS, row)
             for key, row in leases.iter_ascending(_encode_lease_id(first_id))
         )
         return ((lease_id, self._unpack(lease_id, row, shifts_ms)) for lease_id, row in rows)
@@ -288,6 +300,7 @@ class LeaseTable:
         """Write a lease's row, and update the expiry indexes and the users' shares."""
         ttl_ms, expires_ms, is_implicit, user = state
         shard = self.shard_of_lease(lease_id)
+        # Whether the row's expiry is relative to the shard's shift, and belongs in the shard's index.
         is_shifted = True
         if expires_ms > MAX_TIME_MS:
             # The lease is paused. Infer from its expiry time whether it has a shard, because a snapshot's
@@ -297,7 +310,8 @@ class LeaseTable:
                 expires_ms = PAUSED_MS + ttl_ms
             else:
                 shard = lease_id % SHARDS
-            self.pause(shard, 0)
+            # Any pause time will do for this lease, because the resulting shift is subtracted below.
+            self.pause(shard, time_ms=0)
         else:
             is_shifted = shard in self._shifts_ms and not self.is_paused(shard)
         base_expiry_ms = expires_ms - self._shifts_ms[shard] if is_shifted else expires_ms
@@ -336,15 +350,16 @@ class LeaseTable:
 
 def _encode_lease_id(lease_id: int) -> bytes:
     """Encode a signed id as bytes that sort in numeric order."""
-    return (lease_id - MIN_ID).to_bytes(8)
+    return (lease_id + _UNSIGNED_BIAS).to_bytes(8)
 
 
 def _encode_expiry_key(base_expiry_ms: int, lease_id: int) -> bytes:
-    return _EXPIRY_KEY.pack(base_expiry_ms - MIN_ID, lease_id - MIN_ID)
+    return _EXPIRY_KEY.pack(base_expiry_ms + _UNSIGNED_BIAS, lease_id + _UNSIGNED_BIAS)
 
 
 def _expiry_key_from_row(lease_id: int, row: bytes) -> bytes:
-    return _EXPIRY_KEY.pack(_ROW.unpack_from(row)[1] - MIN_ID, lease_id - MIN_ID)
+    _, base_expiry_ms, _ = _ROW.unpack_from(row)
+    return _EXPIRY_KEY.pack(base_expiry_ms + _UNSIGNED_BIAS, lease_id + _UNSIGNED_BIAS)
 
 
 def _decode_user(row: bytes) -> str:
@@ -356,4 +371,4 @@ def _peek_earliest_expiry(expiry_index: OrderedRows) -> tuple[int, int] | None:
     if (key := expiry_index.first_key()) is None:
         return None
     unsigned_expiry_ms, unsigned_id = _EXPIRY_KEY.unpack(key)
-    return unsigned_expiry_ms + MIN_ID, unsigned_id + MIN_ID
+    return unsigned_expiry_ms - _UNSIGNED_BIAS, unsigned_id - _UNSIGNED_BIAS

@@ -13,6 +13,7 @@ from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 
 # ``_pack(lease, False)`` is the prefix of a lease's index keys. ``_pack(lease, True)`` sorts after them all.
 _pack = Struct(">q?").pack
+# Extracts the attached key from an (index key, attached key) pair.
 _KEY = itemgetter(1)
 
 
@@ -22,7 +23,7 @@ class LeasedKeyIndex:
     def __init__(self) -> None:
         # The number of keys per lease. Leases without keys are omitted.
         self.counts: dict[int, int] = {}
-        # The keys, ordered by lease and then by key.
+        # A sorted map from index keys (the lease's prefix, followed by an attached key) to the attached keys.
         self._keys = OrderedRows()
 
     def iter_keys(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
@@ -56,5 +57,6 @@ class LeasedKeyIndex:
         return draft
 
     def publish_draft(self, draft: LeasedKeyIndex) -> None:
+        """Make the changes in ``draft`` visible. The draft must not be used afterward."""
         self.counts = draft.counts
         self._keys.publish_draft(draft._keys)

@@ -1,6 +1,7 @@
-"""An index of each lock's entries (see ``locks.py``) in creation order, maintained by the store.
+"""An index of each lock's entries in creation order, maintained by the store.
 
-It allows finding a lock's holder, or a waiter's predecessor, without scanning all waiters.
+An *entry* is the key of a holder or a waiter (see ``locks.py``). The index allows finding a lock's holder, or
+a waiter's predecessor, without scanning all waiters.
 """
 
 from __future__ import annotations
@@ -17,27 +18,29 @@ _pack = Struct(">Q").pack
 
 
 class LockOrderIndex:
-    """An index of lock entries. A ``prefix`` identifies a lock: see ``LockId.prefix``."""
+    """An index of lock entries. A lock is identified by the ``prefix`` that its entries' keys share."""
 
     def __init__(self) -> None:
-        # The keys, ordered by prefix, create revision and key.
+        # A sorted map from ``prefix + packed create revision + key`` to each entry's key.
         self._keys = OrderedRows()
         # The total size of each lock's entries, by prefix.
         self._size_bytes: dict[bytes, int] = {}
 
     def on_row_replaced(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Update the index after the row of a reserved key was replaced.
+        """Update the index after the row (the packed value and metadata) of an internal key was replaced.
 
         ``old`` and ``new`` are None if that row doesn't exist, or has no lease and so isn't a lock entry.
         """
-        # The prefix ends with the NUL after the lock's name.
+        # The prefix ends with the NUL after the lock's name. Skip the NUL with which all internal keys start.
         prefix = key[: key.find(b"\0", 1) + 1]
         size_bytes = self._size_bytes.pop(prefix, 0)
         if old is not None:
-            self._keys.remove(prefix + _pack(unpack_header(old)[0]) + key)
+            create_revision, _, _, _ = unpack_header(old)
+            self._keys.remove(prefix + _pack(create_revision) + key)
             size_bytes -= len(key) + len(old)
         if new is not None:
-            self._keys.add(prefix + _pack(unpack_header(new)[0]) + key, key)
+            create_revision, _, _, _ = unpack_header(new)
+            self._keys.add(prefix + _pack(create_revision) + key, key)
             size_bytes += len(key) + len(new)
         if size_bytes:
             self._size_bytes[prefix] = size_bytes
@@ -54,6 +57,7 @@ class LockOrderIndex:
         self._size_bytes = draft._size_bytes
 
     def count(self, prefix: bytes) -> int:
+        # No packed revision starts with 0xff, so this range covers all of the lock's entries.
         return self._keys.count(prefix, prefix + b"\xff")
 
     def size_bytes(self, prefix: bytes) -> int:

@@ -28,7 +28,8 @@ ELECTION = b"\x00election/"
 SERVICE = b"\x00service/"
 
 # An entry's limit also encodes its mode: EXCLUSIVE for a plain lock or a writer, 1 to MAX_LIMIT for a
-# semaphore, and SHARED for a reader. Limits are small because a waiter watches as many entries as its limit.
+# semaphore, and SHARED for a reader, which is thus also the maximum number of concurrent readers. Limits are
+# small because a waiter watches as many entries as its limit.
 EXCLUSIVE = 0
 MAX_LIMIT = 100
 SHARED = 250
@@ -72,7 +73,9 @@ class LockEntry:
 
 def parse_holder_limit(key: bytes) -> int:
     """Return the limit encoded in the key of a lock or election entry, or ``EXCLUSIVE`` if it has none."""
-    return int(key.rpartition(b"\0")[2].partition(b"/")[2] or EXCLUSIVE)
+    _, _, suffix = key.rpartition(b"\0")
+    _, _, limit_digits = suffix.partition(b"/")
+    return int(limit_digits or EXCLUSIVE)
 
 
 def is_semaphore(limit: int) -> bool:
@@ -105,6 +108,7 @@ def count_holders(entries: Iterable[LockEntry]) -> int:
     previous_limit = EXCLUSIVE
     for entry in entries:
         limit = entry.limit
+        # The first entry always holds the lock.
         if count and (count >= limit or not _is_same_lock_mode(limit, previous_limit)):
             break
         count += 1
@@ -135,7 +139,7 @@ class LockQueue:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the entries' keys and rows."""
+        """The size of the entries' keys, values and metadata."""
         return self._store.lock_order.size_bytes(self._prefix)
 
     @property
@@ -154,7 +158,7 @@ class LockQueue:
         return filter(None, map(self.get, self._store.lock_order.keys_before(self._prefix, entry.token)))
 
     def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
-        """Return the oldest entry that has this ``lease`` or this ``token``, or None."""
+        """Return the oldest entry that has this ``lease`` or this ``token``, or None. 0 means not given."""
         keys = list(self._store.leased_keys.iter_keys(lease, self._prefix, prefix_end(self._prefix)))
         if 0 < token <= MAX_REVISION:
             keys += islice(self._store.lock_order.keys_since(self._prefix, token), 1)
@@ -165,10 +169,11 @@ class LockQueue:
 
 
 def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
-    """Return the key range that determines the permissions and the shard for the given range.
+    """Return the key range that determines the permissions and the shard for ``[start, end)``.
 
-    For ordinary keys, that is the range itself. A lock's reserved keys are treated like the ordinary key with
-    the lock's name. Return None for keys that aren't client data.
+    For ordinary keys, which start at ``FIRST_KEY``, that is the range itself. A lock's reserved keys are
+    treated like the ordinary key with the lock's name. Return None for any other range of reserved keys. An
+    ``end`` of None means no upper bound.
     """
     if start >= FIRST_KEY:
         return start, end
@@ -183,6 +188,7 @@ def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes |
             return FIRST_KEY, None
         name, separator, _ = start[len(kind) :].partition(b"\0")
         if name and separator and end <= kind + name + b"\x01":
+            # The range ends within this lock's entries (see ``LockId.range_end``). Map it to the single key.
             return name, name + b"\0"
     return None
 
@@ -190,9 +196,13 @@ def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes |
 def shard_of_row(key: bytes) -> int | None:
     """Return the shard of a stored key. A lock entry belongs to the shard of the lock's name.
 
-    Return None for a row that isn't client data, and therefore never moves.
+    Return None for a key that isn't client data, and therefore never moves.
     """
     if key[:1] != b"\0":
         return shard_of_key(key)
+    # The key is either reserved, or a client's key with an escaped NUL, which ``to_client_key`` unescapes.
     key_range = effective_key_range(key, key + b"\0")
-    return None if key_range is None else shard_of_key(to_client_key(key_range[0]))
+    if key_range is None:
+        return None
+    effective_key, _ = key_range
+    return shard_of_key(to_client_key(effective_key))

@@ -25,7 +25,7 @@ Bucket = dict[bytes, bytes]
 
 
 class OrderedRows:
-    """A sorted map from keys to rows, stored as three parallel lists with one element per bucket.
+    """A sorted map from keys to values (*rows*), stored as three parallel lists with one element per bucket.
 
     ``_first_keys[i] <= key < _first_keys[i + 1]`` holds for every key in ``_buckets[i]``. ``_is_sorted[i]``
     is True if that bucket's keys are known to be in order.
@@ -37,8 +37,8 @@ class OrderedRows:
         # A bucket that shrinks to this size is merged with its neighbor if possible.
         self._merge_threshold = self._half_bucket_keys // 4
         # Buckets that grow at the same rate would all split at the same time, hundreds in one batch of puts.
-        # To spread the splits out, a fairly full bucket is split early if ``_split_interval`` keys have been
-        # added since the last split.
+        # To spread the splits out, a bucket that is 5/8 full is split early if the map's size has changed by
+        # ``_split_interval`` keys since the last split.
         self._early_split_threshold = max_bucket_keys * 5 // 8
         self._split_interval = max_bucket_keys - self._early_split_threshold
         self._len_at_last_split = 0
@@ -72,6 +72,7 @@ class OrderedRows:
         """Append rows in bulk. ``keys`` must be sorted, and greater than all existing keys."""
         start = 0
         while start < len(keys):
+            # Fill buckets only halfway, as a split would, which leaves space for later keys.
             if len(self._buckets[-1]) >= self._half_bucket_keys:
                 self._first_keys.append(keys[start])
                 self._buckets.append({})
@@ -88,6 +89,7 @@ class OrderedRows:
         if (row := bucket.pop(key, None)) is not None:
             self._len -= 1
             if len(bucket) <= self._merge_threshold and len(self._buckets) > 1:
+                # Merge with the previous bucket, or with the next if this is the first.
                 self._maybe_merge(index - 1 if index else index)
         return row
 
@@ -162,7 +164,7 @@ class OrderedRows:
         return clone
 
     def publish_draft(self, draft: OrderedRows) -> None:
-        """Replace this map's contents with those of ``draft``, which must not be used afterwards."""
+        """Adopt the contents of ``draft`` (see ``CopyOnWriteRows``), which must not be used afterwards."""
         self._first_keys = draft._first_keys
         self._buckets = draft._buckets
         self._is_sorted = draft._is_sorted
@@ -237,6 +239,7 @@ class CopyOnWriteRows(OrderedRows):
 
     def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         # Copy each affected bucket, using one of its keys.
-        for key in {bisect_right(self._first_keys, key): key for key in keys}.values():
+        key_by_bucket = {bisect_right(self._first_keys, key): key for key in keys}
+        for key in key_by_bucket.values():
             self.find_bucket(key)
         return super().remove_all(keys)

@@ -1,8 +1,8 @@
 """Reading a key range at a fixed revision, incrementally, while the store keeps changing.
 
-A ``RangeReader`` can list the range, group it into folders, and count its keys. It retains the old rows of
-the keys that have changed since its revision, and reads all other rows from the store. Before each read, it
-must ``catch_up`` with the store's latest changes.
+A ``RangeReader`` can list the range, group it into *folders* (common prefixes, as in S3), and count its keys.
+It retains the old *rows* (packed values and metadata) of the keys that have changed since its revision, and
+reads all other rows from the store. Before each read, it must ``catch_up`` with the store's latest changes.
 
 Each call visits a bounded number of rows, because the store may hold 100,000 keys that didn't exist at the
 reader's revision and must be skipped.
@@ -24,6 +24,7 @@ CATCH_UP_CHANGES = 2_000
 _MAX_SKIPPED_KEYS = 5_000
 # A placeholder row for a key that didn't exist at the reader's revision, or is hidden.
 _ABSENT = b""
+# A placeholder item for keys-only listings, which don't decode rows.
 _EMPTY_ITEM = Item(b"", 0, 0, 0, None)
 
 
@@ -79,7 +80,10 @@ class RangeReader:
             self._old_rows.add(key, _ABSENT if row is None else row)
 
     def catch_up(self) -> bool:
-        """Process a batch of new changes. Return True once ``count`` and ``read_page`` may be called."""
+        """Process a batch of new changes, and return whether the reader has caught up, and may be read.
+
+        Raises ``CompactedError`` if the history no longer has those changes.
+        """
         if self._processed_revision == self._store.revision:
             return True
         processed_revision = self._processed_revision
@@ -90,6 +94,7 @@ class RangeReader:
         changes = self._store.history.changes_since(processed_revision, offset)
         for visited, (revision, key, old, new) in enumerate(changes):
             if revision != processed_revision + 1:
+                # This is the first change of a later revision.
                 processed_revision = revision - 1
                 offset = 0
             if visited == CATCH_UP_CHANGES:
@@ -99,6 +104,7 @@ class RangeReader:
             offset += 1
             if key < start or (end is not None and key >= end):
                 continue
+            # Only a key's first change has its row at the reader's revision.
             if key not in old_rows.find_bucket(key):
                 old_rows.add(key, _ABSENT if old is None else old)
             if old is None:
@@ -115,7 +121,7 @@ class RangeReader:
         return len(self._old_rows)
 
     def count(self) -> int:
-        """Count the keys in the range. This visits only a few keys at either end."""
+        """Count the keys in the range, including hidden keys. This visits only a few keys at either end."""
         return self._store.count(self._start, self._end) - self._key_count_delta
 
     def read_page(
@@ -147,6 +153,7 @@ class RangeReader:
         while (pair := next(rows, None)) is not None:
             key, row = pair
             if row == _ABSENT:
+                # Appending NUL gives the smallest key after ``key``.
                 next_bound = key if reverse else key + b"\0"
                 skipped += 1
                 if skipped == _MAX_SKIPPED_KEYS:
@@ -156,7 +163,8 @@ class RangeReader:
             item = _EMPTY_ITEM if keys_only or folder is not None else unpack_item(row)
             added_bytes = len(key) + len(item.value) if folder is None else len(folder)
             count = len(items) + len(folders)
-            if count == limit or (max_bytes is not None and count and size_bytes + added_bytes > max_bytes):
+            exceeds_max_bytes = max_bytes is not None and size_bytes + added_bytes > max_bytes
+            if count == limit or (count > 0 and exceeds_max_bytes):
                 return ListingPage(items, folders, next_bound, size_bytes)
             size_bytes += added_bytes
             if folder is None:
@@ -164,6 +172,7 @@ class RangeReader:
                 next_bound = key if reverse else key + b"\0"
                 continue
             folders.append(folder)
+            # Seek past the folder's other keys. ``prefix_end`` is None if no key can follow them.
             next_bound = folder if reverse else prefix_end(folder)
             if next_bound is None:
                 break
@@ -182,7 +191,8 @@ class RangeReader:
         rows = list(islice(self._iter_rows(bound, reverse=reverse), limit))
         next_bound = None
         if len(rows) == limit:
-            next_bound = rows[-1][0] if reverse else rows[-1][0] + b"\0"
+            last_key, _ = rows[-1]
+            next_bound = last_key if reverse else last_key + b"\0"
         if self._old_rows or self._is_hidden is not None:
             rows = [pair for pair in rows if pair[1] != _ABSENT]
         return rows, next_bound
@@ -206,28 +216,33 @@ class RangeReader:
 def extract_folder(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
     """Return a stored key up to and including the first ``delimiter`` after ``prefix``, or None.
 
-    ``prefix`` and ``delimiter`` are matched against the client's form of the key, which must start with
-    ``prefix``.
+    A client key's leading NUL is stored in escaped form, as ``FIRST_KEY``. ``prefix`` and ``delimiter`` are
+    matched against the unescaped key, which must start with ``prefix``.
     """
     client_key = to_client_key(key) if key.startswith(FIRST_KEY) else key
     index = client_key.find(delimiter, len(prefix))
-    return None if index < 0 else key[: index + len(delimiter) + len(key) - len(client_key)]
+    if index < 0:
+        return None
+    escape_bytes = len(key) - len(client_key)
+    return key[: escape_bytes + index + len(delimiter)]
 
 
 def _merge_old_rows(
     rows: Iterator[tuple[bytes, bytes]], old_rows: Iterator[tuple[bytes, bytes]], reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Merge two sorted iterators of (key, row) pairs. If both have a key, ``old_rows`` takes precedence."""
-    old = next(old_rows, None)
-    for row in rows:
-        while old is not None and (old[0] > row[0] if reverse else old[0] < row[0]):
-            yield old
-            old = next(old_rows, None)
-        if old is not None and old[0] == row[0]:
-            yield old
-            old = next(old_rows, None)
+    old_pair = next(old_rows, None)
+    for current_pair in rows:
+        while old_pair is not None and (
+            old_pair[0] > current_pair[0] if reverse else old_pair[0] < current_pair[0]
+        ):
+            yield old_pair
+            old_pair = next(old_rows, None)
+        if old_pair is not None and old_pair[0] == current_pair[0]:
+            yield old_pair
+            old_pair = next(old_rows, None)
         else:
-            yield row
-    if old is not None:
-        yield old
+            yield current_pair
+    if old_pair is not None:
+        yield old_pair
         yield from old_rows

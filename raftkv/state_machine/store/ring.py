@@ -1,4 +1,4 @@
-"""Placement: mapping keys to shards, and assigning shards to groups.
+"""Placement: mapping keys to shards, and assigning shards to the Raft groups that store them.
 
 A hash ring of 2^32 points is divided into 256 equal arcs, the *shards*. A key's position on the ring is the
 CRC-32 of its hash tag. This needs only integer arithmetic, so clients in all languages compute the same shard
@@ -36,7 +36,8 @@ def extract_hash_tag(key: bytes) -> bytes:
 def shard_of_key(key: bytes, shards: int = SHARDS) -> int:
     """Return the key's zero-based shard number, on a ring that is divided into ``shards`` arcs."""
     tag = extract_hash_tag(key) if _OPENING_BRACE in key else key
-    return zlib.crc32(tag) * shards >> 32
+    # Scale the 32-bit hash to the range [0, shards).
+    return (zlib.crc32(tag) * shards) >> 32
 
 
 def balance_shards(owners: Sequence[str], groups: Sequence[str]) -> list[str]:

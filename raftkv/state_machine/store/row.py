@@ -36,15 +36,18 @@ ACCOUNTS_PREFIX = b"\x00auth/"
 # An upper bound that revisions never reach. Snapshots with larger revisions are rejected.
 MAX_REVISION = (1 << 63) - 1
 
+# (create_revision, mod_revision, version, length field). The *length field* is "length and flags" above.
 _HEADER = Struct("<QQQI")
 _HEADER_BYTES = _HEADER.size
 _LEASE = Struct("<q")
 _HAS_LEASE = 1 << 31
-# The position of the header's last byte, and the bit ``_HAS_LEASE`` within that byte.
-_FLAGS_OFFSET = _HEADER_BYTES - 1
-_LEASED_FLAG = _HAS_LEASE >> 24
 _SUB_REVISION = Struct("<I")
 _HAS_SUB_REVISION = 1 << 30
+# Selects the bits of the length field that aren't flags.
+_LENGTH_MASK = _HAS_SUB_REVISION - 1
+# The header's last byte holds bits 24-31 of the length field, so the lease flag is that byte's highest bit.
+_FLAGS_OFFSET = _HEADER_BYTES - 1
+_HAS_LEASE_IN_BYTE = _HAS_LEASE >> 24
 
 # Creates a named tuple twice as fast as calling its class.
 new_tuple = tuple.__new__
@@ -123,17 +126,18 @@ def unpack_item(row: bytes) -> Item:
     create_revision, mod_revision, version, length_field = unpack_header(row)
     if not length_field:
         return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
-    lease, start, length_field = _unpack_optional_fields(row, length_field)
-    if not length_field:
+    lease, start, content_type_field = _unpack_optional_fields(row, length_field)
+    if not content_type_field:
         return new_tuple(Item, (row[start:], create_revision, mod_revision, version, None, lease))
-    value_start = start + length_field - 1
+    value_start = start + content_type_field - 1
     content_type = row[start:value_start].decode()
     return new_tuple(Item, (row[value_start:], create_revision, mod_revision, version, content_type, lease))
 
 
 def value_offset(row: bytes) -> int:
     """Return the offset of the value. The bytes before it form the same row with an empty value."""
-    return value_offset_from_header(unpack_header(row)[3])
+    length_field = unpack_header(row)[3]
+    return value_offset_from_header(length_field)
 
 
 @lru_cache(maxsize=256)
@@ -144,8 +148,7 @@ def value_offset_from_header(length_field: int) -> int:
         offset += _LEASE.size
     if length_field & _HAS_SUB_REVISION:
         offset += _SUB_REVISION.size
-    # The modulo strips both flags.
-    content_type_bytes = max(0, length_field % _HAS_SUB_REVISION - 1)
+    content_type_bytes = max(0, (length_field & _LENGTH_MASK) - 1)
     return offset + content_type_bytes
 
 
@@ -155,16 +158,21 @@ def without_value(item: Item) -> Item:
 
 
 def has_lease(row: bytes) -> bool:
-    return row[_FLAGS_OFFSET] >= _LEASED_FLAG
+    # The flag is the byte's highest bit, so a comparison tests it.
+    return row[_FLAGS_OFFSET] >= _HAS_LEASE_IN_BYTE
 
 
 def unpack_lease_id(row: bytes) -> int:
     """Return the id of the lease that the key is attached to, or 0 if there is none."""
-    return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_OFFSET] & _LEASED_FLAG else 0
+    return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_OFFSET] & _HAS_LEASE_IN_BYTE else 0
 
 
 def _unpack_optional_fields(row: bytes, length_field: int) -> tuple[int, int, int]:
-    """Return the lease id, the offset of the content type, and the length field without its flags."""
+    """Return (lease id or 0, offset of the content type, content type field).
+
+    The content type field is the length field without its flags: 1 + the content type's length, or 0 if there
+    is no content type.
+    """
     lease = 0
     start = _HEADER_BYTES
     if length_field & _HAS_LEASE:
@@ -172,7 +180,7 @@ def _unpack_optional_fields(row: bytes, length_field: int) -> tuple[int, int, in
         start += _LEASE.size
     if length_field & _HAS_SUB_REVISION:
         start += _SUB_REVISION.size
-    return lease, start, length_field % _HAS_SUB_REVISION
+    return lease, start, length_field & _LENGTH_MASK
 
 
 def unpack_revisions(row: bytes) -> tuple[int, int]:
@@ -191,25 +199,28 @@ def check_row(row: bytes, revision: int) -> None:
     create_revision, mod_revision, version, length_field = unpack_header(row)
     if not 0 < create_revision <= mod_revision <= revision:
         raise ValueError("a row's revisions are out of order")
-    # Allow one extra version, because a key may be claimed in the revision that creates it.
-    if not 0 < version <= mod_revision - create_revision + 2:
+    revision_count = mod_revision - create_revision + 1
+    # A key gains at most one version per revision. The exception is the revision that creates it, in which a
+    # transaction may also claim it (mark it as taken by a lease).
+    if not 0 < version <= revision_count + 1:
         raise ValueError("a row's version contradicts its revisions")
     if not length_field or (
         length_field == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size
     ):
         # Fast path: nearly all rows have neither a lease nor a content type.
         return
-    has_lease = length_field & _HAS_LEASE
-    if has_lease and len(row) < _HEADER_BYTES + _LEASE.size:
+    lease_flag = length_field & _HAS_LEASE
+    if lease_flag and len(row) < _HEADER_BYTES + _LEASE.size:
         raise ValueError("a row is too short for its lease")
-    lease, start, length_field = _unpack_optional_fields(row, length_field)
-    if has_lease and not lease:
+    lease, start, content_type_field = _unpack_optional_fields(row, length_field)
+    if lease_flag and not lease:
         raise ValueError("a row has an invalid lease")
     if len(row) < start:
         raise ValueError("a row is too short for its sub-revision")
-    if length_field:
-        encoded = row[start : start + length_field - 1]
-        if len(encoded) != length_field - 1:
+    if content_type_field:
+        content_type_bytes = content_type_field - 1
+        encoded = row[start : start + content_type_bytes]
+        if len(encoded) != content_type_bytes:
             raise ValueError("a row ends within its content type")
         try:
             encoded.decode()

@@ -13,9 +13,10 @@ from typing import TypeVar, cast
 
 T = TypeVar("T")
 
+# A generator that yields after each slice, and finally returns a ``T``.
 Sliced = Generator[None, None, T]
 
-# The number of rows that one slice changes.
+# The number of rows (stored keys) that one slice changes.
 SLICE_ROWS = 500
 
 

@@ -1,6 +1,10 @@
 """The in-memory key-value store, which is independent of commands, sessions and the log.
 
-Each key maps to a *row*: its value and metadata, packed into bytes (``row.py``).
+Each key maps to a *row*: its value and metadata, packed into bytes (``row.py``). An ``Item`` is a decoded
+row. The rows are held in *buckets*, which are plain dicts that each cover a key range (``ordered.py``).
+
+The *revision* is a store-wide counter of atomic writes. A ``Change`` is the tuple (revision, key, old row,
+new row), in which None means that the key is absent.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ __all__ = ["Item", "ItemPage", "Store", "prefix_end"]
 # Several snapshots can be open concurrently, for the node's snapshot file and for backups.
 MAX_OPEN_SNAPSHOTS = 4
 
+# None means that the key is absent.
 Row = bytes | None
 PlainWrite = tuple[bytes, bytes | None, str | None]
 """(key, value, content type). A value of None deletes the key."""
@@ -60,19 +65,21 @@ class Store:
         # revisions belong to the previous cluster, which may have kept running after the backup.
         self.restored_revision = 0
         self.history = ChangeHistory(0)
-        # Incremented when an import adds changes to a revision that watchers may already have passed.
+        # Incremented when an import from etcd adds changes to an existing revision. Watchers check this
+        # counter, because they may already have passed that revision.
         self.late_change_count = 0
-        # Incremented when accounts may have changed without a new revision.
+        # Incremented when the keys of users, roles or tokens may have changed without a new revision.
         self.unversioned_change_count = 0
         # The size of all keys and rows.
         self.size_bytes = 0
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []
-        # The simulator sets a smaller number of rows per slice.
+        # The number of rows that ``commit_in_slices`` handles between yields. The simulator lowers it.
         self.slice_rows = SLICE_ROWS
         self.leased_keys = LeasedKeyIndex()
         # The leases that have just lost their last key. The state machine processes and clears this list.
         self.emptied_leases: list[int] = []
+        # Each lock's holders and waiters, in creation order.
         self.lock_order = LockOrderIndex()
         # Called with new changes, always for complete revisions.
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None
@@ -95,7 +102,10 @@ class Store:
         return 0 if row is None else unpack_mod_revision(row)
 
     def get_at(self, key: bytes, revision: int) -> Item | None:
-        """Return the key's item at a current or past ``revision``. Raises ``history.CompactedError``."""
+        """Return the key's item at a current or past ``revision``, or None if it didn't exist then.
+
+        Raises ``history.CompactedError`` if the history no longer reaches back that far.
+        """
         row = self.history.row_at(key, self.get_row(key), revision)
         return None if row is None else unpack_item(row)
 
@@ -121,7 +131,8 @@ class Store:
     ) -> ItemPage:
         """Read up to ``limit`` items with ``start <= key < end``. An ``end`` of None is unbounded.
 
-        The page ends early when its keys and values reach ``max_bytes``, but has at least one item.
+        The page ends early if its keys and values would exceed ``max_bytes``. The first item is exempt from
+        that limit.
         """
         items: list[tuple[bytes, Item]] = []
         size_bytes = 0
@@ -164,14 +175,14 @@ class Store:
         # Hot path: a busy node does nearly all of its work in this loop.
         rows = self._rows
         changes: list[Change] = []
-        versions: list[int] = []
+        results: list[int] = []
         revision = self.revision
         added_bytes = 0
         has_deletions = False
         for key, value, content_type in puts:
             if value is None:
                 old = rows.remove(key)
-                versions.append(int(old is not None))
+                results.append(int(old is not None))
                 if old is not None:
                     revision += 1
                     added_bytes -= len(key) + len(old)
@@ -188,6 +199,7 @@ class Store:
                 create_revision, _, version, _ = unpack_header(old)
                 version += 1
             if content_type is None:
+                # Inlined ``pack_row``. The 0 means that the row has no optional fields.
                 new = pack_header(create_revision, revision, version, 0) + value
             else:
                 new = pack_row(value, create_revision, revision, version, content_type)
@@ -198,10 +210,11 @@ class Store:
                 bucket[key] = new
                 added_bytes += len(new) - len(old)
             changes.append((revision, key, old, new))
-            versions.append(version)
+            results.append(version)
         self.revision = revision
         self.size_bytes += added_bytes
         _preserve_old_rows(changes, self._open_snapshots)
+        # These writes attach no leases, but may detach keys from theirs.
         if self.leased_keys.counts:
             self._update_lease_indexes(changes)
         if has_deletions:
@@ -209,11 +222,12 @@ class Store:
         else:
             self.history.extend_puts(changes)
         self.on_changes(changes)
-        return versions
+        return results
 
     def delete(self, key: bytes) -> bool:
         """Delete ``key``, and return whether it existed. Only then is a new revision created."""
-        return bool(self.put_all([(key, None, None)])[0])
+        (deleted_count,) = self.put_all([(key, None, None)])
+        return bool(deleted_count)
 
     def commit(self, new_rows: NewRows) -> None:
         """Apply ``new_rows`` atomically at the next revision, which must already be their mod_revision."""
@@ -223,10 +237,10 @@ class Store:
         self.on_changes(applied)
 
     def commit_in_slices(self, new_rows: NewRows) -> Sliced[None]:
-        """Commit any number of rows, in slices. No other write may happen until this finishes.
+        """Like ``commit``, but yield after every ``slice_rows`` rows so that the node stays responsive.
 
-        A large commit is staged in a copy-on-write draft, which becomes visible to readers atomically after
-        the last slice.
+        No other write may happen until this finishes. A large commit is staged in a copy-on-write *draft*,
+        which becomes visible to readers atomically at the end.
         """
         if len(new_rows) <= self.slice_rows:
             self.commit(new_rows)
@@ -273,6 +287,7 @@ class Store:
         rows = self._rows
         applied: list[Change] = []
         deleted_keys = [key for key, new in new_rows.items() if new is None]
+        # Delete in bulk first. The loop consumes one old row (or None) per deleted key, in the same order.
         removed_rows = iter(rows.remove_all(deleted_keys) if deleted_keys else ())
         added_bytes = 0
         for key, new in new_rows.items():
@@ -328,11 +343,13 @@ class Store:
         return old_rows
 
     def _update_lease_indexes(self, changes: Iterable[Change]) -> None:
+        """Update ``leased_keys``, ``lock_order`` and ``emptied_leases``. A lease id of 0 means no lease."""
         for _, key, old, new in changes:
             old_lease = 0 if old is None else unpack_lease_id(old)
             new_lease = 0 if new is None else unpack_lease_id(new)
             if not (old_lease or new_lease):
                 continue
+            # Keys below ``FIRST_KEY`` are reserved for internal use, which includes locks.
             if key < FIRST_KEY:
                 self.lock_order.on_row_replaced(key, old if old_lease else None, new if new_lease else None)
             if old_lease and old_lease != new_lease:

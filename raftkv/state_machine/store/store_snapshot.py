@@ -1,12 +1,12 @@
 """A copy-on-write snapshot of the store, which is read in chunks while the store keeps changing.
 
-When the store replaces or removes a row, it passes the old row to ``retain_row``. The snapshot retains that
-row if it belongs to the snapshot and hasn't been read yet, so a snapshot only uses memory for rows that
-change while it is being read.
+A *row* is a key's encoded value and metadata. When the store replaces or removes a row, it passes the old row
+to ``retain_row``. The snapshot retains that row if it belongs to the snapshot and hasn't been read yet, so a
+snapshot only uses memory for rows that change while it is being read.
 
 Nearly every change creates a revision, so rows written after the snapshot are recognized by their higher
-mod_revision, and skipped. Rows imported from another group can have earlier revisions, so they are excluded
-explicitly (``exclude_imported_row``).
+mod_revision, and skipped. Imported rows, such as those of a shard that moves to this store, can have earlier
+revisions, so they are excluded explicitly (``exclude_imported_row``).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 from raftkv.state_machine.store.ordered import OrderedRows
 from raftkv.state_machine.store.row import unpack_mod_revision
 
-# A chunk ends once its keys and rows reach this size.
+# A chunk ends once its keys and rows reach this size, or it has this many rows.
 CHUNK_BYTES = 64 << 10
 MAX_CHUNK_ROWS = 1_000
 # The maximum number of rows that one ``read_chunk`` call visits, including rows newer than the snapshot.
@@ -39,7 +39,7 @@ class StoreSnapshot:
         self.retained_bytes = 0
         # The keys whose rows in the store don't belong to the snapshot.
         self._excluded_keys: set[bytes] = set()
-        # Every key below this key has been read.
+        # Every key below this key has been read. After ``key``, the next possible key is ``key + b"\0"``.
         self._next_key = b""
         # The chunk being built, as a flat list: key, row, key, row ...
         self._chunk: list[bytes] = []
@@ -48,7 +48,7 @@ class StoreSnapshot:
     def retain_row(self, key: bytes, row: bytes) -> None:
         """Retain the old ``row`` of ``key`` if the snapshot still needs it.
 
-        The store has just replaced or removed that row, or will when it publishes its draft.
+        The store has just replaced or removed that row, or will at the end of a large commit.
         """
         if (
             key >= self._next_key
@@ -58,10 +58,10 @@ class StoreSnapshot:
             heappush(self._retained_rows, (key, row))
             self.retained_bytes += len(key) + len(row)
 
-    def exclude_imported_row(self, key: bytes, row: bytes | None) -> None:
-        """Retain the old ``row`` of ``key``, and exclude the imported row that is about to replace it."""
-        if row is not None:
-            self.retain_row(key, row)
+    def exclude_imported_row(self, key: bytes, old_row: bytes | None) -> None:
+        """Retain ``old_row``, if any, and exclude the imported row that is about to replace it."""
+        if old_row is not None:
+            self.retain_row(key, old_row)
         if key >= self._next_key:
             self._excluded_keys.add(key)
 
@@ -78,6 +78,7 @@ class StoreSnapshot:
             if unpack_mod_revision(row) <= revision:
                 chunk += pair
                 chunk_bytes += len(key) + len(row)
+                # The chunk has two elements per row.
                 if chunk_bytes >= CHUNK_BYTES or len(chunk) == 2 * MAX_CHUNK_ROWS:
                     self._next_key = key + b"\0"
                     self._chunk = []
@@ -102,11 +103,17 @@ class StoreSnapshot:
         return self._merge_retained_rows(rows) if self._retained_rows else rows
 
     def _merge_retained_rows(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """Merge the retained rows into ``rows``. If both have a key, the retained row wins."""
         retained = self._retained_rows
         for pair in rows:
-            while retained and retained[0][0] < pair[0]:
+            key = pair[0]
+            # ``retained[0][0]`` is the smallest retained key.
+            while retained and retained[0][0] < key:
                 yield self._pop_retained_row()
-            yield self._pop_retained_row() if retained and retained[0][0] == pair[0] else pair
+            if retained and retained[0][0] == key:
+                yield self._pop_retained_row()
+            else:
+                yield pair
         while retained:
             yield self._pop_retained_row()
 

@@ -1,15 +1,17 @@
 """Watches: notifying watchers of key changes, and tracking how far each has read the change history.
 
-- A watcher has no event queue, only a *position*: the revision up to which it has seen all changes. When
-  woken, it pulls later changes from the store's history, so a slow watcher uses no extra memory. If the
-  changes that it needs have been compacted, the pull fails.
-- Up-to-date watchers share the position of the ``WatchHub``, so a write costs nothing for watchers of other
-  keys.
+The ``WatchHub`` *polls* the store for new changes and *wakes* the affected watchers, which then *pull* their
+changes from the store's history.
+
+- A watcher has no event queue, only a *position*: the revision up to which it has seen all changes. A slow
+  watcher therefore uses no extra memory. If the changes that it needs have been compacted, its pull fails.
+- Up-to-date watchers share the position of the hub, so a write costs nothing for watchers of other keys.
 - A pull never splits a revision. Collecting the changes of a large revision may take several pulls.
 - Polling, pulling and waking all work in small batches, so that other tasks can run in between.
 
-A ``Change`` is the tuple (revision, key, old row, new row). The module is sans-I/O: the caller decides when
-to poll, and schedules the callbacks.
+A ``Change`` is the tuple (revision, key, old row, new row). A *row* is a key's encoded value and metadata, or
+None if the key is absent. The module is sans-I/O: the caller decides when to poll, and schedules the
+callbacks.
 """
 
 from __future__ import annotations
@@ -31,13 +33,16 @@ __all__ = ["Change", "ChangeBatch", "CompactedError", "WatchHub", "Watcher"]
 _MAX_EXAMINED = 2_000
 # Maximum number of lookups in ``WatchHub.poll_changes`` (a few milliseconds). Each changed key needs one
 # lookup per distinct length of watched prefix.
-_MAX_COMPARISONS = 20_000
+_MAX_LOOKUPS = 20_000
 # Approximate number of changes scanned per pull.
 _SCANNED_PER_PULL = 2_000
 # Once a pull has collected this many bytes of keys and rows, it stops at the end of the current revision.
 _MAX_PULL_BYTES = 64 << 10
 # Number of watchers woken before yielding to other tasks.
 _WAKE_BATCH_SIZE = 32
+
+# An insertion-ordered set. A *group* is the set of all watchers of the same key, prefix or range.
+_WatcherSet = dict["Watcher", None]
 
 
 class ChangeBatch(NamedTuple):
@@ -67,8 +72,9 @@ class _LargeRevision:
         """Yield lists of the changes to keys in [start, end), scanning at most one chunk per step."""
         for offset in range(0, len(self.changes), _SCANNED_PER_PULL):
             if offset not in self.bounds:
-                keys = [change[1] for change in self.changes[offset : offset + _SCANNED_PER_PULL]]
+                keys = [key for _, key, _, _ in self.changes[offset : offset + _SCANNED_PER_PULL]]
                 self.bounds[offset] = min(keys), max(keys)
+                # Computing the bounds has used up this step.
                 yield []
             low, high = self.bounds[offset]
             if high >= start and (end is None or low < end):
@@ -80,6 +86,7 @@ class _RevisionScan(NamedTuple):
     """A watcher's progress through a large revision."""
 
     revision: int
+    # The running ``_LargeRevision.search``.
     steps: Iterator[list[Change]]
     matches: list[Change]
 
@@ -106,9 +113,10 @@ class Watcher:
         self.start = start
         self.end = end
         self.wake = wake
-        # All of the hub's watchers of the same key, prefix or range, as an ordered set.
-        self.group: dict[Watcher, None] = {}
+        # The group that this watcher belongs to. Set by the hub.
+        self.group: _WatcherSet = {}
         self._hub = hub
+        # The store increments this counter when an import adds changes to a past revision.
         self._late_change_count = hub.store.late_change_count
         # None while the watcher is up to date, and so shares the hub's position.
         self._position = after
@@ -120,7 +128,10 @@ class Watcher:
 
     @property
     def position(self) -> int:
-        """The revision up to which the watcher has pulled all of its changes. It may be in the future."""
+        """The revision up to which the watcher has pulled all of its changes.
+
+        It is ahead of the store if the watch was created to start at a future revision.
+        """
         return self._hub.revision if self._position is None else self._position
 
     @property
@@ -151,32 +162,35 @@ class Watcher:
             return ChangeBatch([], more=False)
         if self._scan is not None:
             return ChangeBatch(self._continue_scan(self._scan, until), more=True)
-        large_revision = (
-            0 if self._hub.cached_large_revision is None else self._hub.cached_large_revision.revision
-        )
+        cached = self._hub.cached_large_revision
+        known_large_revision = None if cached is None else cached.revision
         changes: list[Change] = []
         size_bytes = 0
         revision = self._position
         for scanned, change in enumerate(self._hub.changes_since(revision)):
-            if change[0] != revision:
-                if change[0] > until:
+            change_revision, key, _, new_row = change
+            if change_revision != revision:
+                # ``revision`` is complete, so the pull may end here.
+                if change_revision > until:
                     self._position = max(revision, until)
                     return ChangeBatch(changes, more=True)
                 if scanned >= _SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
                     self._position = revision
                     return ChangeBatch(changes, more=True)
-                revision = change[0]
-            if revision == large_revision or scanned == 2 * _SCANNED_PER_PULL:
+                revision = change_revision
+
+            # A revision counts as large if it still hasn't ended at twice the scan limit. Leave all of it to
+            # later pulls, which search it in chunks, and return only the changes of earlier revisions.
+            if revision == known_large_revision or scanned == 2 * _SCANNED_PER_PULL:
                 steps = self._hub.get_large_revision(revision).search(self.start, self.end)
-                # Leave this large revision to later pulls, which search it in chunks.
                 self._position = revision - 1
-                self._scan = _RevisionScan(revision, steps, [])
+                self._scan = _RevisionScan(revision, steps, matches=[])
                 return ChangeBatch([match for match in changes if match[0] < revision], more=True)
-            key = change[1]
-            row = change[3]
             if key >= self.start and (self.end is None or key < self.end):
                 changes.append(change)
-                size_bytes += len(key) + (len(row) if row is not None else 0)
+                size_bytes += len(key) + (len(new_row) if new_row is not None else 0)
+
+        # The watcher has caught up. Share the hub's position, unless the watch starts at a future revision.
         if self._position <= self._hub.revision:
             self._position = None
         return ChangeBatch(changes, more=False)
@@ -207,7 +221,7 @@ class Watcher:
 
 @dataclass(slots=True)
 class _KeySubscription:
-    """The key and callback registered with ``WatchHub.subscribe_key``."""
+    """The key and callback registered with ``WatchHub.subscribe_key``. The defaults do nothing."""
 
     key: bytes = b""
     # The revision at which the key was last changed.
@@ -227,23 +241,26 @@ class WatchHub:
         # The revision up to which changes have been polled.
         self.revision = store.revision
         self._subscription = _KeySubscription()
+        # The last polled values of the store's counters of changes that don't advance its revision.
         self._late_change_count = store.late_change_count
         self._unversioned_change_count = store.unversioned_change_count
         # The most recently searched large revision, cached until it is compacted.
         self.cached_large_revision: _LargeRevision | None = None
+        # The number of ``send_heartbeat`` calls, by which a woken watcher can detect a heartbeat.
         self.heartbeat_count = 0
-        # The number of watchers that belong to requests waiting for locks. They don't count toward the watch
-        # limit, because lock requests have a separate limit.
+        # The number of watchers that belong to requests waiting for locks or queue jobs. Callers maintain
+        # this count, and exempt these watchers from the watch limit. Lock requests have a separate limit.
         self.lock_watcher_count = 0
         self.is_closed = False
         # Hook that is called whenever a watcher is added.
         self.on_watch: Callable[[], None] = lambda: None
-        self._watchers: dict[Watcher, None] = {}
-        self._keys: dict[bytes, dict[Watcher, None]] = {}
-        # Maps prefix length -> prefix -> watchers.
-        self._prefixes: dict[int, dict[bytes, dict[Watcher, None]]] = {}
-        self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}
+        self._watchers: _WatcherSet = {}
+        # The groups: by key, by prefix length and then prefix, and by (start, end).
+        self._keys: dict[bytes, _WatcherSet] = {}
+        self._prefixes: dict[int, dict[bytes, _WatcherSet]] = {}
+        self._ranges: dict[tuple[bytes, bytes | None], _WatcherSet] = {}
         self._wake_queue: deque[Watcher] = deque()
+        # Whether ``_wake_batch`` is scheduled or running.
         self._is_waking = False
 
     def __len__(self) -> int:
@@ -274,7 +291,7 @@ class WatchHub:
 
     def _add_watcher(
         self,
-        group: dict[Watcher, None],
+        group: _WatcherSet,
         start: bytes,
         end: bytes | None,
         after: int | None,
@@ -284,16 +301,17 @@ class WatchHub:
         self.on_watch()
         watcher = Watcher(self, start, end, None if after == self.revision else after, wake)
         watcher.group = group
-        group[watcher] = self._watchers[watcher] = None
+        group[watcher] = None
+        self._watchers[watcher] = None
         if self.is_closed or watcher.position < self.revision:
             self._schedule_wake(watcher)
         return watcher
 
     def remove(self, watcher: Watcher) -> None:
         """Unregister ``watcher``, so that it is no longer woken. Idempotent."""
-        # The stored values are all None, so getting the default back means that it was already removed.
-        if self._watchers.pop(watcher, watcher) is watcher:
+        if watcher not in self._watchers:
             return
+        del self._watchers[watcher]
         del watcher.group[watcher]
         if not watcher.group:
             self._remove_group(watcher)
@@ -312,7 +330,7 @@ class WatchHub:
             del self._ranges[start, watcher.end]
 
     def subscribe_key(self, key: bytes, callback: Callable[[], None]) -> None:
-        """Call ``callback`` whenever ``key`` changes, before any watcher is woken.
+        """Call ``callback`` whenever ``key`` may have changed, before any watcher is woken.
 
         There is only one subscription, so this replaces the previous one. Unlike a watcher, a subscription
         has a small fixed cost per ``poll_changes``, and no cost per change to other keys.
@@ -335,10 +353,11 @@ class WatchHub:
         return self.cached_large_revision
 
     def poll_changes(self) -> None:
-        """Wake the watchers whose keys have changed since the last call."""
-        # This runs in every driver turn, so it must be cheap.
+        """Notify the key subscription and the watchers whose keys have changed since the last call."""
+        # This is called very often, so it must be cheap when nothing has changed.
         revision = self.store.revision
         if self._late_change_count != self.store.late_change_count:
+            # An import added changes to a past revision. Wake all watchers, so that their pulls fail.
             self._late_change_count = self.store.late_change_count
             self.cached_large_revision = None
             self.send_heartbeat()
@@ -348,6 +367,7 @@ class WatchHub:
         ):
             self.cached_large_revision = None
         if self._unversioned_change_count != self.store.unversioned_change_count:
+            # Users, roles or tokens may have changed without a new revision, and so may the subscribed key.
             self._unversioned_change_count = self.store.unversioned_change_count
             self._subscription.callback()
         if revision == self.revision:
@@ -360,21 +380,26 @@ class WatchHub:
             subscription.callback()
         if not self._watchers:
             return
+
+        # Fetch the new changes.
         try:
             changes = self.changes_since(previous_revision)
         except CompactedError:
             # The history no longer shows which keys changed, so notify every watcher.
             self._notify_group(self._watchers, previous_revision + 1, revision)
             return
-        limit = min(_MAX_EXAMINED, max(1, _MAX_COMPARISONS // (1 + len(self._prefixes))))
+        lookups_per_change = 1 + len(self._prefixes)
+        limit = min(_MAX_EXAMINED, max(1, _MAX_LOOKUPS // lookups_per_change))
         examined = list(islice(changes, limit + 1))
         # If there are too many changes to examine, as after installing a snapshot, notify every watcher.
         if len(examined) > limit:
-            self._notify_group(self._watchers, examined[0][0], revision)
+            first_revision = examined[0][0]
+            self._notify_group(self._watchers, first_revision, revision)
             return
-        # Notify each group only once, because it may have thousands of watchers and thousands of changes.
-        # Groups aren't hashable, so each is represented by its first watcher, which maps to the revisions of
-        # the group's first and last change.
+
+        # Notify the key and prefix groups, each only once, because a group may have thousands of watchers and
+        # thousands of changes. Groups aren't hashable, so each is represented by its first watcher, which
+        # maps to the revisions of the group's first and last change.
         touched: dict[Watcher, tuple[int, int]] = {}
         for changed_at, key, _, _ in examined:
             # Skip empty groups: a new group is still empty during ``_add_watcher``.
@@ -385,13 +410,16 @@ class WatchHub:
                 touched[representative] = first, changed_at
         for representative, (first, last) in touched.items():
             self._notify_group(representative.group, first, last)
+
+        # Notify the range groups that contain a changed key.
         keys = sorted([key for _, key, _, _ in examined]) if self._ranges else []
         for (start, end), group in self._ranges.items():
             index = bisect_left(keys, start)
             if index < len(keys) and (end is None or keys[index] < end):
-                self._notify_group(group, examined[0][0], revision)
+                first_revision = examined[0][0]
+                self._notify_group(group, first_revision, revision)
 
-    def _iter_matching_groups(self, key: bytes) -> Iterator[dict[Watcher, None]]:
+    def _iter_matching_groups(self, key: bytes) -> Iterator[_WatcherSet]:
         """Yield the groups that watch ``key`` or a prefix of it. Range watches aren't included."""
         if (group := self._keys.get(key)) is not None:
             yield group
@@ -399,7 +427,7 @@ class WatchHub:
             if (group := groups.get(key[:length])) is not None:
                 yield group
 
-    def _notify_group(self, group: dict[Watcher, None], first: int, last: int) -> None:
+    def _notify_group(self, group: _WatcherSet, first: int, last: int) -> None:
         """Notify a group that its keys may have changed in revisions ``first`` through ``last``."""
         for watcher in group:
             if watcher.mark_changed(first, last):

@@ -31,7 +31,10 @@ SHARDED_STORE_MESSAGE = (
 
 
 def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sliced[Result]:
-    """Execute ``command``. If this raises ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged."""
+    """Execute ``command``, as a generator that yields periodically to keep the node responsive.
+
+    If this raises ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged.
+    """
     store = state.store
     etcd = state.etcd
     if state.shards is not None:
@@ -61,6 +64,7 @@ def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sl
                 command.user, command.password_digest, state.time_ms
             )
             if len(etcd.logins) > MAX_LOGINS:
+                # Evict the least recently used login.
                 etcd.logins.popitem(last=False)
         case EtcdImport():
             return importing.execute(state, command, budget)

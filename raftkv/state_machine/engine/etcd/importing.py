@@ -1,7 +1,8 @@
 """Importing etcd's keys, history and leases into an empty store, preserving etcd's revisions.
 
-An import has a random id and consists of numbered parts, so resending a part is safe, and a part from an
-earlier attempt has no effect.
+An import has a random id and consists of numbered commands, its *parts*, so resending a part is safe, and a
+part from an earlier attempt has no effect. Its phases are LOADING (the initial copy), FOLLOWING (mirroring
+etcd's new changes) and FINISHED. Keys arrive as *rows*: their value and metadata, packed into bytes.
 
 Until the import finishes, the store rejects other writes, and no lease expires. The exception is changes to
 users, roles and tokens, which are allowed so that credentials can be revoked. They don't create a revision.
@@ -39,7 +40,9 @@ from raftkv.state_machine.store.lease import (
 )
 from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id, unpack_mod_revision
 
-# A placeholder for a lease that old rows refer to, but that no longer exists in etcd.
+# Imported leases are paused until the import finishes. ``PAUSED_WITHOUT_SHARD_MS`` is the sentinel expiry
+# time of a paused lease in an unsharded store. This lease is a placeholder for a lease that old rows refer
+# to, but that no longer exists in etcd.
 _EXPIRED_LEASE = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_implicit=False)
 # The maximum number of keys or leases from an earlier attempt that one ``BeginImport`` removes.
 _CLEAR_BATCH_SIZE = 2_000
@@ -53,6 +56,7 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
     part_number = command.number
     part = command.part
     is_finish = isinstance(part, FinishImport)
+    # ``ANY_IMPORT`` is a wildcard id, for finishing an import whose process is no longer running.
     if import_id == ANY_IMPORT and is_finish:
         if progress.phase in (ImportPhase.NONE, ImportPhase.LOADING):
             raise _rejection_error(
@@ -85,7 +89,8 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
         case CompactImport():
             store.revision = max(store.revision, part.revision)
             history.compact(part.revision)
-            # The changes of that revision may not have arrived yet.
+            # ``compact`` caches the changes at that revision for watches. Discard the cache, because some of
+            # those changes may not have arrived yet.
             history.last_compacted_changes = None
         case FollowImport():
             progress.phase = ImportPhase.FOLLOWING
@@ -106,11 +111,12 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
 
 
 def apply_import_state(state: MachineState) -> None:
-    """Bring the leases and the history's retention in line with the import's state.
+    """Resume the leases if no import is running, and exempt the imported history from the size limits.
 
     This also runs after a snapshot is installed.
     """
     progress = state.etcd.last_import
+    # An unsharded store files all of its leases under ``NO_SHARD``.
     if state.shards is None and not progress.is_running and state.leases.is_paused(NO_SHARD):
         # The import has finished, or a backup taken during the import was restored.
         state.leases.resume(NO_SHARD, state.time_ms)
@@ -129,16 +135,21 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     leases = state.leases
     keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEAR_BATCH_SIZE)]
     has_data = bool(keys or len(leases))
+    # Existing data is only acceptable if an interrupted import left it. A restored cluster never qualifies.
     if (has_data and not state.etcd.last_import.is_running) or store.restored_revision:
         raise _rejection_error(
             state, "this cluster is in use: import into a new one, without keys and leases"
         )
+    # A row of None deletes the key.
     store.import_rows([(key, None) for key in keys])
     if not keys:
-        for lease, _ in leases.list_page(MIN_ID - 1, _CLEAR_BATCH_SIZE):
+        for lease, _ in leases.list_page(after=MIN_ID - 1, limit=_CLEAR_BATCH_SIZE):
             leases.remove(lease)
+    # In etcd, an empty store is at revision 1.
     store.revision = max(1, store.revision)
-    store.history = ChangeHistory(store.revision if has_data else 0, store.history.checksum)
+    store.history = ChangeHistory(
+        compacted=store.revision if has_data else 0, checksum=store.history.checksum
+    )
     store.history.time_ms = state.time_ms
     # Part number -1 keeps the repeated ``BeginImport`` from being skipped as a retry.
     state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, -1 if has_data else part_number)
@@ -156,12 +167,16 @@ def _add_leases(state: MachineState, ttls_ms: dict[int, int]) -> None:
         raise _rejection_error(state, f"etcd has more than {MAX_LEASES} leases")
     for lease, ttl_ms in ttls_ms.items():
         leases.add(lease, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
+        # Make the lease a candidate for ``_remove_expired_leases``.
         state.store.emptied_leases.append(lease)
     _remove_expired_leases(state)
 
 
 def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
-    """Validate (revision, key, row) changes, and add them to the store and its history."""
+    """Validate (revision, key, row) changes, and add them to the store and its history.
+
+    A row of None is a deletion.
+    """
     store = state.store
     leases = state.leases
     history = state.store.history
@@ -177,8 +192,11 @@ def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes 
                     raise ValueError("its row has another revision")
     except ValueError as error:
         raise malformed_error(f"not a change: {error}") from None
-    if changes and changes[0][0] <= store.revision:
-        store.late_change_count += 1
+    if changes:
+        first_revision, _, _ = changes[0]
+        if first_revision <= store.revision:
+            # Watchers may already have passed this revision. The counter lets them detect the addition.
+            store.late_change_count += 1
     store.revision = max(store.revision, last_revision)
     old_rows = store.import_rows([(key, row) for _, key, row in changes])
     history.import_changes(
@@ -195,7 +213,10 @@ def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes 
 
 
 def _remove_expired_leases(state: MachineState) -> None:
-    """Remove the ``_EXPIRED_LEASE`` placeholders that no key refers to anymore."""
+    """Remove the ``_EXPIRED_LEASE`` placeholders that no key refers to anymore.
+
+    Only ``store.emptied_leases`` is checked, which lists the leases that have just lost their last key.
+    """
     store = state.store
     leases = state.leases
     for lease in store.emptied_leases:

@@ -1,7 +1,8 @@
 """Filtering, sorting and limiting the results of etcd range queries.
 
-Rows are collected page by page, so that a large range can be read incrementally. Values aren't copied until
-they are needed.
+A *row* is a key's metadata followed by its value, packed into bytes, and an ``Item`` is a decoded row. Rows
+are collected page by page, so that a large range can be read incrementally. Values aren't copied until they
+are needed.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ _PAGE_BYTES = 256 << 10
 _HEADER_POSITIONS = {SortTarget.CREATE: 0, SortTarget.MOD: 1, SortTarget.VERSION: 2}
 # Values are sorted by a prefix of this length. Full values are compared only to break ties.
 _SORT_PREFIX_BYTES = 128
+# A row count that no range reaches.
+_UNLIMITED_ROWS = MAX_REVISION
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +49,9 @@ def paginate_rows(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
     page: list[KeyRow] = []
     size_bytes = 0
     for pair in rows:
+        key, row = pair
         page.append(pair)
-        size_bytes += len(pair[0]) + len(pair[1])
+        size_bytes += len(key) + len(row)
         if size_bytes >= _PAGE_BYTES or len(page) == PAGE_ROWS:
             yield page
             page = []
@@ -66,6 +70,7 @@ class RangeCollector:
     def __init__(self, query: EtcdRange) -> None:
         self._query = query
         self._needs_sort = query.sort_by != SortTarget.KEY
+        # Sort keys are multiplied by this sign.
         self._sign = -1 if query.order == SortOrder.DESCEND else 1
         self._has_filters = query.has_filters
         # Each page is sorted individually.
@@ -78,14 +83,16 @@ class RangeCollector:
 
     @property
     def rows_needed(self) -> int:
-        """The number of further rows that could affect the result, or ``MAX_REVISION`` if unlimited."""
+        """The number of further rows that could affect the result, or ``_UNLIMITED_ROWS``."""
         query = self._query
         if query.count_only:
             return 0
         # Match etcd 3.4 and 3.5, which sort only the first ``limit + 1`` keys if no sort order is given.
         sorts_all = self._needs_sort and (query.order != SortOrder.NONE or self._has_filters)
+        # With filters, any number of rows may be needed to find enough matches.
         if query.limit <= 0 or sorts_all or (self._has_filters and not self.has_more):
-            return MAX_REVISION
+            return _UNLIMITED_ROWS
+        # One match beyond the limit establishes ``has_more``.
         return max(0, query.limit + 1 - self._match_count)
 
     @property
@@ -94,13 +101,14 @@ class RangeCollector:
         return 0 < self._query.limit < self._match_count
 
     def add(self, rows: Iterable[KeyRow]) -> RowPage:
-        """Add the next rows of the range. Return the rows that pass the filters and the limit."""
+        """Add the next rows of the range. Return those that pass the filters, at most ``limit`` per call."""
         query = self._query
         matches = list(filter(self._matches_filters, rows) if self._has_filters else rows)
         self._match_count += len(matches)
         if self._needs_sort and matches:
             matches.sort(key=lambda pair: self._sort_key(pair[1]))
-            heappush(self._merge_heap, (self._sort_key(matches[0][1]), len(self._pages), 0))
+            _, first_row = matches[0]
+            heappush(self._merge_heap, (self._sort_key(first_row), len(self._pages), 0))
         if query.limit > 0:
             del matches[query.limit :]
         page = self._build_page(matches)
@@ -111,6 +119,7 @@ class RangeCollector:
     def page_size_bytes(self, page: RowPage) -> int:
         """Return the size of the page's keys, plus its values if they are returned or used for sorting."""
         rows = () if page.keys_only and self._query.sort_by != SortTarget.VALUE else page.rows
+        # A row's ``value_offset`` is the size of its metadata, which doesn't count.
         return sum(map(len, page.keys + rows)) - sum(map(value_offset, rows))
 
     def _build_page(self, pairs: Sequence[KeyRow]) -> RowPage:
@@ -119,7 +128,9 @@ class RangeCollector:
 
     def _matches_filters(self, pair: KeyRow) -> bool:
         query = self._query
-        create_revision, mod_revision, _, _ = unpack_header(pair[1])
+        _, row = pair
+        create_revision, mod_revision, _, _ = unpack_header(row)
+        # A maximum of 0 means no upper bound.
         if not query.min_mod <= mod_revision <= (query.max_mod or MAX_REVISION):
             return False
         return query.min_create <= create_revision <= (query.max_create or MAX_REVISION)
@@ -130,8 +141,8 @@ class RangeCollector:
             return self._sign * unpack_header(row)[_HEADER_POSITIONS[self._query.sort_by]]
         offset = value_offset(row)
         prefix = row[offset : offset + _SORT_PREFIX_BYTES]
-        # Encode the prefix as an integer, so that it can be negated. Its length distinguishes trailing NULs
-        # from padding.
+        # Encode the prefix as an integer, so that it can be negated. The lowest 8 bits hold the prefix's
+        # length, which distinguishes trailing NULs from padding.
         rank = int.from_bytes(prefix.ljust(_SORT_PREFIX_BYTES, b"\0")) << 8 | len(prefix)
         tie_breaker = _VALUE_SORT_KEYS[self._sign](row) if len(prefix) == _SORT_PREFIX_BYTES else None
         return self._sign * rank, tie_breaker
@@ -167,6 +178,7 @@ class RangeCollector:
 
 
 def _compare_values(sign: int, row: bytes, other_row: bytes) -> int:
+    """Compare two rows by their full values, for ``cmp_to_key``. A ``sign`` of -1 reverses the order."""
     value = row[value_offset(row) :]
     other_value = other_row[value_offset(other_row) :]
     if value == other_value:

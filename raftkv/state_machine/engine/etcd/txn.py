@@ -3,7 +3,11 @@
 - All comparisons, including nested ones, see the store as it was before the first write.
 - A range can be filtered, sorted, counted, and read at an earlier revision.
 - A write can return the previous items, and a put can preserve the key's value or lease.
-- A row records its sub-revision (its position within the revision), because etcd's checksum depends on it.
+- A write records its sub-revision (its position within the revision), because etcd's checksum depends on it.
+
+As in the base class, a *row* is a key's value and metadata packed into bytes, and ``_overlay`` buffers the
+uncommitted writes. ``_budget`` limits the command's work. Methods that return ``Sliced`` are generators that
+yield every few milliseconds, to keep the node responsive.
 """
 
 from __future__ import annotations
@@ -72,11 +76,13 @@ class EtcdTxnExecutor(TxnExecutor):
                 value = operation.value
                 lease = operation.lease
 
-                # If several errors apply, report the same error as etcd does.
-                is_missing = (value is None or lease is None) and self._overlay.get_row(key) is None
-                if lease and not (is_missing and is_nested):
+                # None means "keep the current value or lease", which requires the key to exist.
+                is_key_missing = (value is None or lease is None) and self._overlay.get_row(key) is None
+                # If both the key and the lease are missing, match etcd: report the key within a transaction
+                # (``is_nested``), and the lease for a standalone put.
+                if lease and not (is_key_missing and is_nested):
                     self._require_lease(lease)
-                if is_missing:
+                if is_key_missing:
                     raise self._no_such_key_error()
                 return operation
             case EtcdDelete() | EtcdRange():
@@ -132,7 +138,8 @@ class EtcdTxnExecutor(TxnExecutor):
         return TxnFailed(self._reject(RejectionCode.NO_SUCH_KEY, "there is no such key"))
 
     def _delete_keys(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
-        if end == start + b"\0":
+        is_single_key = end == start + b"\0"
+        if is_single_key:
             self._budget.spend(CHANGE_COST)
             rows = self._get_key_rows(start)
             self._overlay.remove(rows)
@@ -143,21 +150,24 @@ class EtcdTxnExecutor(TxnExecutor):
         return EtcdResult(self.revision, previous, len(rows))
 
     def _get_key_rows(self, key: bytes) -> RowsByKey:
+        """Return the rows of the single-key range ``key``: one row, or none if the key doesn't exist."""
         return {} if (row := self._overlay.get_row(key)) is None else {key: row}
 
     def _collect_previous_items(self, rows: RowsByKey) -> Sliced[KeyItemPairs]:
+        """Decode the ``rows`` that a write replaces or deletes, for its result."""
         return self._collect_items(RangeCollector(_ALL_KEYS), paginate_rows(rows.items()))
 
     def _query_range(self, query: EtcdRange) -> Sliced[EtcdResult]:
         collector = RangeCollector(query)
         start = query.start
         end = query.end
-        self._budget.spend(OPERATION_COST if end == start + b"\0" else OPERATION_COST + RANGE_COST)
+        is_single_key = end == start + b"\0"
+        self._budget.spend(OPERATION_COST if is_single_key else OPERATION_COST + RANGE_COST)
         if query.revision > 0:
             reader = yield from self._open_reader_at_revision(query)
             count = reader.count()
-            pages = _iter_pages(reader, reverse=collector.is_reversed)
-        elif end == start + b"\0":
+            pages = _iter_reader_pages(reader, reverse=collector.is_reversed)
+        elif is_single_key:
             rows = self._get_key_rows(start)
             count = len(rows)
             pages = paginate_rows(rows.items())
@@ -168,6 +178,10 @@ class EtcdTxnExecutor(TxnExecutor):
         return EtcdResult(self.revision, items, count, collector.has_more)
 
     def _collect_items(self, collector: RangeCollector, pages: Iterator[ScanPage]) -> Sliced[KeyItemPairs]:
+        """Feed ``pages`` to ``collector`` until it has enough rows, and return its (key, item) pairs.
+
+        A large result is the collector itself, which decodes the rows lazily.
+        """
         size_bytes = 0
         while (rows_needed := collector.rows_needed) and (page := next(pages, None)) is not None:
             for rows in paginate_rows(page[:rows_needed]):
@@ -178,11 +192,13 @@ class EtcdTxnExecutor(TxnExecutor):
         return tuple(collector) if size_bytes <= _MAX_COPIED_BYTES else collector
 
     def _open_reader_at_revision(self, query: EtcdRange) -> Sliced[RangeReader]:
+        """Return a view of the range at ``query.revision``, built by scanning the changes since then."""
         if query.revision > self._store.revision:
             raise TxnFailed(self._reject(RejectionCode.FUTURE_REVISION, "the revision doesn't exist yet"))
         reader = RangeReader(self._store, query.revision, query.start, query.end)
         is_ready = False
         while not is_ready:
+            # Each ``catch_up`` scans a batch of changes, charged at the same rate as scanning the overlay.
             self._budget.spend(overlay_cost(CATCH_UP_CHANGES))
             previous_count = reader.changed_key_count
             try:
@@ -194,8 +210,8 @@ class EtcdTxnExecutor(TxnExecutor):
         return reader
 
 
-def _iter_pages(reader: RangeReader, *, reverse: bool) -> Iterator[ScanPage]:
-    page, next_bound = reader.read_rows(SCAN_ROWS, None, reverse=reverse)
+def _iter_reader_pages(reader: RangeReader, *, reverse: bool) -> Iterator[ScanPage]:
+    page, next_bound = reader.read_rows(SCAN_ROWS, bound=None, reverse=reverse)
     yield page
     while next_bound is not None:
         page, next_bound = reader.read_rows(SCAN_ROWS, next_bound, reverse=reverse)

@@ -1,12 +1,14 @@
 """The source side of a shard move: reading shards in chunks that ``moves`` imports into the target group.
 
-A copy has three phases:
+A *group* is a Raft cluster that serves some of the shards. A *row* is a key's value and revisions, packed
+into bytes. Times are in the source's *cluster time*, its replicated clock. A copy has three phases:
 
 - ``read_rows`` scans all rows, while the source still serves the shards and accepts writes.
 - ``read_changes`` catches up with the changes made since, until few remain. Each row is sent in its current
   state, and is sent again in a later chunk if it changes.
-- Once the shards are frozen, ``read_metadata_page`` reads the *metadata*: the state that isn't stored in
-  rows, namely leases and the stored results of idempotency keys.
+- Once the shards are *frozen* (no longer served), ``read_metadata_page`` reads the *metadata*, which isn't
+  stored in rows: leases, and the results stored for retries. Those results are filed under user-supplied
+  idempotency keys, or by client and sequence number.
 
 Each chunk becomes an entry in the target's log, so every kind of chunk ends once it reaches ``CHUNK_BYTES``.
 Only its last row or result can exceed that limit, and that item has fit into a log entry before.
@@ -29,14 +31,21 @@ from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, u
 CHUNK_BYTES = 256 << 10
 # The maximum number of rows or changes scanned for one chunk, which takes about a millisecond.
 _MAX_VISITED = 2_000
-# The maximum total size of the rows that one sweep deletes. Freeing them takes a millisecond or two.
+# The maximum total size of the rows that one ``Sweep`` step deletes. Freeing them takes 1 to 2 ms.
 _MAX_SWEEP_BYTES = 16 << 20
-# The size of a metadata page. Pages are large because reading each one sorts all idempotency keys.
+# The size of a metadata page, which holds several chunks. Pages are large because reading each one sorts all
+# idempotency keys.
 _PAGE_BYTES = 4 << 20
 # The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
 _ITEM_BYTES = 200
 # The metadata sections, in reading order. A metadata cursor starts with one of these numbers.
 _LEASES, _IDEMPOTENCY_KEYS, _CLIENTS = range(3)
+
+# A metadata item's position, which serves as a cursor: (_LEASES, shard, lease id), (_IDEMPOTENCY_KEYS, key)
+# or (_CLIENTS, client id, sequence number). The empty tuple precedes all items.
+_Position = tuple[Any, ...]
+# (position, shard, the values to send, their size in addition to ``_ITEM_BYTES``)
+_MetadataItem = tuple[_Position, int, Sequence[Any], int]
 
 
 class ShardChunk(NamedTuple):
@@ -66,6 +75,7 @@ class ShardMetadataPage(NamedTuple):
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]]
     next_cursor: Any
     frozen: dict[int, tuple[int, int]]
+    # The source's next lease id.
     next_lease: int
 
 
@@ -106,6 +116,7 @@ def read_changes(state: MachineState, shards: Collection[int], cursor: Sequence[
         state.store.history.changes_since(copied_revision, offset)
     ):
         if revision != copied_revision + 1:
+            # This is the first change of a later revision.
             copied_revision = revision - 1
             offset = 0
         if visited == _MAX_VISITED or size_bytes >= CHUNK_BYTES:
@@ -123,7 +134,7 @@ def read_changes(state: MachineState, shards: Collection[int], cursor: Sequence[
 def read_leftover_keys(
     state: MachineState, shards: Collection[int], start: bytes
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
-    """Read a batch of keys to sweep, from shards that have left this group.
+    """Read a batch of keys to delete, because their shards have left this group.
 
     Return the keys grouped by shard, and the ``start`` for the next call, or None if the scan is complete.
     """
@@ -145,9 +156,9 @@ def read_metadata_page(
 ) -> ShardMetadataPage:
     """Read a page of metadata: the state that is missing from the row chunks, or may be outdated in them.
 
-    ``shards`` maps each shard to the epoch of its move. ``copy_started_ms`` is the cluster time at which the
-    first rows were read. ``cursor`` is the previous page's ``next_cursor``. Raises ``ShardNotFrozenError`` if
-    any of the shards can still change.
+    ``shards`` maps each shard to its move's epoch (sequence number). ``copy_started_ms`` is the time at which
+    the first rows were read. ``cursor`` is the previous page's ``next_cursor``. Raises
+    ``ShardNotFrozenError`` if any of the shards can still change.
     """
     assert state.shards is not None
     local_shards = {shard: state.shards.local_shards[shard] for shard in shards}
@@ -160,6 +171,7 @@ def read_metadata_page(
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]] = []
     # The chunk that is being filled for each shard, as one list per metadata section.
     open_chunks: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
+    # The free space in each shard's open chunk; initially 0, so that the first item opens a chunk.
     free_bytes = dict.fromkeys(shards, 0)
     page_bytes = 0
     for position, shard, values, size_bytes in _iter_metadata(
@@ -179,50 +191,78 @@ def read_metadata_page(
 
 
 def _iter_metadata(
-    state: MachineState, shards: Sequence[int], copy_started_ms: int, start: tuple[Any, ...]
-) -> Iterator[tuple[tuple[Any, ...], int, Sequence[Any], int]]:
-    """Yield (position, shard, values, size in bytes) for each metadata item, from the position ``start``.
+    state: MachineState, shards: Sequence[int], copy_started_ms: int, start: _Position
+) -> Iterator[_MetadataItem]:
+    """Yield the shards' metadata items in order, from the position ``start``.
 
     Positions have the same order on all nodes, regardless of concurrent changes in other shards.
     """
-    moving_shards = dict.fromkeys(shards)
-    for shard in sorted(shard for shard in shards if (_LEASES, shard) >= start[:2]):
+    yield from _iter_leases(state, shards, copy_started_ms, start)
+    yield from _iter_idempotency_keys(state, shards, start)
+    yield from _iter_client_results(state, shards, start)
+
+
+def _iter_leases(
+    state: MachineState, shards: Sequence[int], copy_started_ms: int, start: _Position
+) -> Iterator[_MetadataItem]:
+    """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
+    start_section_and_shard = start[:2]
+    for shard in sorted(shard for shard in shards if (_LEASES, shard) >= start_section_and_shard):
         for lease in state.leases.list_by_shard(shard):
             if (position := (_LEASES, shard, lease)) >= start:
                 values = _export_lease(state, lease)
                 _, ttl_ms, expires_ms, _ = values
-                # A renewal changes no row, so a lease that was renewed during the copy must be sent again.
-                is_renewed = expires_ms - ttl_ms >= copy_started_ms
-                if is_renewed or not state.store.count_leased_keys(lease):
+                # A renewal changes no row, so ``read_changes`` misses it.
+                renewed_at_ms = expires_ms - ttl_ms
+                if renewed_at_ms >= copy_started_ms or not state.store.count_leased_keys(lease):
                     yield position, shard, values, 0
+
+
+def _iter_idempotency_keys(
+    state: MachineState, shards: Sequence[int], start: _Position
+) -> Iterator[_MetadataItem]:
+    """Yield the unexpired results of user-supplied idempotency keys."""
+    moving_shards = dict.fromkeys(shards)  # an ordered set
     results = [
-        (scoped_key, first_shard, stored)
-        for scoped_key, stored in state.idempotency_keys.export_rows()
+        (key, first_shard, stored)
+        for key, stored in state.idempotency_keys.export_rows()
         if (first_shard := stored.first_matching_shard(moving_shards)) is not None
-        and (_IDEMPOTENCY_KEYS, scoped_key) >= start
+        and (_IDEMPOTENCY_KEYS, key) >= start
     ]
-    for scoped_key, shard, (time_ms, fingerprint, result) in sorted(results):
+    for key, shard, (time_ms, fingerprint, result) in sorted(results):
         if (age_ms := state.time_ms - time_ms) < RETENTION_MS:
-            yield (
-                (_IDEMPOTENCY_KEYS, scoped_key),
-                shard,
-                (scoped_key, age_ms, fingerprint, result),
-                len(scoped_key) + len(result),
-            )
-    for row in sorted(
-        row for row in state.numbered_keys.export_rows() if (_CLIENTS, row.client) >= start[:2]
-    ):
-        # A client doesn't belong to a particular shard. Its entry is sent even if it has no results, because
-        # its low watermark tells the target which writes are settled.
-        client_results = sorted(
+            values = (key, age_ms, fingerprint, result)
+            yield (_IDEMPOTENCY_KEYS, key), shard, values, len(key) + len(result)
+
+
+def _iter_client_results(
+    state: MachineState, shards: Sequence[int], start: _Position
+) -> Iterator[_MetadataItem]:
+    """Yield a copy of a client's session for each of its results, containing only that result.
+
+    A session without results is sent once, as sequence number 0, because it also tells the target which of
+    the client's writes are finished, and must not be applied again.
+    """
+    moving_shards = dict.fromkeys(shards)  # an ordered set
+    start_section_and_client = start[:2]
+    sessions = sorted(
+        session
+        for session in state.numbered_keys.export_rows()
+        if (_CLIENTS, session.client) >= start_section_and_client
+    )
+    for session in sessions:
+        results = sorted(
             (seq, stored)
-            for seq, stored in row.results
+            for seq, stored in session.results
             if stored.first_matching_shard(moving_shards) is not None
         )
-        for index, seq in enumerate([seq for seq, _ in client_results] or [0]):
-            if (_CLIENTS, row.client, seq) >= start or not client_results:
-                packed = pack_client(row._replace(results=tuple(client_results[index : index + 1])))
-                yield (_CLIENTS, row.client, seq), shards[0], packed, len(packed[-1])
+        for index, seq in enumerate([seq for seq, _ in results] or [0]):
+            position = (_CLIENTS, session.client, seq)
+            if position >= start or not results:
+                values = pack_client(session._replace(results=tuple(results[index : index + 1])))
+                _, _, _, encoded_results = values
+                # A client doesn't belong to a particular shard, so it travels with the first.
+                yield position, shards[0], values, len(encoded_results)
 
 
 def _build_chunk(
@@ -256,12 +296,15 @@ def _first_sharded_lease_id(state: MachineState) -> int:
     return state.shards.first_lease
 
 
-def _export_lease(state: MachineState, lease: int) -> MovedLease:
-    """Return a lease's id, TTL, expiry time and origin, as if its shard had never been frozen."""
-    row = state.leases.get(lease)
-    assert row is not None
+def _export_lease(state: MachineState, lease_id: int) -> MovedLease:
+    """Return a lease in the form in which it is sent, as if its shard had never been frozen."""
+    lease = state.leases.get(lease_id)
+    assert lease is not None
     assert state.shards is not None
-    expires_ms = row.expires_ms
+    expires_ms = lease.expires_ms
     if expires_ms > MAX_TIME_MS:
-        expires_ms += state.shards.local_shards[state.leases.shard_of_lease(lease)].frozen_ms - PAUSED_MS
-    return lease, row.ttl_ms, max(0, expires_ms), row.origin
+        # Freezing has paused the lease, by setting its expiry to ``PAUSED_MS`` plus its remaining time.
+        remaining_ms = expires_ms - PAUSED_MS
+        frozen_at_ms = state.shards.local_shards[state.leases.shard_of_lease(lease_id)].frozen_ms
+        expires_ms = frozen_at_ms + remaining_ms
+    return lease_id, lease.ttl_ms, max(0, expires_ms), lease.origin

@@ -1,10 +1,14 @@
 """Execution of the steps that change a group's membership in a sharded store.
 
-A group can join a store, be confirmed, switch to another home cluster, leave, or be replaced. The steps are
-commands, defined in ``state_machine/commands/steps.py``. See decision 48 for the design.
+A *group* is a Raft cluster that serves some of the shards. One group, the *home cluster*, coordinates the
+others by sending them *steps*: the commands in ``state_machine/commands/steps.py``. A group can join a store,
+be confirmed as a member, switch to another home cluster, leave, or be replaced by a restored cluster. See
+docs/decisions/48-identity-of-groups.md for the design.
 
-Any step may be delayed or duplicated, so each step identifies the state that it expects. The functions here
-return a rejection reason, or "" on success.
+Any step may be delayed or duplicated, so each step identifies the state that it expects. The ``home``
+arguments are the sender's *incarnation*: its cluster id, which changes when it is restored from a backup.
+
+All functions here that return a string return a rejection reason, or "" on success.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from raftkv.state_machine.store.lease import MAX_NATIVE_ID, MIN_ID, NO_SHARD
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 
-_OWNED_SHARD = LocalShard(ShardStage.SERVING, 1, has_rows=True)
+_OWNED_SHARD = LocalShard(ShardStage.SERVING, epoch=1, has_rows=True)
 
 
 def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
@@ -36,8 +40,9 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
     Return "" if the step was applied, or the rejection reason if it had no effect. Raises ValueError if the
     step is malformed.
     """
+    # ``Fence`` is accepted from any sender. For the other two, ``_reject_if_outdated`` checks the sender.
     if not home and not isinstance(step, steps.Fence | steps.Confirm | steps.Leave):
-        raise ValueError("it doesn't name a home cluster")
+        raise ValueError("the step doesn't name a home cluster")
     match step:
         case steps.Begin():
             return _initialize_home_cluster(state, home, step.group, tuple(step.urls))
@@ -48,6 +53,7 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
             return _join_store(state, membership, step.revision)
         case steps.TakeOver():
             return _take_over_as_home(state, home, step.table)
+    # The remaining steps require the cluster to be a group already.
     if (shards := state.shards) is None:
         return "this cluster isn't a group of a sharded store"
     match step:
@@ -57,7 +63,8 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
         case steps.Follow():
             if reason := _switch_home_cluster(state, shards.membership, home, step.store_id, step.former):
                 return reason
-            return _skip_to_revision(state, step.revision)
+            _skip_to_revision(state, step.revision)
+            return ""
         case steps.Confirm():
             if reason := _reject_if_outdated(shards, home, step.changed_at):
                 return reason
@@ -75,33 +82,43 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
 
 def _initialize_home_cluster(state: MachineState, home: str, name: str, urls: tuple[str, ...]) -> str:
     """Make this cluster the home cluster of a new sharded store, owning all shards."""
-    # Round up to a multiple of SHARDS.
+    # Lease ids from ``first_lease`` onward encode their shard, as the id modulo SHARDS. Round up to a
+    # multiple.
     first_lease = -(-state.leases.next_id // SHARDS) * SHARDS
-    membership = GroupMembership(name, home, home, home, GroupStatus.MEMBER, first_lease)
+    # This cluster's id also becomes the id of the store, and of its first group.
+    membership = GroupMembership(
+        name, store_id=home, group_id=home, home=home, status=GroupStatus.MEMBER, first_lease=first_lease
+    )
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
     if reason := _become_group(state, membership, _OWNED_SHARD):
         return reason
     table = ShardOwnerTable(
-        name, {name: GroupEntry(home, home, urls)}, [ShardOwner(name)] * SHARDS, home, first_lease
+        home=name,
+        groups={name: GroupEntry(id=home, cluster_id=home, urls=urls)},
+        owners=[ShardOwner(name)] * SHARDS,
+        store_id=home,
+        first_lease=first_lease,
     )
-    state.store.put(TABLE_KEY, table.encode(), None)
+    state.store.put(TABLE_KEY, table.encode(), content_type=None)
     return ""
 
 
 def _join_store(state: MachineState, membership: GroupMembership, revision: int) -> str:
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
-    if next(state.store.rows(FIRST_KEY, None), None) is not None:
+    has_client_keys = next(state.store.rows(FIRST_KEY, None), None) is not None
+    if has_client_keys:
         return "this cluster has keys: only an empty one can join"
     if reason := _become_group(state, membership, LocalShard()):
         return reason
     state.timeline.on_store_joined(state.store.revision)
     state.store.history.compact(state.store.revision)
-    return _skip_to_revision(state, revision)
+    _skip_to_revision(state, revision)
+    return ""
 
 
-def _skip_to_revision(state: MachineState, revision: int) -> str:
+def _skip_to_revision(state: MachineState, revision: int) -> None:
     """Raise the store's revision and the next lease id to at least ``revision``.
 
     ``revision`` exceeds all revisions, fencing tokens and lease ids that clients may remember from a replaced
@@ -109,28 +126,31 @@ def _skip_to_revision(state: MachineState, revision: int) -> str:
     """
     state.store.revision = max(state.store.revision, revision)
     state.leases.next_id = max(state.leases.next_id, revision)
-    return ""
 
 
 def _take_over_as_home(state: MachineState, home: str, encoded_table: bytes) -> str:
     """Make this cluster the home cluster, after it was restored from a backup that predates sharding."""
     try:
         table = ShardOwnerTable.decode(encoded_table)
-        ids = (table.home, table.store_id, table.groups[table.home].id)
+        name = table.home
+        store_id = table.store_id
+        group_id = table.groups[name].id
         first_lease = int(table.first_lease)
     except (LookupError, TypeError, OverflowError) as error:
-        raise ValueError(f"not a table: {error}") from None
-    if {type(identifier) for identifier in ids} != {str} or not 0 <= first_lease <= MAX_NATIVE_ID:
-        raise ValueError("not a table")
-    membership = GroupMembership(*ids, home, GroupStatus.WAITING, first_lease)
+        raise ValueError(f"the shard owner table can't be decoded: {error}") from None
+    has_valid_ids = all(type(identifier) is str for identifier in (name, store_id, group_id))
+    if not has_valid_ids or not 0 <= first_lease <= MAX_NATIVE_ID:
+        raise ValueError("the shard owner table has invalid ids")
+    membership = GroupMembership(name, store_id, group_id, home, GroupStatus.WAITING, first_lease)
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
     # Existing leases with ids of ``first_lease`` or above would be misread as encoding a shard.
-    if state.leases.list_page(membership.first_lease - 1, 1):
+    if state.leases.list_page(after=membership.first_lease - 1, limit=1):
         return "clients have created leases, locks or keys with a TTL since the restore. Wait until they end"
     if reason := _become_group(state, membership, _OWNED_SHARD):
         return reason
-    state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), None)
+    # Only the other groups' copies of the table have version numbers.
+    state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None)
     return ""
 
 
@@ -152,8 +172,9 @@ def _become_group(state: MachineState, membership: GroupMembership, initial_shar
     """Initialize this cluster's sharding state, with every shard set to ``initial_shard``."""
     leases = state.leases
     # Only etcd clients can choose lease ids outside of 0 < id < next_id, so check both ends of that range.
-    boundary_leases = leases.list_page(MIN_ID - 1, 1) + leases.list_page(leases.next_id - 1, 1)
-    if any(not 0 < lease < leases.next_id for lease, _ in boundary_leases):
+    lowest = leases.list_page(after=MIN_ID - 1, limit=1)
+    first_from_next_id = leases.list_page(after=leases.next_id - 1, limit=1)
+    if any(not 0 < lease_id < leases.next_id for lease_id, _ in lowest + first_from_next_id):
         return "clients of etcd's API have leases here, and can't use a sharded store"
     state.shards = GroupShardState(membership, [initial_shard] * SHARDS)
     leases.first_sharded_id = membership.first_lease
@@ -169,28 +190,30 @@ def _switch_home_cluster(
     state: MachineState, current: GroupMembership, home: str, store_id: str, former_home: str
 ) -> str:
     if (current.home, current.store_id) == (home, store_id):
+        # The step is a retry.
         return ""
     if current.status is GroupStatus.REPLACED or current.home != former_home:
-        return "another home cluster has claimed it meanwhile"
+        return "another home cluster has claimed the group in the meantime"
     _update_membership(state, current._replace(home=home, store_id=store_id))
     return ""
 
 
 def _reject_if_outdated(shards: GroupShardState, home: str, expected_revision: int) -> str:
+    """Reject a step unless this group's home cluster sent it, for the current state of the membership."""
     current = shards.membership
     is_expected = home != "" and (current.home, current.changed_revision) == (home, expected_revision)
     if is_expected and current.status is not GroupStatus.REPLACED:
         return ""
-    return "the group has changed meanwhile"
+    return "the group's membership has changed in the meantime"
 
 
 def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequence[int], stages: bytes) -> str:
-    """Make the group a member, with the shard stages and epochs assigned by the home cluster.
+    """Make the group a member, with the shard states that ``owners.plan_confirmation`` assigned.
 
-    See ``owners.plan_confirmation``.
+    ``epochs`` and ``stages`` have one element per shard: the number of its last move, and its ``ShardStage``.
     """
     if shards.is_member:
-        return "the group is confirmed already"
+        return "the group is already confirmed"
     revision = state.store.revision
     confirmed = [
         LocalShard(
@@ -198,6 +221,7 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
             epoch,
             departure_revision=revision,
             arrival_revision=revision,
+            # A shard that this group doesn't own (REFUSED) may have leftover keys, or a partial copy.
             has_rows=stage is not ShardStage.REFUSED or old.has_rows or old.last_chunk > 0,
         )
         for old, epoch, stage in zip(shards.local_shards, epochs, map(ShardStage, stages), strict=True)
@@ -205,6 +229,7 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
     for shard, local in enumerate(confirmed):
         shards.set_shard(shard, local)
     _update_membership(state, shards.membership._replace(status=GroupStatus.MEMBER))
+    # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
     for shard in (NO_SHARD, *compress(range(SHARDS), shards.serving)):
         state.leases.resume(shard, state.time_ms)
     return ""
@@ -213,7 +238,8 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
 def _leave_store(state: MachineState, shards: GroupShardState) -> str:
     if shards.is_member and any(local.is_complete for local in shards.local_shards):
         return "the group has shards"
-    # Drop the history, because a removed group misses purges, and may be added back later.
+    # Drop the history. A removed group misses purges, which erase a key's old values, and would expose those
+    # values if it were added back later.
     if shards.is_member:
         state.timeline.start_history_at(state.store.revision)
         state.store.history.compact(state.store.revision)

@@ -1,6 +1,12 @@
 """Execution of the steps that move a shard from a source group to a target group.
 
-``state_machine/engine/shards.py`` describes the protocol. A move preserves these properties:
+A *group* is a Raft cluster that serves some of the shards, and the *home cluster* is the group that
+coordinates moves. Each step is a command in one group's log, and identifies its move by a number, the
+*epoch*. The target applies ``Prepare`` and then ``Import`` for each chunk of *rows* (stored values with their
+metadata). ``Freeze`` stops the source, ``Activate`` starts the target, and ``Drop`` and ``Sweep`` clean up.
+``Refuse`` and ``Thaw`` abort a move. See ``state_machine/engine/shards.py`` for details.
+
+A move preserves these properties:
 
 - Rows keep their revisions, so entity tags and fencing tokens stay valid.
 - The target's revision is raised to at least the source's, so a key's revision never decreases.
@@ -49,8 +55,9 @@ def execute(state: MachineState, home: str, step: ShardingStep) -> Result:
             result = _reject_step(state, "this cluster is no member of a store with that home cluster")
     except ValueError as error:
         return MalformedResult(f"not a step of a move: {error}")
-    if isinstance(result, EmptyResult) and state.shards is not None:
-        state.store.put(STATE_KEY, state.shards.encode(), None)
+    succeeded = isinstance(result, EmptyResult)
+    if succeeded and state.shards is not None:
+        state.store.put(STATE_KEY, state.shards.encode(), content_type=None)
         return EmptyResult(state.store.revision)
     return result
 
@@ -58,7 +65,7 @@ def execute(state: MachineState, home: str, step: ShardingStep) -> Result:
 def chunk_number(copy_id: int, position: int) -> int:
     """Return the number that identifies the chunk at ``position`` (starting at 1) in a copy of a shard.
 
-    ``copy_id``, which is below 2**30, distinguishes the copies made by different movers. Their chunks must
+    ``copy_id``, which is below 2**30, distinguishes separate attempts to copy the shard. Their chunks must
     not be mixed, because their rows were read at different times.
     """
     return copy_id * _CHUNKS_PER_COPY + position
@@ -82,6 +89,7 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
     shard = step.shard
     epoch = step.epoch
     local = shards.local_shards[step.shard]
+    # ``pieces`` is the number of the last chunk that was sent. If it differs, this isn't the complete copy.
     if isinstance(step, steps.Activate) and step.pieces != local.last_chunk:
         return _reject_step(
             state, f"shard {shard} has piece {local.last_chunk} as its last, not {step.pieces}"
@@ -93,12 +101,14 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
         )
     match step:
         case steps.Activate():
+            # ``frozen_at`` and ``frozen_ms`` are the source's revision and clock when it froze the shard.
             state.store.revision = max(state.store.revision, step.frozen_at)
             state.leases.next_id = max(state.leases.next_id, step.next_lease)
             updated = updated._replace(
                 departure_revision=step.frozen_at, arrival_revision=state.store.revision
             )
-            # The leases' expiry times are still in the source's cluster time.
+            # The leases' expiry times are still on the source's clock. Shift them by the difference between
+            # the clocks, so that each lease has as much time left as it had at the freeze.
             state.leases.resume(shard, state.time_ms - step.frozen_ms)
         case steps.Freeze():
             updated = updated._replace(frozen_revision=state.store.revision, frozen_ms=state.time_ms)
@@ -120,21 +130,25 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     local = shards.local_shards[chunk.shard]
     is_first = number % _CHUNKS_PER_COPY == 1
     is_next = (number == local.last_chunk + 1) if local.last_chunk else is_first
+    # ``has_rows`` means that leftovers from before this copy haven't been swept yet.
     if local.stage is not ShardStage.STAGING or local.epoch != chunk.epoch or local.has_rows or not is_next:
         return _reject_step(state, f"shard {shard} doesn't expect piece {number} of move {chunk.epoch}")
     _check_chunk(shards, chunk)
-    clients = [_with_local_time(unpack_client(row), state.time_ms) for row in chunk.clients]
+    # Decode the client sessions and results that deduplicate retries. This can fail, so it comes first.
+    clients = [_with_local_time(unpack_client(values), state.time_ms) for values in chunk.clients]
     stored_results = [
         (scoped_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
         for scoped_key, age_ms, fingerprint, result in chunk.results
     ]
-    # ``rows`` is None once all rows have arrived. Drop the leases without keys, because they may have expired
-    # or been revoked in the source during the copy.
+    # ``rows`` is None in the first chunk after all rows have arrived. Drop the leases without keys, because
+    # they may have expired or been revoked in the source during the copy. Any that still exist are sent
+    # again.
     if chunk.rows is None:
         for lease in state.leases.list_without_keys(shard, state.store.leased_keys.counts):
             state.leases.remove(lease)
     state.store.revision = max(state.store.revision, chunk.revision)
     for lease, ttl_ms, expires_ms, origin in chunk.leases:
+        # Adding ``PAUSED_MS`` to the expiry time pauses the lease, until ``Activate`` resumes it.
         state.leases.add(lease, Lease.from_origin(ttl_ms, PAUSED_MS + expires_ms, origin))
     state.store.import_rows(chunk.rows or ())
     for scoped_key, result in stored_results:
@@ -172,6 +186,7 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     if any(shard_of_row(key) != shard for key in step.keys):
         raise ValueError("a key of another shard")
     if step.keys:
+        # A row of None deletes the key. Then remove the leases that have lost their last key.
         state.store.import_rows([(key, None) for key in step.keys])
         for lease in state.store.emptied_leases:
             if state.leases.shard_of_lease(lease) == shard:
@@ -186,10 +201,10 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     return EmptyResult(state.store.revision)
 
 
-def _with_local_time(row: ClientRow, time_ms: int) -> ClientRow:
-    """Return ``row`` with the source's timestamps replaced by this group's cluster time."""
-    results = tuple((seq, stored._replace(time_ms=time_ms)) for seq, stored in row.results)
-    return row._replace(last_used_ms=time_ms, results=results)
+def _with_local_time(session: ClientRow, time_ms: int) -> ClientRow:
+    """Return a client's session with the source's timestamps replaced by this group's ``time_ms``."""
+    results = tuple((seq, stored._replace(time_ms=time_ms)) for seq, stored in session.results)
+    return session._replace(last_used_ms=time_ms, results=results)
 
 
 def _reject_step(state: MachineState, detail: str) -> RejectedResult:

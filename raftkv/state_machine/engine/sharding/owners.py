@@ -1,11 +1,17 @@
-"""The shard owner table, which the home cluster maintains, and the logic that plans each step of a move.
+"""The shard owner table, and the logic that plans each step of a shard's move.
+
+A *group* is a Raft cluster that serves some of the shards. One group, the *home cluster*, maintains the
+table. A group's *incarnation* is its cluster id, which changes when it is restored from a backup. A new or
+restored group serves nothing until the home cluster has *confirmed* it.
 
 A *mover* drives a shard from its source group to a target group. Movers are stateless: a mover reads the
 table and the shard's state in both groups, performs the ``next_action``, and repeats. It is safe to run two
 movers concurrently.
 
-Each move of a shard has a higher *epoch* than the last. ``state_machine/engine/shards.py`` describes the
-steps.
+Each move of a shard has a higher *epoch* than the last. Its steps are ``Prepare`` (the target accepts a
+copy), ``Freeze`` (the source stops serving), ``Activate`` (the target starts serving), ``Drop`` (the source
+releases the shard) and ``Sweep`` (leftover keys are deleted). To abort a move, the target applies ``Refuse``,
+and then the source applies ``Thaw``. See ``state_machine/engine/shards.py`` for details.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ class ShardOwner(NamedTuple):
     target: str = ""
     # Whether the move is being aborted.
     is_aborting: bool = False
-    # A group that may still have rows of the shard.
+    # A group that may still have leftover keys of the shard, or "" if there is none.
     former_group: str = ""
     # The group that the shard should move to next, or "" if it stays.
     desired_group: str = ""
@@ -45,7 +51,7 @@ class ShardOwner(NamedTuple):
 
 
 class GroupIdentity(NamedTuple):
-    """The ids by which groups identify each other (decision 48).
+    """The ids by which groups identify each other (docs/decisions/48-identity-of-groups.md).
 
     An unsharded cluster has only an incarnation.
     """
@@ -94,20 +100,21 @@ class ShardOwnerTable(NamedTuple):
     # Indexed by shard.
     owners: Sequence[ShardOwner]
     store_id: str = ""
-    # See ``GroupMembership.first_lease``.
+    # Lease ids from this value onward encode their shard. Lower ids predate sharding.
     first_lease: int = 0
-    # The incarnations that were replaced.
+    # The incarnations that were replaced by restored clusters.
     fenced: Sequence[str] = ()
-    # The home cluster's revision at which the table was stored. The home cluster itself stores 0 here.
+    # In another group's copy of the table: the home cluster's revision at which the table was stored. The
+    # home cluster itself stores 0 here.
     version: int = 0
     # In another group's copy of the table: the version of the users, roles and tokens copied along with it.
     accounts_version: int = 0
-    # The last three fields record when history was last lost because a group left the store. They aren't
-    # encoded if that never happened. ``lost_ms`` is the wall time, which is only for display.
+    # A group that leaves the store takes the change history of its keys with it. The last three fields record
+    # when that last happened, and aren't encoded if it never did. This is the wall time, only for display.
     lost_ms: int = 0
     # The home cluster's revision at that time.
     lost_revision: int = 0
-    # The home cluster's history time at that time.
+    # The same instant on the clock that timestamps the home cluster's history (``Timeline``).
     lost_history_ms: int = 0
 
     @property
@@ -132,7 +139,9 @@ class ShardOwnerTable(NamedTuple):
             for group, epoch, target, is_aborting, former, desired, reason in self.owners
         ]
         groups = [(name, *self.groups[name]) for name in names]
-        other_fields = self[3:] if self.lost_ms else self[3:-3]
+        other_fields = [self.store_id, self.first_lease, self.fenced, self.version, self.accounts_version]
+        if self.lost_ms:
+            other_fields += [self.lost_ms, self.lost_revision, self.lost_history_ms]
         return bytes(msgpack.packb((self.home, groups, owners, *other_fields)))
 
     @staticmethod
@@ -152,7 +161,7 @@ class ShardOwnerTable(NamedTuple):
         )
 
     def involved_groups(self) -> set[str]:
-        """Return the names of the groups that own a shard or take part in a move."""
+        """Return the names of the groups that own a shard or take part in a move. May also contain ""."""
         return {
             name
             for owner in self.owners
@@ -191,8 +200,10 @@ def next_action(
     in_target = get_local_shard(target)
     in_source = get_local_shard(source)
     if in_target.epoch == epoch and in_target.stage is ShardStage.SERVING:
+        # The move has succeeded.
         return ShardOwner(target, epoch, former_group=source, desired_group=owner.desired_group)
     if in_target.epoch == epoch and in_target.stage is ShardStage.REFUSED:
+        # The move was aborted. Once the source serves the shard again, record that in the table.
         has_thawed = in_source.stage is ShardStage.SERVING and in_source.epoch == epoch
         reverted_owner = ShardOwner(
             source,
@@ -207,6 +218,7 @@ def next_action(
     if in_target.epoch != epoch:
         return SendStepAction(target, steps.Prepare)
     if in_target.has_rows:
+        # Leftovers from an earlier move must be deleted before the copy starts.
         return SendStepAction(target, steps.Sweep)
     is_frozen = in_source.stage is ShardStage.FROZEN and in_source.epoch == epoch
     return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(source, steps.Freeze)
@@ -236,8 +248,8 @@ def has_leftover_data(owner: ShardOwner, local: LocalShard) -> bool:
 def plan_confirmation(owner: ShardOwner, group: str, local: LocalShard) -> tuple[ShardStage, ShardOwner]:
     """Return the stage that a shard gets when ``group`` is confirmed, and the shard's updated owner.
 
-    The caller must store the owner before confirming the group. ``local`` is the shard's current state in
-    that group, which may come from a backup.
+    A shard that the group doesn't own becomes REFUSED. The caller must store the owner before confirming the
+    group. ``local`` is the shard's current state in that group, which may come from a backup.
     """
     if not owner.target:
         stage = ShardStage.SERVING if group == owner.group else ShardStage.REFUSED
@@ -256,9 +268,11 @@ def recover_owner(
 ) -> ShardOwner:
     """Determine a shard's owner from its state in every group, after the home cluster was restored.
 
-    ``live_groups`` are the groups that weren't restored. A live group that serves the shard keeps it. Other
-    groups may have a copy from before the shard moved, so otherwise the group that had it most recently
-    becomes the owner.
+    ``owner`` is the shard's entry in the old table, and ``home`` is the home cluster's group name.
+    ``live_groups`` are the groups that weren't restored.
+
+    A live group that serves the shard keeps it. Failing that, the group that had it most recently becomes the
+    owner, because restored groups may have a copy from before the shard moved.
     """
     epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
     # Rank the groups that have a complete copy by (live and serving, epoch, serving).
@@ -272,20 +286,22 @@ def recover_owner(
         if local.is_complete
     }
     if not groups_by_rank:
-        return ShardOwner(
-            owner.group if owner.group in state_by_group and owner.group not in live_groups else home, epoch
-        )
+        # No group has the shard's data. Assign it to a restored group, which will serve it once confirmed.
+        was_owner_restored = owner.group in state_by_group and owner.group not in live_groups
+        return ShardOwner(owner.group if was_owner_restored else home, epoch)
     best_group = groups_by_rank[max(groups_by_rank)]
-    # Record an aborting move, so that the shard is thawed in the same way as after any rejected move.
+    # If the shard is frozen, record a fictitious move to the home cluster that is being aborted. The mover
+    # then thaws the shard, as after any aborted move.
     if best_group in live_groups and state_by_group[best_group].stage is ShardStage.FROZEN:
-        return ShardOwner(best_group, state_by_group[best_group].epoch, home, is_aborting=True)
+        return ShardOwner(best_group, state_by_group[best_group].epoch, target=home, is_aborting=True)
     # Keep the highest epoch, because a group only accepts moves with a higher epoch than its last move.
     return ShardOwner(best_group, epoch)
 
 
 def start_move(owner: ShardOwner) -> ShardOwner:
     """Return ``owner`` with a move to its desired group started, or unchanged if no move can start now."""
-    group, epoch, target, _, former_group, desired_group, _ = owner
-    if target or former_group or desired_group in ("", group):
+    if owner.target or owner.former_group or owner.desired_group in ("", owner.group):
         return owner
-    return ShardOwner(group, epoch + 1, desired_group, desired_group=desired_group)
+    return ShardOwner(
+        owner.group, owner.epoch + 1, target=owner.desired_group, desired_group=owner.desired_group
+    )

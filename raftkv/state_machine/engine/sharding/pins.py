@@ -1,7 +1,7 @@
-"""Finding the keys that pin their shards to the home cluster.
+"""Finding the keys that pin their shards to the home cluster: the cluster that existed before sharding.
 
 A key *pins* its shard, which prevents it from moving, if the key is attached to a lease that predates
-sharding.
+sharding. Such a lease may have keys in many shards, so it can't move with any of them.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ def collect_pins(state: MachineState, pinned_shards: dict[int, PinnedShard]) -> 
     """
     for lease_id, _ in state.leases.rows():
         if state.shards is not None and lease_id >= state.shards.first_lease:
+            # This lease and all later leases were created after sharding.
             return
         yield
         if (lease := state.leases.get(lease_id)) is None:
@@ -49,6 +50,7 @@ def _describe_key(key: bytes) -> tuple[str, str]:
     """Return a key's kind (such as "lock" or "key") and its truncated name, for display."""
     for prefix, kind in _KINDS_BY_PREFIX.items():
         if key.startswith(prefix):
+            # Such a key has the form ``prefix NAME NUL SUFFIX``.
             name = key.removeprefix(prefix).partition(b"\0")[0]
             return kind, format_stored_key(name[:_MAX_NAME_BYTES])
     return "key", format_stored_key(key[:_MAX_NAME_BYTES])
