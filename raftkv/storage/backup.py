@@ -22,6 +22,7 @@ from raftkv.storage.snapshot import MAGIC, CorruptSnapshotError, SnapshotReader
 _COMPRESSION_MAGICS = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
 # The magic number of bbolt, the database format of etcd snapshots.
 _BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
+_BOLT_MAGIC_OFFSET = 16
 
 
 class CorruptBackupError(FatalNodeError):
@@ -39,7 +40,7 @@ class NotABackupError(FatalNodeError):
         hint = ""
         if head.startswith(_COMPRESSION_MAGICS):
             hint = ". It is compressed: decompress it first"
-        elif head[16:20] == _BOLT_MAGIC:
+        elif head.startswith(_BOLT_MAGIC, _BOLT_MAGIC_OFFSET):
             hint = ". It is a snapshot of etcd: use raftkv import etcd-snapshot"
         super().__init__(f"{path} is not a raftkv backup{hint}", EXIT_CORRUPT)
 
@@ -50,9 +51,9 @@ class BackupSummary:
 
     # The node that the backup was taken from, and its cluster.
     source: FileOwner
-    # The ids of the source cluster and its predecessors (``consensus/lineage.py``).
+    # The ids of the source cluster, and of the clusters that it was restored from or replaced.
     cluster_ids: tuple[str, ...]
-    # The last entry that the backup covers.
+    # The last Raft log entry that the backup covers.
     meta: SnapshotMeta
     size_bytes: int
     # The SHA-256 of the whole file, in hexadecimal.
@@ -82,6 +83,7 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
                 except ValueError as error:
                     raise CorruptBackupError(path, offset, str(error)) from error
                 offset = reader.offset
+            # A snapshot's ``extra`` field holds the encoded cluster membership, if any.
             lineage = decode_membership(reader.extra).cluster_ids if reader.extra else ()
             cluster_ids = lineage or (reader.owner.cluster_id,)
             return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashing_file.digest)

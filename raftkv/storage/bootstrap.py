@@ -2,12 +2,15 @@
 
 Until the node belongs to a cluster, it has cast no votes and acknowledged no entries, so it has no log. Its
 directory holds only the identity file and, if it was restored from a backup, *seed data*: a snapshot in
-``restored/`` (``NodeIdentity.starting_data``).
+``restored/``, which ``NodeIdentity.starting_data`` describes.
 
 - ``initialize_log`` creates the log before it writes the cluster id to the identity file. A crash between the
   two steps leaves a log next to an identity without a cluster id, and that log is recreated.
 - The new log looks as if the node had installed the seed data as a snapshot.
 - A restore writes the identity file last, so ``restored/`` is incomplete if that file is missing.
+
+The log consists of segment files and a *manifest*, which records where the log ends and the node's
+*incarnation* (a counter of its starts).
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ SEED_DATA_NAME = "restored"
 
 # A directory that contains only these names counts as empty.
 _IGNORED_NAMES = frozenset({LOCK_NAME, "lost+found"})
+# The placeholder cluster id in the seed data's file header, which is written before the cluster exists.
 _NO_CLUSTER = "0" * 16
 
 
@@ -97,6 +101,8 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
             f"{node_id!r}; give each node its own --data-dir",
             EXIT_CONFIG,
         )
+    # Either the directory is new, or it was set up under another node id but never joined a cluster. In the
+    # second case, take it over along with its seed data.
     seed_data = None if identity is None else identity.starting_data
     identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
     write_identity(files, directory, identity)
@@ -112,7 +118,7 @@ def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -
     identity = read_identity(files, directory)
     if identity is not None and identity.cluster_id:
         return identity
-    manifest, _ = try_read_manifest(files, directory, None)
+    manifest, _ = try_read_manifest(files, directory, owner=None)
     # Creating the log uses incarnation 1, so only a higher number shows that a member has run.
     if manifest is not None and manifest.incarnation > 1:
         raise FatalNodeError(
@@ -124,13 +130,14 @@ def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -
 
 
 def _check_directory_unused(files: FileSystem, directory: Path) -> None:
+    """Raise ``FatalNodeError`` if a directory without an identity file has seed data, a log or snapshots."""
     names = _list_directory(files, directory)
     if SEED_DATA_NAME in names:
         raise FatalNodeError(
             f"{directory}: raftkv restore did not finish. Empty the directory and run it again",
             EXIT_CORRUPT,
         )
-    if segment_paths(directory, names) or SnapshotStore(files, directory, None).list_paths():
+    if segment_paths(directory, names) or SnapshotStore(files, directory, owner=None).list_paths():
         raise FatalNodeError(
             f"{directory}: there is a log, but no {IDENTITY_NAME} file. If an older release wrote it, start "
             "that release, take a backup with raftkv backup, and restore it with this release",
@@ -139,7 +146,7 @@ def _check_directory_unused(files: FileSystem, directory: Path) -> None:
 
 
 def check_directory_empty(files: FileSystem, directory: Path) -> None:
-    """Raise ``FatalNodeError`` (exit code 73) unless ``directory``, which must exist, is empty."""
+    """Raise ``FatalNodeError`` unless ``directory``, which must exist, is empty."""
     names = [name for name in _list_directory(files, directory) if name not in _IGNORED_NAMES]
     if names:
         raise FatalNodeError(
@@ -194,42 +201,52 @@ def initialize_log(
 ) -> NodeIdentity:
     """Create the log, make the node a member of the new cluster, and return its new identity.
 
-    Everything is durable on return. The chunks of any seed data are copied through ``convert``, which may
-    take a long time. Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+    Everything is durable on return. Any seed data is copied, which may take a long time. ``convert`` can
+    rewrite its chunks on the way, e.g. to raise the revision; the default leaves them unchanged.
+
+    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
     assert not identity.cluster_id, "a directory can't change its cluster"
-    member = replace(
+    member_identity = replace(
         identity,
         cluster_id=initial_state.cluster_id,
         contacts=dict(initial_state.contacts),
         starting_data=None,
     )
-    snapshots = SnapshotStore(files, directory, member.owner)
+    snapshots = SnapshotStore(files, directory, member_identity.owner)
+
+    # Remove any log that an interrupted attempt or ``leave_cluster`` left behind.
     names = _list_directory(files, directory)
     manifest_paths = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
     _remove_durably(files, [*manifest_paths, *segment_paths(directory, names), *snapshots.list_paths()])
+
+    # Install the seed data as a snapshot. Without initial entries, the peers send all the data instead.
     seed_data = identity.starting_data if initial_state.entries else None
     last = NO_SNAPSHOT if seed_data is None else seed_data.last
     if seed_data is not None:
-        restored = SnapshotStore(files, directory / SEED_DATA_NAME, None)
+        restored = SnapshotStore(files, directory / SEED_DATA_NAME, owner=None)
         with restored.open(last) as reader:
             _write_snapshot(snapshots, last, convert(reader))
-    wal = Wal.resume(files, directory, member.owner, WalRecovery(), SEGMENT_BYTES)
+
+    # Resuming from an empty recovery result creates a new log.
+    wal = Wal.resume(files, directory, member_identity.owner, WalRecovery(), SEGMENT_BYTES)
     try:
         if initial_state.entries:
             wal.commit([_build_initial_write(last, initial_state)])
     finally:
         wal.close_cleanly()
-    write_identity(files, directory, member)
+
+    # Writing the identity is the commit point. Only then can the seed data be deleted.
+    write_identity(files, directory, member_identity)
     if identity.starting_data is not None:
-        _remove_durably(files, SnapshotStore(files, directory / SEED_DATA_NAME, None).list_paths())
-    return member
+        _remove_durably(files, SnapshotStore(files, directory / SEED_DATA_NAME, owner=None).list_paths())
+    return member_identity
 
 
 def has_empty_log(
     files: FileSystem, directory: Path, identity: NodeIdentity, *, any_term: bool = False
 ) -> bool:
-    """Return whether the node belongs to a cluster but has never stored a log entry.
+    """Return whether the node, which must belong to a cluster, has never stored a log entry.
 
     Unless ``any_term`` is true, the node must not have stored a term either. Raises ``FatalNodeError``.
     """
@@ -237,11 +254,14 @@ def has_empty_log(
     if len(parse_segment_names(names)) != 1 or SnapshotStore(files, directory, identity.owner).list_paths():
         return False
     try:
-        log = recover_complete_log(files, directory, identity.owner)[0].log
+        recovery, _ = recover_complete_log(files, directory, identity.owner)
     except CorruptionError:
         # Startup will repair or report the corruption.
         return False
-    if log.summary.tail.index or log.lost_end is not NOTHING_LOST:
+    log = recovery.log
+    has_stored_entries = log.summary.tail.index > 0
+    has_lost_entries = log.lost_end is not NOTHING_LOST
+    if has_stored_entries or has_lost_entries:
         return False
     return any_term or log.hard_state == NO_HARD_STATE
 
@@ -261,12 +281,13 @@ def leave_cluster(files: FileSystem, directory: Path, identity: NodeIdentity) ->
 
 
 def _build_initial_write(last: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:
+    """Return the write that stores the initial entries in a new term, after the position ``last``."""
     term = Term(last.term + 1)
     entries = tuple(
         Entry(Index(last.index + number), term, kind, last.time_ms, data)
         for number, (kind, data) in enumerate(initial_state.entries, start=1)
     )
-    return StorageWrite(HardState(term, None), entries, last if last.index else None)
+    return StorageWrite(HardState(term, voted_for=None), entries, boundary=last if last.index else None)
 
 
 def _write_snapshot(snapshots: SnapshotStore, last: SnapshotMeta, chunks: Iterable[bytes]) -> None:

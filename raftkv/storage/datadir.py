@@ -21,6 +21,7 @@ _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 _MAX_DISK_SHARE = 32
 # Maximum total size of the reserve.
 _MAX_BYTES = 32 << 20
+# The reserve is split into up to this many files, so that it can be released in steps.
 _RESERVE_FILES = 8
 _MIN_FILE_BYTES = 8192
 # Space that startup may need for files other than the log.
@@ -45,6 +46,7 @@ class DiskSpaceReserve:
             reserve_bytes = min(_MAX_BYTES, usage.total_bytes // _MAX_DISK_SHARE)
             file_bytes = max(_MIN_FILE_BYTES, reserve_bytes // _RESERVE_FILES)
             existing_names = self._list_files()
+            # Allocate only if more than the reserve's own size would remain free.
             if usage.free_bytes > 2 * reserve_bytes:
                 for number in range(reserve_bytes // file_bytes):
                     path = self._directory / f"RESERVE.{number}"
@@ -87,7 +89,10 @@ LOCK_NAME = "LOCK"
 
 
 def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
-    """Create the directory ``path`` if needed, and lock it. Raises ``FatalNodeError`` (exit code 73)."""
+    """Create the directory ``path`` if needed, lock it, and free reserved space if startup needs it.
+
+    Raises ``FatalNodeError`` with ``EXIT_UNUSABLE`` on failure.
+    """
     try:
         files.make_directory(path)
         # Fail now if the directory can't be listed. Otherwise it would look empty.
@@ -116,7 +121,7 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
 def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
     """Renew the lock on the data directory ``path``, in case its ``LOCK`` file was deleted.
 
-    Raises ``FatalNodeError`` (exit code 73) if another process has taken the lock, or ``OSError``.
+    Raises ``FatalNodeError`` if another process has taken the lock, or ``OSError``.
     """
     try:
         lock.renew()

@@ -1,8 +1,9 @@
 """The marker file that distinguishes a deliberately discarded log from a corrupt log.
 
-A node may discard its log when its disk is full (decision 114). It creates the empty file ``DISCARDING``
-before deleting anything, and removes the file once a snapshot or a repair has replaced the log. Safety
-doesn't depend on the marker: without it, startup repairs the same gap, but reports it as corruption.
+A node may discard its log when its disk is full (``docs/decisions/114-full-disks.md``). It creates the empty
+file ``DISCARDING`` before deleting anything, and removes the file once a snapshot or a *repair* has replaced
+the log. After a repair, the node gets the missing data from the other members. Safety doesn't depend on the
+marker: without it, startup repairs the same gap, but reports it as corruption.
 """
 
 from __future__ import annotations
@@ -50,12 +51,12 @@ class DiscardMarker:
                     raise
 
     def remove(self) -> None:
-        """Remove the file, if it exists."""
+        """Remove the marker, if it exists."""
         if self.exists():
             self._remove_durably(DISCARDING_NAME)
 
     def remove_segments(self) -> None:
-        """Remove all segments except the last, which holds the term, the vote and the end of the log."""
+        """Remove all log segment files except the last, which holds the term, the vote and the log's end."""
         with translate_disk_errors(self._directory, "listing the directory"):
             segments = parse_segment_names(self._files.list_directory(self._directory))
         for _, name in segments[:-1]:

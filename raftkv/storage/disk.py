@@ -30,13 +30,16 @@ from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from time import perf_counter
+from typing import NamedTuple
 
 from raftkv.consensus.types import Index, StorageWrite
 from raftkv.storage.files import DiskUsage, LockHeldError, ReadableFile, is_out_of_space
 from raftkv.storage.wal import Wal
 
+# A group commit takes no further writes once it has this much entry data.
 MAX_GROUP_BYTES = 8 << 20
 CLOSE_DEADLINE_S = 5.0
+# The retry interval while the disk is full or the log is at its size limit.
 _FULL_RETRY_S = 0.2
 # Blocks are zero-filled in advance only for appends up to this size. For larger appends, writing each block
 # twice would cost more than it saves.
@@ -45,6 +48,7 @@ _SMALL_APPEND_BYTES = 16 << 10
 _ZEROED_BYTES = 128 << 10
 # Synced data is evicted from the page cache in multiples of this size.
 _CACHED_BYTES = 1 << 20
+_MAX_PID_BYTES = 32
 _Callback = Callable[[], None]
 
 
@@ -67,6 +71,7 @@ class DiskStatistics:
     since_fsync_s: float = 0.0
     slowest_fsync_s: float = 0.0
     total_fsync_s: float = 0.0
+    # Whether a fatal error has stopped the thread.
     failed: bool = False
     # Whether the log is waiting for disk space.
     is_full: bool = False
@@ -106,10 +111,12 @@ class WalWriterThread:
         """
         self._wal = wal
         self._release_reserve = release_reserve
-        # Segments up to this index can be removed.
+        # The highest log index passed to ``drop_before`` or ``discard_before``. When space runs out, the
+        # segments up to this index are removed without waiting for the queue.
         self._removable_index = Index(0)
         # Segments up to this index are removed even though no snapshot covers them (``discard_before``).
         self._discarded_index = Index(0)
+        # The limit on ``DiskStatistics.bytes`` (``limit_size``).
         self._max_bytes = float("inf")
         self._closing = threading.Event()
         wal.wait_for_space = self._wait_for_space
@@ -126,6 +133,7 @@ class WalWriterThread:
         self._statistics = DiskStatistics()
         # When the fsync in progress started; infinity if there is none.
         self._syncing_since_s = float("inf")
+        # When the last fsync finished.
         self._synced_s = perf_counter()
         self._thread = threading.Thread(target=self._run, name="raftkv-disk", daemon=True)
         self._thread.start()
@@ -139,16 +147,20 @@ class WalWriterThread:
             self._queue.put((write, on_durable))
 
     def drop_before(self, index: Index, on_done: _Callback) -> None:
-        """Queue the removal of old segments (``Wal.drop_before``), to run once earlier writes are durable."""
+        """Queue the removal of the segments that end at or before ``index``, which snapshots must cover.
+
+        This is normal log compaction (``Wal.drop_before``). ``on_done`` is posted once the earlier writes are
+        durable and the segments are gone.
+        """
         if not (self._statistics.failed or self._closed):
             self._removable_index = max(self._removable_index, index)
             self._queue.put((index, on_done))
 
     def discard_before(self, index: Index) -> None:
-        """Remove the segments up to ``index``, even though no snapshot covers them.
+        """Remove the segments that end at or before ``index``, even though no snapshot covers them.
 
-        The removal doesn't wait for blocked writes. No more entries are written until ``limit_size`` is
-        called.
+        This is the last resort on a full disk. Unlike ``drop_before``, it doesn't wait for blocked writes. No
+        more entries are written until ``limit_size`` is called.
         """
         self._max_bytes = 0
         self._discarded_index = index
@@ -188,9 +200,9 @@ class WalWriterThread:
         )
 
     def _run(self) -> None:
-        is_open = True
-        while is_open:
-            writes, size_bytes, callbacks, drop_index, is_open = self._dequeue_batch()
+        keep_running = True
+        while keep_running:
+            writes, size_bytes, callbacks, drop_index, keep_running = self._dequeue_batch()
             if not callbacks:
                 continue
             try:
@@ -200,6 +212,8 @@ class WalWriterThread:
                 if drop_index is not None:
                     self._wal.drop_before(drop_index)
                     if self._discarded_index:
+                        # Unlike the call above, this only deletes files. It doesn't mark the entries as
+                        # covered by a snapshot.
                         self._wal.remove_before(self._discarded_index)
             except BaseException as error:
                 # No write may be acknowledged after an error, so the thread exits.
@@ -233,9 +247,9 @@ class WalWriterThread:
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
         """Block until the queue has an item, then dequeue writes up to the size limit or the first removal.
 
-        Return ``(writes, size_bytes, callbacks, drop_index, is_open)``. ``size_bytes`` is the total size of
-        the entry data, ``drop_index`` is the removal's index or None, and ``is_open`` is False if the thread
-        must stop after this batch.
+        Return ``(writes, size_bytes, callbacks, drop_index, keep_running)``. ``size_bytes`` is the total size
+        of the entry data, ``drop_index`` is the removal's index or None, and ``keep_running`` is False if the
+        thread must stop after this batch.
         """
         writes: list[StorageWrite] = []
         callbacks: list[_Callback] = []
@@ -329,12 +343,13 @@ class OsAppendFile:
     def __init__(self, path: Path, ahead_bytes: int = 0, *, is_new: bool = True) -> None:
         flags = os.O_CREAT | os.O_TRUNC if is_new else 0
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
+        # How far to preallocate beyond the data; 0 disables preallocation.
         self._ahead_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
         # The size of the appended data.
         self._size_bytes = 0
         # The end of the allocated space.
         self._file_bytes = 0
-        # The minimum file size, as set by ``resize``.
+        # The minimum file size, as set by ``resize``; 0 if that was never called.
         self._extended_bytes = 0
         # The end of the zero-filled blocks.
         self._zeroed_bytes = 0
@@ -399,6 +414,12 @@ class OsAppendFile:
                 os.ftruncate(self._fd, max(self._size_bytes, self._extended_bytes))
 
 
+class _HeldLock(NamedTuple):
+    fd: int
+    # The locked file's ``_file_id``, to detect that its path was deleted or replaced.
+    file_id: object
+
+
 class OsFileLock:
     """An ``flock`` on both a file and its directory, which the kernel releases when the process exits.
 
@@ -408,8 +429,7 @@ class OsFileLock:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # Maps each locked path to its (file descriptor, file id).
-        self._held: dict[Path, tuple[int, object]] = {}
+        self._held: dict[Path, _HeldLock] = {}
         self._is_released = False
         # ``renew`` and ``release`` run in different threads. Never make a call that may hang while holding
         # this mutex.
@@ -421,6 +441,7 @@ class OsFileLock:
             raise
 
     def renew(self) -> None:
+        """Acquire both locks, or reacquire any whose file was deleted or replaced."""
         try:
             # Lock the directory first, so that a process that fails to get the lock creates no file.
             self._ensure_locked(self._path.parent, _lock_directory)
@@ -439,7 +460,7 @@ class OsFileLock:
     def _ensure_locked(self, path: Path, lock: Callable[[int], None]) -> None:
         """Open ``path`` and call ``lock`` on its descriptor, unless this object already holds that lock."""
         held = self._held.get(path)
-        if self._is_released or (held is not None and held[1] == _file_id(path)):
+        if self._is_released or (held is not None and held.file_id == _file_id(path)):
             return
         flags = os.O_RDWR | os.O_CREAT if path == self._path else os.O_RDONLY | os.O_DIRECTORY
         fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
@@ -447,25 +468,26 @@ class OsFileLock:
             file_id = _file_id(fd)
             # If the file was only briefly missing, the old descriptor still holds its lock, and locking it
             # again would fail.
-            is_held = held is not None and held[1] == file_id
+            is_held = held is not None and held.file_id == file_id
             if not is_held:
                 lock(fd)
         except OSError:
             os.close(fd)
             raise
+        # Keep either the old descriptor or the new one, and close the other outside the mutex.
         with self._mutex:
             if self._is_released or is_held:
                 unused_fd: int | None = fd
             else:
-                unused_fd = None if held is None else held[0]
-                self._held[path] = fd, file_id
+                unused_fd = None if held is None else held.fd
+                self._held[path] = _HeldLock(fd, file_id)
         if unused_fd is not None:
             os.close(unused_fd)
 
     def _read_owner_pid(self) -> str:
         try:
             with self._path.open("rb") as file:
-                return file.read(32).decode(errors="replace").strip()
+                return file.read(_MAX_PID_BYTES).decode(errors="replace").strip()
         except OSError:
             return ""
 
@@ -518,7 +540,7 @@ class OsFileSystem:
             directory.mkdir(mode=0o700, exist_ok=True)
             self.sync_directory(directory.parent)
         if not path.is_dir():
-            raise NotADirectoryError(20, "Not a directory", str(path))
+            raise NotADirectoryError(errno.ENOTDIR, "Not a directory", str(path))
 
     def list_directory(self, directory: Path) -> list[str]:
         return sorted(os.listdir(directory))  # noqa: PTH208 - names are wanted, not paths

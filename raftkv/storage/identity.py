@@ -48,18 +48,18 @@ class ClusterSeedData:
 
     # The SHA-256 of the data, in hexadecimal.
     checksum: str
-    # The last entry that the data covers.
+    # The last Raft log entry that the data covers.
     last: SnapshotMeta
     # The id of the cluster that the data came from, and the ids of its predecessors.
     cluster_ids: tuple[str, ...]
-    # If nonzero, the data's revision is raised to at least this value. It is derived from the clock at
-    # restore time, so it may differ between members.
+    # If nonzero, the restored store's revision (its change counter) is raised to at least this value. It is
+    # derived from the clock at restore time, so it may differ between members.
     min_revision: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """The contents of the ``IDENTITY`` file."""
+    """The contents of the ``IDENTITY`` file. The field names are its JSON keys."""
 
     node_id: NodeId
     # The data directory's id: 16 random hexadecimal digits.
@@ -70,16 +70,18 @@ class NodeIdentity:
     """The known members' peer addresses, used to contact them until the log has a membership."""
     runs: Mapping[int, str] = field(default_factory=dict)
     """The random id of each known incarnation in this cluster, keyed and ordered by its number."""
+    # The seed data from a restore, until the node has joined a cluster.
     starting_data: ClusterSeedData | None = None
 
     def __post_init__(self) -> None:
-        for hex_id in (self.directory, *filter(None, (self.cluster_id,)), *self.runs.values()):
+        cluster_ids = (self.cluster_id,) if self.cluster_id else ()
+        for hex_id in (self.directory, *cluster_ids, *self.runs.values()):
             if _ID.fullmatch(hex_id) is None:
                 raise ValueError(f"an id is 16 hexadecimal digits, got {hex_id!r}")
 
     @property
     def owner(self) -> FileOwner:
-        """The owner of the files in this directory. Only valid once the node belongs to a cluster."""
+        """The ids in the headers of this node's log and snapshot files. Requires a ``cluster_id``."""
         return FileOwner(self.cluster_id, self.node_id)
 
     @property
@@ -98,9 +100,11 @@ def record_incarnation(
 ) -> NodeIdentity:
     """Record a new incarnation durably, and return the updated identity.
 
-    ``number`` is the incarnation number according to the WAL, and ``registered`` is the latest incarnation
-    recorded in the cluster membership. Raises ``FatalNodeError`` (exit code 65) if the identity file has
-    already reached ``number``, which means that the WAL is an outdated copy.
+    ``number`` is the new incarnation's number according to the write-ahead log (WAL). ``registered`` is the
+    latest number recorded in the cluster membership; earlier incarnations are dropped from the file.
+
+    Raises ``FatalNodeError`` if the identity file has already reached ``number``, which means that the WAL is
+    an outdated copy.
     """
     last_number = identity.incarnation.number
     if number <= last_number:
@@ -139,20 +143,21 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
     except OSError as error:
         raise FatalNodeError(f"{path}: can't be read: {error.strerror or error}", EXIT_UNUSABLE) from error
     except (ValueError, KeyError, TypeError):
-        raise corruption_error(path, 0, "not a node identity file") from None
+        raise corruption_error(path, offset=0, problem="not a node identity file") from None
     if checksum != google_crc32c.value(_canonical_json(fields)):
-        raise corruption_error(path, 0, "the file doesn't match its checksum")
+        raise corruption_error(path, offset=0, problem="the file doesn't match its checksum")
     if fields.get("version") != _VERSION:
         raise newer_format_error(path, 0, f"a node identity file of version {fields.get('version')}")
     try:
         return _decode_identity(fields)
     except (ValueError, KeyError, TypeError):
-        raise corruption_error(path, 0, "the file has invalid fields") from None
+        raise corruption_error(path, offset=0, problem="the file has invalid fields") from None
 
 
 def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> None:
-    """Replace the identity file atomically and durably. Raises ``FatalNodeError`` (exit code 73)."""
+    """Replace the identity file atomically and durably. Raises ``FatalNodeError`` if the disk fails."""
     fields = {"version": _VERSION, **asdict(identity)}
+    # Store pairs, because a JSON object can't have integer keys.
     fields["runs"] = list(identity.runs.items())
     # Round-trip through JSON, so that the checksum covers the fields as they will be read (lists, not
     # tuples).

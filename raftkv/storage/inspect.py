@@ -3,6 +3,10 @@
 ``verify_data_dir`` reuses the recovery code, so it reports the same errors as startup. ``dump_wal`` lists the
 intact records up to the first corruption.
 
+The write-ahead log (WAL) consists of *segment* files. Records are written in *batches*, each ending with a
+COMMIT record, and an incomplete last batch is a *torn tail*. The *manifest* is a separate file that records
+where the log ends. A node's *incarnation* counts its starts.
+
 The directory is not locked. If a node is running in it, a write in progress may show up as a torn tail.
 """
 
@@ -52,6 +56,7 @@ class WalDumpRow:
     offset: int
     # The record's size, including header and padding.
     size_bytes: int
+    # The number of the record's batch.
     batch: int
     type: RecordType
     detail: Mapping[str, int | str | bytes | None]
@@ -69,11 +74,12 @@ class WalDumpRow:
 def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDumpRow]:
     """Yield the records of all complete batches in order. Raises ``FatalNodeError`` on corruption."""
     files = files or OsFileSystem()
+    # After the loop, this is the last segment's scan.
     scan: SegmentScan | None = None
     incarnation = 0
     with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
-        manifest, _ = try_read_manifest(files, directory, None)
-        for scan in scan_segments(files, directory, None):
+        manifest, _ = try_read_manifest(files, directory, owner=None)
+        for scan in scan_segments(files, directory, owner=None):
             for batch in scan.batches():
                 for record in (*batch.records, batch.commit):
                     yield _describe_record(scan.path, batch.number, record)
@@ -96,7 +102,8 @@ def _check_live_log_end(
     try:
         check_log_not_truncated(directory, manifest, last_scan, incarnation)
     except TruncatedLogError:
-        if try_read_manifest(files, directory, None)[0] == manifest:
+        current_manifest, _ = try_read_manifest(files, directory, owner=None)
+        if current_manifest == manifest:
             raise
 
 
@@ -148,31 +155,33 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
       snapshot doesn't count if an older snapshot is usable.
     - ``repairable``: the same text without the advice, if startup would repair the problem.
     - ``manifest_damage``: a problem with the manifest. It doesn't prevent startup, which replaces that file.
+    - ``repairing``: whether the node has yet to get back the entries that it lost to earlier corruption.
     """
     files = files or OsFileSystem()
     recovery = WalRecovery()
-    # The owner stays None if there is no segment with a readable header.
+    # The cluster and node ids from the segment headers; None if no header is readable.
     owner: FileOwner | None = None
     chosen_snapshot: SnapshotMeta | None = None
     problem: str | None = None
-    repairable: str | None = None
+    repairable_problem: str | None = None
     manifest_problem = ""
     is_truncated = False
     try:
         with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
-            manifest, manifest_problem = try_read_manifest(files, directory, None)
-            for scan in scan_segments(files, directory, None):
+            manifest, manifest_problem = try_read_manifest(files, directory, owner=None)
+            for scan in scan_segments(files, directory, owner=None):
                 owner = scan.header.owner
                 recovery.replay_segment(scan)
             _check_live_log_end(files, directory, manifest, recovery.last_scan, recovery.incarnation)
             chosen_snapshot = choose_snapshot(SnapshotStore(files, directory, owner), recovery).snapshot
             if owner is not None:
+                # Called only for its checks, which raise if the identity file is lost or corrupt.
                 read_checked_identity(files, directory, owner.node_id)
     except FatalNodeError as error:
         problem = str(error)
         is_truncated = isinstance(error, TruncatedLogError)
         if isinstance(error, CorruptionError) and _can_be_repaired(files, directory):
-            repairable = error.finding
+            repairable_problem = error.finding
     snapshots = SnapshotStore(files, directory, owner)
     try:
         paths = snapshots.list_paths()
@@ -190,11 +199,12 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
         "total_bytes": recovery.total_bytes,
         "log": _describe_log(recovery.log),
         "snapshots": [_describe_snapshot(snapshots, path, chosen_snapshot) for path in paths],
+        # The incomplete batch at the end of a truncated log is data loss, not a harmless torn tail.
         "torn_tail_bytes": 0 if is_truncated else recovery.torn_tail_bytes,
         "torn_tail": None if is_truncated else recovery.torn_tail or None,
         "manifest_damage": manifest_problem if manifest_problem and recovery.segments else None,
         "damage": problem,
-        "repairable": repairable,
+        "repairable": repairable_problem,
         "repairing": recovery.log.is_repairing,
     }
 
@@ -211,6 +221,7 @@ def _can_be_repaired(files: FileSystem, directory: Path) -> bool:
 
 
 def _describe_log(log: RecoveredLog) -> dict[str, Any]:
+    # An empty log reports index and term 0, which are the values of ``NO_SNAPSHOT``.
     first = log.entries[0] if log.entries else NO_SNAPSHOT
     last = log.entries[-1] if log.entries else NO_SNAPSHOT
     return {
@@ -244,8 +255,9 @@ def _describe_snapshot(snapshots: SnapshotStore, path: Path, chosen: SnapshotMet
     except FatalNodeError as error:
         # Omit the advice, because the node may not need this snapshot.
         problem = error.finding if isinstance(error, CorruptionError) else str(error)
+    position = {"index": None, "term": None, "time_ms": None} if meta is None else asdict(meta)
     return {
-        **(dict.fromkeys(("index", "term", "time_ms")) if meta is None else asdict(meta)),
+        **position,
         "file": path.name,
         "chunks": chunks,
         "size_bytes": size_bytes,

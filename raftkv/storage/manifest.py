@@ -1,4 +1,6 @@
-"""The ``MANIFEST`` file, which records where the WAL ends so that truncation can be detected.
+"""The ``MANIFEST`` file, which records where the write-ahead log (WAL) ends, to detect truncation.
+
+The WAL is a series of *segment* files, to which records are appended in atomic *batches*.
 
 A truncated log can look perfectly valid, so its extent must be stored elsewhere. The manifest holds lower
 bounds, which let startup detect that the end of the log is missing, and upper bounds, which tell a repair
@@ -45,11 +47,11 @@ _FIELDS = struct.Struct("<8sI8sQQQQ?QQQB64s")
 class Manifest:
     """Lower and upper bounds on the contents of the WAL."""
 
-    # The node's incarnation when it wrote the manifest.
+    # The node's incarnation (a counter of its starts) when it wrote the manifest.
     incarnation: int
     # The number of the last segment.
     segment: int
-    # The first index of the last segment.
+    # The Raft log index at which the last segment begins.
     first_index: int
     # Lower bound: the last segment has complete batches up to at least this offset.
     durable_bytes: int
@@ -57,7 +59,7 @@ class Manifest:
     is_open: bool
     # Upper bound: the node has not voted in any later term.
     max_term: Term
-    # Upper bound: the node has not acknowledged any later entry.
+    # Upper bound: the node has not acknowledged any entry after this (term, index).
     max_end: LogEnd
 
     @property
@@ -66,7 +68,7 @@ class Manifest:
 
 
 class TruncatedLogError(CorruptionError):
-    """The end of the log is missing (exit code 65). The remaining part may be intact."""
+    """The end of the log is missing. The remaining part may be intact."""
 
     advice = (
         f"{CorruptionError.advice}. Without a backup, raftkv recover --allow-shortened-log makes a new "
@@ -75,7 +77,7 @@ class TruncatedLogError(CorruptionError):
 
 
 def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -> Manifest:
-    """Read the manifest, and check that it belongs to ``owner`` unless that is None.
+    """Read the manifest, and check that it has the cluster and node ids in ``owner``, unless that is None.
 
     Raises ``CorruptionError`` if the file is corrupt or missing. Raises ``FatalNodeError`` with exit code 73
     or 74 if the disk fails, or 78 if another node or a newer release wrote the file.
@@ -96,7 +98,7 @@ def try_read_manifest(
 ) -> tuple[Manifest | None, str]:
     """Return ``(manifest, "")``, or ``(None, problem)`` if the manifest is corrupt or missing.
 
-    Other errors of ``read_manifest`` propagate (exit code 73, 74 or 78).
+    Other errors of ``read_manifest`` propagate.
     """
     try:
         return read_manifest(files, directory, owner), ""
@@ -118,8 +120,10 @@ def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifes
     data = encode_file_header(_FIELDS, _MAGIC, owner, fields)
     path = directory / MANIFEST_NAME
     if MANIFEST_NAME in files.list_directory(directory):
+        # ``rewrite`` has already written the data when it returns the file.
         _write_sync_and_close(files.rewrite(path, data))
         return
+    # Create the first manifest under a temporary name, so that it appears atomically.
     temp_path = path.with_name(MANIFEST_NAME + TEMPORARY_SUFFIX)
     _write_sync_and_close(files.create(temp_path), data)
     files.rename(temp_path, path)
@@ -144,6 +148,8 @@ def check_log_not_truncated(
     recorded in the log.
     """
     if manifest is None:
+        # A crash can tear the last batch, but leaves zeros after it. A file that ends mid-batch was
+        # truncated.
         if last_scan is not None and last_scan.torn_write_error and last_scan.lacks_trailing_zeros:
             raise TruncatedLogError(last_scan.path, len(last_scan.data), "the file was shortened")
         return

@@ -1,4 +1,8 @@
-"""WAL recovery: rebuilding a node's term, vote and log entries by replaying its segment files.
+"""Write-ahead log (WAL) recovery: rebuilding a node's term, vote and entries from its segment files.
+
+A segment holds *batches* of records (``record.py``). A crash may leave the last batch incomplete, which is a
+*torn tail*. A log *position* is an entry's index, term and timestamp, represented as a ``SnapshotMeta``;
+``NO_SNAPSHOT`` is the position before index 1.
 
 Recovery is read-only; ``Wal.resume`` acts on the result. It checks these invariants:
 
@@ -52,7 +56,8 @@ from raftkv.storage.segment import (
 )
 
 NO_HARD_STATE = HardState(Term(0), None)
-# A read id consists of the incarnation plus 32 more bits, and must fit in a signed 64-bit integer.
+# A node's *incarnation* counts its starts. Its request ids consist of the incarnation plus 32 more bits, and
+# must fit in a signed 64-bit integer.
 MAX_INCARNATION = (1 << 31) - 1
 
 
@@ -82,7 +87,10 @@ class LogSummary:
     def term_at(self, index: Index) -> Term | None:
         """Return the term of the entry or boundary at ``index``, or None if ``index`` is out of range."""
         run = self._find_term_run(index)
-        return self._term_runs[run][1] if run >= 0 and index <= self.tail.index else None
+        if run < 0 or index > self.tail.index:
+            return None
+        _, term = self._term_runs[run]
+        return term
 
     def append_or_replace(self, entry: Entry) -> bool:
         """Append ``entry``, first discarding any entries at or after its index.
@@ -91,6 +99,8 @@ class LogSummary:
         """
         if not self.floor < entry.index <= self.tail.index + 1:
             return False
+        # Drop the runs that start at or after the entry. Then start a new run, unless the last one has the
+        # same term.
         while self._term_runs and self._term_runs[-1][0] >= entry.index:
             self._term_runs.pop()
         if not self._term_runs or self._term_runs[-1][1] != entry.term:
@@ -105,6 +115,8 @@ class LogSummary:
         if final entries would be lost.
         """
         has_boundary_entry = self.term_at(boundary.index) == boundary.term
+        # The boundary must be a real entry (index 1 or higher), and must neither precede nor contradict the
+        # last final entry.
         if boundary.index < max(1, self.floor) or (boundary.index == self.floor and not has_boundary_entry):
             return False
         if has_boundary_entry:
@@ -128,7 +140,8 @@ class LogSummary:
     def _drop_terms_before(self, index: Index) -> None:
         run = self._find_term_run(index)
         if run >= 0:
-            self._term_runs[: run + 1] = [(index, self._term_runs[run][1])]
+            _, term = self._term_runs[run]
+            self._term_runs[: run + 1] = [(index, term)]
 
 
 @dataclass(slots=True)
@@ -142,7 +155,7 @@ class RecoveredLog:
     entries: list[Entry] = field(default_factory=list)
     # Kept in step with ``boundary`` and ``entries``.
     summary: LogSummary = field(default_factory=LogSummary, compare=False)
-    # Where the log ended before a repair (``repair.py``). The log may have caught up since.
+    # Where the log ended before it lost entries to corruption (``repair.py``). It may have caught up since.
     lost_end: LogEnd = NOTHING_LOST
 
     @property
@@ -227,6 +240,8 @@ class WalRecovery:
     def replay_segment(self, scan: SegmentScan) -> None:
         """Replay the batches of the next segment. After compaction, the first may start at any log index."""
         header = scan.header
+        # If the earlier segments were removed, the start position is unknown until the POSITION record in the
+        # first batch, so the first index is checked after that batch.
         self.is_at_compacted_start = not self.segments and header.number > 1
         if not self.is_at_compacted_start:
             self._check_first_index(scan)
@@ -298,6 +313,7 @@ class WalRecovery:
             raise corruption_error(path, record.offset, problem)
 
     def _apply_position(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:
+        """Replay a POSITION record, which says where the log ended before the current segment."""
         last = self.log.summary.last_position
         if self.is_at_compacted_start:
             self.log.set_start_position(position)
@@ -313,7 +329,8 @@ class WalRecovery:
 def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScan]:
     """Yield a scan for each segment. The caller must exhaust each scan before requesting the next.
 
-    All segments must belong to ``owner`` or, if that is None, to the owner of the first segment.
+    All segments must have the cluster and node ids in ``owner`` or, if that is None, those of the first
+    segment.
     """
     paths = segment_paths(directory, files.list_directory(directory))
     next_batch: int | None = None

@@ -1,4 +1,7 @@
-"""WAL repair: replacing a corrupt log with an intact, possibly shorter log.
+"""Write-ahead log (WAL) repair: replacing a corrupt log with an intact, possibly shorter log.
+
+A repair draws on the log's *fragments*, which are the runs of intact records between the corruptions
+(``salvage.py``), and on the *manifest*, a separate file with bounds on the log's term and end.
 
 The new log records where the old log ended. The leader then sends the missing entries, as it would to any
 lagging follower. Until the node has caught up, it votes as if it still had those entries
@@ -55,6 +58,7 @@ from raftkv.storage.snapshot import CorruptSnapshotError
 from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX, SnapshotStore
 from raftkv.storage.wal import SEGMENT_BYTES, Wal, max_batch_bytes
 
+# The new log is written in batches of about this much entry data.
 _BATCH_BYTES = 1 << 20
 
 # Space that a repair needs in addition to the entries: for each segment's header and first batch, and for the
@@ -66,13 +70,15 @@ _SPARE_BYTES = 64 << 10
 class RepairPlan:
     """The contents of the log that will replace a corrupt log."""
 
-    # The node's most recent incarnation.
+    # The node's most recent incarnation number, which counts its starts.
     incarnation: int
+    # The new log's term, which is higher than any term in which the node may have voted.
     term: Term
     # The newest intact snapshot, or ``NO_SNAPSHOT``.
     snapshot: SnapshotMeta
     # The entries after the snapshot.
     entries: Sequence[Entry]
+    # The position of the old log's last entry, or an upper bound on it.
     lost_end: LogEnd
 
     @property
@@ -94,18 +100,20 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
     with translate_disk_errors(directory, "reading the log"):
         fragments = read_log_fragments(files, directory, identity.owner)
     manifest, _ = try_read_manifest(files, directory, identity.owner)
-    term, lost_end = _max_promised_term_and_entry(directory, identity, manifest, fragments[-1])
+    last_term, lost_end = _max_promised_term_and_entry(directory, identity, manifest, fragments[-1])
     snapshot, encoded_membership = _find_newest_intact_snapshot(
         SnapshotStore(files, directory, identity.owner)
     )
     incarnations = [manifest.incarnation if manifest else 0]
     incarnations += [fragment.incarnation or 0 for fragment in fragments]
     continuations = [entries for fragment in fragments if (entries := fragment.entries_after(snapshot))]
+    # ``LogEnd`` compares by term and then by index, so the maximum is the most up-to-date continuation.
+    newest_entries = max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=())
     plan = RepairPlan(
         incarnation=max(identity.incarnation.number, *incarnations),
-        term=Term(max(term, snapshot.term) + 1),
+        term=Term(max(last_term, snapshot.term) + 1),
         snapshot=snapshot,
-        entries=max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=()),
+        entries=newest_entries,
         lost_end=lost_end,
     )
     if plan.needs_peers and not _has_other_voters(identity, fragments, snapshot, encoded_membership):
@@ -118,17 +126,21 @@ def _max_promised_term_and_entry(
 ) -> tuple[Term, LogEnd]:
     """Return the latest term in which the node may have voted, and the last entry it may have acknowledged.
 
-    ``last`` is the final fragment of its log. Raises ``NotRepairable`` if no safe bounds are known.
+    ``last`` is the final fragment of its log. Raises ``NotRepairable`` if no safe bounds are known. A log or
+    manifest with a lower incarnation number than ``identity`` is an outdated copy, so its bounds aren't safe.
     """
     term = Term(0) if last.hard_state is None else last.hard_state.current_term
+    # ``tail`` is the fragment's last entry, if known. ``lost_end`` comes from an earlier, unfinished repair.
     end = max(LogEnd.from_entry(last.tail or NO_SNAPSHOT), last.lost_end)
     if last.hard_state is not None and not _is_log_truncated(directory, manifest, last):
+        # The end of the log survived, and includes the term and vote (the hard state).
         if last.incarnation is not None and last.incarnation < identity.incarnation.number:
             raise NotRepairable("the log is an older copy")
         if last.tail is None:
             # The last entry is unknown, so assume the highest possible index in this term.
             return term, max(end, LogEnd(term, Index(MAX_NUMBER)))
         return term, end
+    # The log's final term is unknown, so fall back on the manifest's upper bounds.
     if manifest is None:
         raise NotRepairable("no intact record after the damage tells in which terms this node has voted")
     if manifest.incarnation < identity.incarnation.number:
@@ -164,7 +176,8 @@ def _has_other_voters(
 ) -> bool:
     """Return whether the latest surviving membership has a voter other than this node.
 
-    Safety doesn't depend on this check.
+    ``encoded_membership`` is the membership in ``snapshot``, which later log entries override. Safety doesn't
+    depend on this check: it only avoids a repair that could never finish.
     """
     for fragment in fragments:
         for entry in fragment.entries:
@@ -174,6 +187,7 @@ def _has_other_voters(
         membership = NO_MEMBERS if encoded_membership is None else decode_membership(encoded_membership)
     except ValueError as error:
         raise NotRepairable(f"a membership can't be read: {error}") from None
+    # If no membership survived, use the members that the node's identity file lists.
     return any(node != identity.node_id for node in membership.all_voters or identity.contacts)
 
 
@@ -184,24 +198,28 @@ def execute_repair(
     plan: RepairPlan,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
-    """Write the new log, and quarantine the old segments. Raises ``FatalNodeError`` (exit code 73 or 74)."""
-    writes = [StorageWrite(None, entries) for entries in _split_into_batches(plan.entries)]
+    """Write the new log, and *quarantine* the old segments: rename them so that startup ignores them.
+
+    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk is full or fails.
+    """
+    writes = [StorageWrite(hard_state=None, entries=entries) for entries in _split_into_batches(plan.entries)]
     # A partial snapshot left by a crash may have filled the disk.
     SnapshotStore(files, directory, owner).remove_temporary()
     with translate_disk_errors(directory, "repairing the log"):
         _check_space(files, directory, max_batch_bytes(writes) + _SPARE_BYTES)
         old_segments = parse_segment_names(files.list_directory(directory))
-        # ``Wal.resume`` increments the incarnation, but a repair doesn't count as a node start.
-        recovery = WalRecovery(plan.incarnation - 1)
+        # Describe an empty log that starts after the snapshot, for ``Wal.resume`` to create. It adds 1 to the
+        # incarnation, so subtract 1 here: a repair doesn't count as a node start.
+        recovery = WalRecovery(incarnation=plan.incarnation - 1)
         log = recovery.log
-        log.hard_state = HardState(plan.term, None)
+        log.hard_state = HardState(plan.term, voted_for=None)
         log.lost_end = plan.lost_end
         log.set_start_position(plan.snapshot)
         manifest, _ = try_read_manifest(files, directory, owner)
+        last_old_segment = max([manifest.segment if manifest else 0, *(number for number, _ in old_segments)])
         # Skip one segment number, so that the log counts as corrupt for as long as an old segment remains.
-        first_segment = (
-            max([manifest.segment if manifest else 0, *(number for number, _ in old_segments)]) + 2
-        )
+        skipped_segment = last_old_segment + 1
+        first_segment = skipped_segment + 1
         wal = Wal.resume(
             files,
             directory,
@@ -211,6 +229,7 @@ def execute_repair(
             repeats_state=True,
             first_segment=first_segment,
         )
+        # If the disk fills up, don't wait: delete one of the placeholder files that reserve space, and retry.
         wal.wait_for_space = DiskSpaceReserve(files, directory).release
         try:
             for write in writes:
@@ -241,7 +260,9 @@ def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
 
 
 def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner) -> None:
-    """Finish deleting the discarded files after a ``DiscardedLogError``, to free space for the repair.
+    """Finish deleting the snapshots and segments that the node began to discard because its disk was full.
+
+    Call this after a ``DiscardedLogError``, to free space for the repair.
 
     Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """

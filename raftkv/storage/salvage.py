@@ -1,4 +1,7 @@
-"""Salvaging the intact records of a corrupt WAL. Read-only; ``repair.py`` acts on the result.
+"""Salvaging the intact records of a corrupt write-ahead log. Read-only; ``repair.py`` acts on the result.
+
+The log's files (*segments*) hold consecutively numbered *batches*: groups of records that each end with a
+COMMIT record.
 
 Corruption splits the log into *fragments*: runs of consecutive intact records. Each fragment shows part of
 the log as it was when the fragment's last record was written. The end of the last fragment is determined by
@@ -43,7 +46,9 @@ class NotRepairable(Exception):
 class LogFragment:
     """The state recovered from a run of intact records. Fields that they don't determine are None."""
 
+    # How many times the node had started.
     incarnation: int | None = None
+    # The node's term and vote.
     hard_state: HardState | None = None
     # Where the log ended before an earlier repair. Meaningful whenever ``hard_state`` is known.
     lost_end: LogEnd = NOTHING_LOST
@@ -56,6 +61,7 @@ class LogFragment:
 
     @property
     def tail(self) -> Entry | SnapshotMeta | None:
+        """The last entry or, without entries, the position at which the log ends. None if that is unknown."""
         return self.entries[-1] if self.entries else self.boundary
 
     def entries_after(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
@@ -63,12 +69,15 @@ class LogFragment:
         if not self.entries:
             return ()
         first = self.entries[0]
+        # Where the snapshot's last entry is, or would be, in ``entries``.
         snapshot_offset = snapshot.index - first.index
-        if snapshot_offset == -1:
-            # The fragment starts right after the snapshot. Equal terms prove that it continues the snapshot,
-            # because entries of the same term come from the same leader's log.
+        if first.index == snapshot.index + 1:
+            # The fragment starts right after the snapshot. It continues the snapshot if its boundary says so,
+            # if it starts at index 1 (``NO_SNAPSHOT``), or if the terms are equal, because entries of the
+            # same term come from the same leader's log.
             follows = snapshot in (self.boundary, NO_SNAPSHOT) or first.term == snapshot.term
         else:
+            # Otherwise, the fragment must contain the snapshot's last entry.
             follows = (
                 0 <= snapshot_offset < len(self.entries)
                 and self.entries[snapshot_offset].term == snapshot.term
@@ -85,15 +94,18 @@ class LogFragment:
                 self._apply_entry(decode_entry(record))
             case RecordType.HARD_STATE:
                 self.hard_state = decode_hard_state(record)
+                # If entries are still missing after an earlier repair, a LOST record follows.
                 self.lost_end = NOTHING_LOST
             case RecordType.LOST:
                 self.lost_end = decode_lost_log_end(record)
             case RecordType.BOOT:
                 self.incarnation = decode_boot_record(record)
             case RecordType.BOUNDARY:
+                # A snapshot was installed, and the log restarted after it.
                 self.boundary = decode_position(record)
                 self.entries = []
             case RecordType.POSITION:
+                # A new segment records where the log ended when the segment was created.
                 position = decode_position(record)
                 if self.tail is None:
                     self.boundary = position
@@ -103,6 +115,7 @@ class LogFragment:
                 raise UnknownFormatError(f"a record of type {record.type}")
 
     def _apply_entry(self, entry: Entry) -> None:
+        """Append ``entry``, replacing any entries at or after its index."""
         while self.entries and self.entries[-1].index >= entry.index:
             self.entries.pop()
         if self.boundary is not None and self.boundary.index >= entry.index:
@@ -144,7 +157,7 @@ def _salvage_batches(
     - Each segment's ``SegmentScan``, after that segment's records.
     """
     segments = parse_segment_names(files.list_directory(directory))
-    if len(dict(segments)) < len(segments):
+    if len({number for number, _ in segments}) < len(segments):
         raise NotRepairable("two segments have the same number")
     # The (segment number, first batch number) of the next segment, if nothing is missing.
     expected: tuple[int, int] | None = None
@@ -158,8 +171,10 @@ def _salvage_batches(
             continue
         check_owner(path, header.owner, owner)
         if (number, header.first_batch) != expected:
+            # The new fragment's starting position is known only if it is the very beginning of the log.
             yield LogFragment(boundary=NO_SNAPSHOT if header.first_index == 1 else None)
-        scan = SegmentScan(path, data, header, is_last=name == segments[-1][1])
+        _, last_name = segments[-1]
+        scan = SegmentScan(path, data, header, is_last=name == last_name)
         yield from _salvage_segment(scan)
         yield scan
         expected = number + 1, scan.next_batch
@@ -174,6 +189,7 @@ def _salvage_segment(scan: SegmentScan) -> Iterator[Sequence[WalRecord] | LogFra
             return
         except CorruptionError:
             yield LogFragment()
+        # Search past the last complete batch, which ends at ``valid_bytes``, for a place to resume.
         commits = find_commits(scan.data, scan.valid_bytes, scan.header.salt)
         for record, commit in commits:
             if commit.batch >= scan.next_batch:
@@ -183,18 +199,23 @@ def _salvage_segment(scan: SegmentScan) -> Iterator[Sequence[WalRecord] | LogFra
                 scan.next_batch = commit.batch + 1
                 break
         else:
+            # No usable COMMIT record follows, so the rest of the segment is lost.
             return
 
 
-def _records_after_corruption(scan: SegmentScan, end: int) -> Sequence[WalRecord]:
-    """Return the records between a batch's last corrupt record and its COMMIT record at offset ``end``."""
+def _records_after_corruption(scan: SegmentScan, commit_offset: int) -> Sequence[WalRecord]:
+    """Return the records between a batch's last corrupt record and its COMMIT record at ``commit_offset``.
+
+    The result is empty if the record boundaries up to that offset can't be established.
+    """
     # None until the first corrupt record has been passed.
     records: list[WalRecord] | None = None
     offset = scan.valid_bytes
-    while offset < end:
+    while offset < commit_offset:
         try:
             record = read_record(scan.data, offset, scan.header.salt)
         except BadRecordError as error:
+            # A record can be skipped only if its header, which holds its length, is intact.
             if error.problem is not RecordDefect.PAYLOAD_CORRUPT:
                 return ()
             records = []
@@ -206,4 +227,4 @@ def _records_after_corruption(scan: SegmentScan, end: int) -> Sequence[WalRecord
         if records is not None:
             records.append(record)
         offset = record.end
-    return records if records and offset == end else ()
+    return records if records and offset == commit_offset else ()

@@ -1,4 +1,4 @@
-"""Reading the batches of a WAL segment, and distinguishing torn writes from corruption.
+"""Reading the batches of a write-ahead log file (*segment*), and telling torn writes from corruption.
 
 A batch is a group of records followed by a COMMIT record. Each batch is synced before it is acknowledged, and
 before the next batch is written. An invalid batch therefore has one of two causes:
@@ -7,17 +7,19 @@ before the next batch is written. An invalid batch therefore has one of two caus
 - It is *corrupt*: it was written completely, and changed later. It must not be dropped, because a majority
   may rely on it.
 
+A disk sector is written atomically, and reads as zeros if it was never written. To make that unambiguous,
+payloads are *masked*: XORed with a byte that removes long runs of zeros (``record.py``).
+
 Only the last batch of the last segment can be torn. Such a batch is classified by its first invalid record:
 
 1. If an intact COMMIT record of a later batch follows, the batch is corrupt.
 2. If the file ends within the record, or without a COMMIT record, the batch is torn.
-3. If the record's header is invalid, its sector decides, because a header lies within one sector and sectors
-   are written atomically. If the batch's part of that sector is all zeros, it was never written and the batch
-   is torn. Otherwise the batch is corrupt.
-4. If the record's payload is invalid, the batch is torn if one of the record's sectors is all zeros, which
-   masked payloads never are (``record.py``). Otherwise it is corrupt. Because a value may be crafted to
-   defeat masking, there is a further condition if the batch's COMMIT record is intact: the batch must have
-   more all-zero sectors now than it had sparse sectors (at most one nonzero byte) when it was written.
+3. If the record's header is invalid, look at the one sector that holds the header. If the batch's part of
+   that sector is all zeros, it was never written and the batch is torn. Otherwise the batch is corrupt.
+4. If the record's payload is invalid, the batch is torn if one of the record's sectors is all zeros, and
+   otherwise corrupt. However, a value may be crafted to defeat masking. The COMMIT record therefore counts
+   the *sparse* sectors (at most one nonzero byte) that the batch was written with. If that record is intact,
+   the batch is torn only if it now has more all-zero sectors than that count.
 
 Space is preallocated (``files.py``), so a segment may end in zeros. This module is read-only and sees a
 single file. Truncation of the log is detected afterwards, by ``manifest.py``.
@@ -45,6 +47,7 @@ from raftkv.storage.record import (
 )
 from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, corruption_error, newer_format_error
 
+# The defects that mean that the file ends before the batch does.
 _TRUNCATIONS = (RecordDefect.NO_COMMIT, RecordDefect.HEADER_TRUNCATED, RecordDefect.PAYLOAD_TRUNCATED)
 
 
@@ -63,9 +66,11 @@ class SegmentScan:
         self.path = path
         self.data = data
         self.header = header
+        # Whether this is the log's last segment. If not, every invalid batch counts as corrupt.
         self.is_last = is_last
         # The end offset of the last complete batch read so far.
         self.valid_bytes = HEADER_BYTES
+        # The number that the next batch must have. Batches are numbered consecutively.
         self.next_batch = header.first_batch
         # The defect in the torn batch after ``valid_bytes``, or None if there is no torn batch.
         self.torn_write_error: BadRecordError | None = None
@@ -75,13 +80,15 @@ class SegmentScan:
         """The size of the torn batch, excluding any unused space after it; 0 if there is no torn batch."""
         if not self.torn_write_error:
             return 0
-        return len(self.data if self.lacks_trailing_zeros else self.data.rstrip(b"\0")) - self.valid_bytes
+        used_data = self.data if self.lacks_trailing_zeros else self.data.rstrip(b"\0")
+        return len(used_data) - self.valid_bytes
 
     @property
     def lacks_trailing_zeros(self) -> bool:
         """Whether the file ends within a batch or right after one, instead of with unused space."""
         if self.torn_write_error:
             return self.torn_write_error.problem in _TRUNCATIONS
+        # Records are aligned, so less than one alignment unit doesn't count as unused space.
         return len(self.data) - self.valid_bytes < ALIGNMENT_BYTES
 
     def batches(self) -> Iterator[RecordBatch]:
@@ -139,6 +146,7 @@ class SegmentScan:
         # A segment's first batch can't be torn, because it is synced before the file gets its final name.
         if not self.is_last or batch == self.header.first_batch:
             return False
+        # This batch's COMMIT record and its decoded payload, if that record is intact.
         batch_commit: tuple[WalRecord, CommitPayload] | None = None
         for record, commit in find_commits(self.data, error.offset, self.header.salt):
             if commit.batch > batch:
@@ -155,7 +163,8 @@ class SegmentScan:
         # Rule 3: invalid header.
         if error.problem is RecordDefect.HEADER_CORRUPT:
             return self._is_sector_zeroed(error.offset, batch_start)
-        # Rule 4: invalid payload. The record's last byte may lie in one more sector than the range reaches.
+        # Rule 4: invalid payload. Take an offset in each of the record's sectors. Stepping from the record's
+        # start can miss its last sector, so add its last byte.
         offsets = [*range(error.offset, error.end, SECTOR_BYTES), error.end - 1]
         if not any(self._is_sector_zeroed(offset, batch_start) for offset in offsets):
             return False

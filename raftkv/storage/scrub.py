@@ -1,4 +1,10 @@
-"""Scrubbing: rereading a running node's files in small steps to detect corruption. Read-only."""
+"""Scrubbing: rereading a running node's files in small steps to detect corruption. Read-only.
+
+The write-ahead log (WAL) consists of *segment* files: the *active* segment, which is being appended to, and
+the older, *sealed* segments. Each ``_check_*`` generator verifies one file, yields the number of bytes
+checked in each step, and raises ``CorruptionError``. The tiny identity and manifest files count as one step
+of 0 bytes.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +50,9 @@ def scrub(
 ) -> Iterator[int | CorruptFile]:
     """Verify all files, yielding the number of bytes checked in each step, and each ``CorruptFile`` found.
 
-    Data beyond ``durable_position`` (from ``Wal.durable_position``) may be incomplete, so it isn't checked.
-    Raises ``FatalNodeError`` if a file is unreadable for a reason other than bad data.
+    ``durable_position`` is the active segment's path and its number of synced bytes. Later data may be
+    incomplete, so it isn't checked. Raises ``FatalNodeError`` if a file is unreadable for a reason other than
+    bad data.
     """
     active_path, durable_bytes = durable_position
     directory = active_path.parent
@@ -54,12 +61,14 @@ def scrub(
     checks[directory / MANIFEST_NAME] = partial(_check_manifest, files, directory)
     segments = [directory / name for _, name in parse_segment_names(_list_directory(files, directory))]
     for path, next_path in pairwise(segments):
+        # Segment names sort from oldest to newest.
         if path < active_path:
             checks[path] = partial(_check_sealed_segment, files, path, next_path)
     checks[active_path] = partial(_check_last_segment, files, active_path, durable_bytes)
     for path in snapshots.list_paths():
         checks[path] = partial(_check_snapshot, snapshots, path)
     for path, check in checks.items():
+        # Make the check read from the disk instead of from memory.
         files.drop_page_cache(path)
         try:
             with translate_disk_errors(path, "reading"):
@@ -87,9 +96,11 @@ def _check_identity(files: FileSystem, directory: Path) -> Iterator[int]:
 
 
 def _check_manifest(files: FileSystem, directory: Path) -> Iterator[int]:
-    # The first read may race with the WAL writer thread overwriting the file, so retry once.
-    if try_read_manifest(files, directory, None)[0] is None:
-        read_manifest(files, directory, None)
+    manifest, _ = try_read_manifest(files, directory, owner=None)
+    if manifest is None:
+        # The read may have raced with the WAL writer thread overwriting the file. Retry once, with the
+        # variant that raises.
+        read_manifest(files, directory, owner=None)
     yield 0
 
 
@@ -111,18 +122,20 @@ def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Ite
         raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
 
 
-def _check_last_segment(files: FileSystem, path: Path, size_bytes: int) -> Iterator[int]:
-    # The WAL may have removed this segment in the meantime, but only if a newer segment exists.
+def _check_last_segment(files: FileSystem, path: Path, durable_bytes: int) -> Iterator[int]:
+    # The WAL may have removed this segment in the meantime, but only after creating a newer one. If only
+    # older segments remain, it was lost.
     if all(name < path.name for _, name in parse_segment_names(files.list_directory(path.parent))):
         raise corruption_error(path, 0, "the newest segment is missing")
     # Read only the durable part. Slicing the whole file instead would copy the segment while blocking all
     # other threads.
     with closing(files.open(path)) as file:
-        data = file.read(size_bytes)
-    # All of this data is durable, so pass ``is_last=False`` to rule out torn writes.
+        data = file.read(durable_bytes)
+    # All of this data was synced, so no defect may be excused as an interrupted (torn) write. With
+    # ``is_last=False``, the scan reports every defect as corruption.
     scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
     yield from _scan_incrementally(scan)
-    if scan.valid_bytes != size_bytes:
+    if scan.valid_bytes != durable_bytes:
         raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
 
 
@@ -138,6 +151,7 @@ def _scan_incrementally(scan: SegmentScan) -> Iterator[int]:
 def _check_snapshot(snapshots: SnapshotStore, path: Path) -> Iterator[int]:
     checked_bytes = 0
     with snapshots.open_path(path) as reader:
+        # The reader verifies each chunk as it iterates.
         for _ in reader:
             if reader.offset - checked_bytes >= STEP_BYTES:
                 yield reader.offset - checked_bytes

@@ -1,9 +1,11 @@
 """Names and headers of segments, the files of the write-ahead log. Also the shared storage errors.
 
+A segment is a header followed by *batches*: groups of records that are written and synced together.
+
 - A segment gets its final name, ``wal-<segment>-<first index>.log``, only once its header and first batch are
   durable (write a temporary file, fsync, rename, fsync the directory), so neither can be torn by a crash.
-- The first batch repeats the incarnation and hard state, and records the log position, so that older segments
-  can be removed once a snapshot covers their entries.
+- The first batch repeats the node's incarnation (its number of starts), term and vote, and records the log
+  position, so that older segments can be removed once a snapshot covers their entries.
 - The header is 512 bytes long, with its checksum in the last four. This must never change, so that old
   versions can distinguish a newer format from corruption.
 """
@@ -40,7 +42,10 @@ FORMAT_VERSION = 3
 # Layout: magic, version, cluster id, segment number, first index, first batch, salt, node id length, node id.
 _FIELDS = struct.Struct("<8sI8sQQQIB64s")
 _MAX_NODE_ID_BYTES = 64
-CRC_OFFSET = HEADER_BYTES - 4
+# The version follows the 8-byte magic.
+_VERSION_OFFSET = 8
+_CRC_BYTES = 4
+CRC_OFFSET = HEADER_BYTES - _CRC_BYTES
 _NAME = re.compile(r"wal-(\d{10})-(\d{20})\.log")
 
 
@@ -125,7 +130,7 @@ def decode_file_header(
         raise make_error(path, len(data), "the file ends within its header")
     if google_crc32c.value(data[:CRC_OFFSET]) != struct.unpack_from("<I", data, CRC_OFFSET)[0]:
         raise make_error(path, 0, "the file's header doesn't match its checksum")
-    actual_magic, version, cluster_id, *numbers, length, node_id = layout.unpack_from(data)
+    actual_magic, version, cluster_id, *numbers, node_id_length, node_id = layout.unpack_from(data)
     if actual_magic != magic:
         raise make_error(path, 0, f"the file doesn't begin with {magic.decode()}")
     if version < FORMAT_VERSION:
@@ -136,14 +141,16 @@ def decode_file_header(
             EXIT_CONFIG,
         )
     if version > FORMAT_VERSION:
-        raise newer_format_error(path, 8, f"format version {version}")
+        raise newer_format_error(path, _VERSION_OFFSET, f"format version {version}")
     try:
-        if length > _MAX_NODE_ID_BYTES:
-            raise ValueError(length)
-        return FileOwner(cluster_id.hex(), NodeId(node_id[:length].decode())), tuple(numbers)
+        if node_id_length > _MAX_NODE_ID_BYTES:
+            raise ValueError(node_id_length)
+        return FileOwner(cluster_id.hex(), NodeId(node_id[:node_id_length].decode())), tuple(numbers)
     except ValueError:
-        # Includes UnicodeDecodeError, for a node id that isn't valid UTF-8.
-        raise make_error(path, layout.size - _MAX_NODE_ID_BYTES - 1, "the node id is invalid") from None
+        # Includes UnicodeDecodeError, for a node id that isn't valid UTF-8. Report the offset of the id's
+        # one-byte length, which precedes the id at the end of the layout.
+        length_offset = layout.size - _MAX_NODE_ID_BYTES - 1
+        raise make_error(path, length_offset, "the node id is invalid") from None
 
 
 def check_owner(path: Path, actual: FileOwner, expected: FileOwner) -> None:
@@ -175,7 +182,8 @@ def segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
     segments = parse_segment_names(names)
     # The oldest segments may have been removed. ``startup.choose_snapshot`` checks that a snapshot covers
     # them.
-    for expected, (number, name) in enumerate(segments, start=segments[0][0] if segments else 1):
+    first_number = min((number for number, _ in segments), default=1)
+    for expected, (number, name) in enumerate(segments, start=first_number):
         if number != expected:
             problem = f"segment {expected} is missing" if number > expected else "is duplicated"
             raise corruption_error(directory / name, 0, f"segment {number}: {problem}")
@@ -235,9 +243,10 @@ _RESOURCE_ERRNOS = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
 def disk_failure_error(
     path: Path, operation: str, error: OSError, consequence: str = _DEFAULT_CONSEQUENCE
 ) -> FatalNodeError:
-    """Convert an ``OSError`` to a ``FatalNodeError``.
+    """Convert an ``OSError`` to a ``FatalNodeError`` whose message states ``operation`` and ``consequence``.
 
-    The exit code is 73 if a restart can succeed with the same disk, and 74 otherwise.
+    The exit code is ``EXIT_UNUSABLE`` if a restart can succeed with the same disk, and otherwise
+    ``EXIT_DISK``.
     """
     message = f"{path}: {operation} failed: {error.strerror or error}; {consequence}"
     if is_out_of_space(error):

@@ -56,13 +56,16 @@ MAX_CHUNK_BYTES = 64 << 20
 MAGIC = b"raftkvSN"
 # Layout: magic, version, cluster id, index, term, time_ms, node id length, node id.
 _FIELDS = struct.Struct("<8sI8sQQQB64s")
+# The END record's payload: the number of chunks, and the number of bytes before the record.
 _END = struct.Struct("<QQ")
 _U32 = struct.Struct("<I")
 
 # Sync whenever this many bytes have been written, so that the final sync is fast.
 SYNC_BYTES = 4 << 20
 
+# The part of a record's header that precedes its checksum: payload length, type, three zero bytes.
 _RECORD = struct.Struct("<IB3x")
+# A record's whole header, for reading: payload length, type (with the zero bytes), checksum.
 _CHECKED_RECORD = struct.Struct("<III")
 
 _extend = google_crc32c.extend
@@ -133,7 +136,10 @@ class SnapshotWriter:
     def __init__(
         self, files: FileSystem, owner: FileOwner, temp_path: Path, meta: SnapshotMeta, extra: bytes
     ) -> None:
-        """Create the file at ``temp_path`` and write its header. ``finish`` gives it its final name."""
+        """Create the file at ``temp_path`` and write its header. ``finish`` gives it its final name.
+
+        ``meta`` is the last log entry that the snapshot covers, and ``extra`` is the EXTRA record's payload.
+        """
         self._files = files
         self._reserve = DiskSpaceReserve(files, temp_path.parent)
         self._path = temp_path.with_name(snapshot_name(meta))
@@ -187,8 +193,8 @@ class SnapshotWriter:
     def _append(self, data: bytes) -> None:
         """Write ``data``, which must be the encoder's most recent output.
 
-        On a full disk, this releases reserved space, because the log can't shrink without a snapshot. One
-        reserve file is kept so that the node can still start.
+        On a full disk, this deletes the placeholder files that reserve space, one per retry, because the log
+        can't shrink without a snapshot. One of them is kept so that the node can still start.
         """
         file = self._require_open_file()
         while True:
@@ -197,6 +203,7 @@ class SnapshotWriter:
             except OSError as error:
                 if not (is_out_of_space(error) and self._reserve.release(keep=1)):
                     raise
+                # Undo the partial write. ``size_bytes`` already includes ``data``.
                 file.rewind(self.size_bytes - len(data))
 
     def _require_open_file(self) -> AppendFile:
@@ -206,6 +213,7 @@ class SnapshotWriter:
 
     @contextmanager
     def _translate_disk_errors(self) -> Iterator[None]:
+        """Convert an ``OSError`` in the block to a ``FatalNodeError``, and close the file if one occurs."""
         try:
             yield
         except OSError as error:
@@ -245,7 +253,8 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         try:
             header = self._read(HEADER_BYTES)
             self.owner, position = decode_file_header(_FIELDS, MAGIC, header, path, CorruptSnapshotError)
-            self.meta = SnapshotMeta(Index(position[0]), Term(position[1]), position[2])
+            index, term, time_ms = position
+            self.meta = SnapshotMeta(Index(index), Term(term), time_ms)
             if checks_name and (name := snapshot_name(self.meta)) != path.name:
                 raise CorruptSnapshotError(path, 0, f"according to its header, the file's name is {name}")
             self.offset = HEADER_BYTES
@@ -293,7 +302,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         payload = self._read(length)
         if len(payload) < length:
             raise CorruptSnapshotError(self.path, start, "the file ends within a record")
-        self._running_crc = _extend(_extend(self._running_crc, header[:8]), payload)
+        self._running_crc = _extend(_extend(self._running_crc, header[: _RECORD.size]), payload)
         if self._running_crc != checksum:
             raise CorruptSnapshotError(self.path, start, "a record doesn't match its checksum")
         if record_type not in _TYPES:

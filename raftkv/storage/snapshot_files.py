@@ -27,8 +27,9 @@ _TEMPORARY_NAME = re.compile(rf"{_NAME.pattern}\.\d+{re.escape(TEMPORARY_SUFFIX)
 class SnapshotStore:
     """The snapshot files in a directory.
 
-    If ``owner`` is None, any node's snapshots can be read, but none can be written. All methods raise
-    ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+    ``owner`` is the node and cluster that the files must belong to. If it is None, any node's snapshots can
+    be read, but none can be written. A snapshot is identified by its ``meta``: the last log entry that it
+    covers. All methods raise ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
 
     def __init__(self, files: FileSystem, directory: Path, owner: FileOwner | None) -> None:
@@ -45,16 +46,19 @@ class SnapshotStore:
 
     @property
     def space_reserve(self) -> DiskSpaceReserve:
-        """The directory's reserved disk space."""
+        """The directory's placeholder files, which can be deleted to free space when the disk is full."""
         return DiskSpaceReserve(self._files, self._directory)
 
     @property
     def discard_marker(self) -> DiscardMarker:
-        """The directory's marker file, which shows that the log and snapshots may have been discarded."""
+        """The marker file that a node creates before it discards its log and snapshots on a full disk."""
         return DiscardMarker(self._files, self._directory)
 
     def create_writer(self, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
-        """Start writing a snapshot that covers the log up to ``meta``. ``extra`` is stored unchanged."""
+        """Start writing a snapshot that covers the log up to ``meta``.
+
+        ``extra`` is opaque data to store with it, in practice the encoded membership.
+        """
         if self._owner is None:
             raise ValueError("a snapshot needs an owner")
         temp_name = f"{snapshot_name(meta)}.{next(self._numbers)}{TEMPORARY_SUFFIX}"
@@ -100,9 +104,11 @@ class SnapshotStore:
     def retain_newest(self, number: int) -> int:
         """Keep the ``number`` newest snapshots, and remove all older ones, even if quarantined.
 
-        Return the number of files removed.
+        Quarantined snapshots don't count towards ``number``, and nothing is removed unless that many others
+        exist. Return the number of files removed.
         """
         retained = [path.name for path in self.list_paths()[:number]]
+        # Names sort from oldest to newest, so compare with the oldest retained name.
         obsolete = [
             name
             for name in self._list_directory()
@@ -117,7 +123,10 @@ class SnapshotStore:
         )
 
     def replaceable_bytes(self) -> int:
-        """Return the total size of the files that ``remove_all`` removes, plus all segments but the last."""
+        """Return the space that the node could free by discarding its data in favor of a new snapshot.
+
+        This counts the files that ``remove_all`` removes, plus all WAL segments (log files) but the last.
+        """
         names = self._list_directory()
         segments = [name for _, name in parse_segment_names(names)]
         replaceable = [*filter(_is_snapshot_or_quarantined, names), *segments[:-1]]

@@ -1,10 +1,13 @@
 """Crash-safe replacement of a data directory's contents with restored data that is staged inside it.
 
-The old data is untouched until the staged data belongs to a cluster, and even then it is only moved, never
-deleted. If a crash interrupts the following steps, ``maybe_install_staged`` resumes them:
+Data from a backup is staged in the subdirectory ``restoring/``. The old data is untouched until the staged
+data belongs to a new cluster, and even then it is only moved, never deleted. ``maybe_install_staged``
+performs steps 2 to 4, and resumes them after a crash:
 
-1. The identity in ``restoring/`` gets a cluster id. From this point on, the old data is never used again.
-2. The old files are moved to ``replaced-by-ID/``, which becomes a complete data directory.
+1. The identity file in ``restoring/`` gets the new cluster's id. From this point on, the old data is never
+   used again.
+2. The old files are moved to ``replaced-by-ID/``, where ID is the new cluster's id. That subdirectory becomes
+   a complete data directory.
 3. ``restoring/`` is renamed to ``installing/``, so that a retry can't mistake new files for old ones.
 4. The new files are moved from ``installing/`` into the data directory.
 """
@@ -28,6 +31,7 @@ STAGING_NAME = "restoring"
 
 _INSTALLING_NAME = "installing"
 _REPLACED_PREFIX = "replaced-by-"
+# Matches the start of the names of a node's data files. ``restored`` is ``bootstrap.SEED_DATA_NAME``.
 _NODE_FILE = re.compile(
     r"IDENTITY|MANIFEST|CLUSTER_CONFLICT|wal-\d{10}|snapshot-\d{20}|archive\.sqlite|restored$"
 )
@@ -42,6 +46,7 @@ def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
     installing = directory / _INSTALLING_NAME
     with translate_disk_errors(directory, "replacing the data with the restored data"):
         if staging.is_dir() and (identity := read_identity(files, staging)) and identity.cluster_id:
+            # Steps 2 and 3. ``replaced`` is created only if there are old files.
             replaced = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
             _move_node_files(files, directory, replaced)
             if replaced.exists():
@@ -50,6 +55,7 @@ def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
             files.sync_directory(directory)
         if not installing.is_dir():
             return False
+        # Step 4.
         _move_node_files(files, installing, directory)
         shutil.rmtree(installing)
         files.sync_directory(directory)
@@ -68,7 +74,7 @@ def discard_staged(directory: Path) -> None:
 
 
 def replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
-    """Return the cluster ids of the readable ``replaced-by-ID/`` directories within ``directory``."""
+    """Return the ids of the old clusters whose data is in readable ``replaced-by-ID/`` subdirectories."""
     cluster_ids = []
     for replaced in directory.glob(f"{_REPLACED_PREFIX}*"):
         with suppress(FatalNodeError):

@@ -1,5 +1,9 @@
 """Opening a node's durable state at startup: the newest usable snapshot, and the log that continues it.
 
+The write-ahead log (WAL) is stored in *segment* files, and a separate file, the *manifest*, records how far
+it extends. The log's *boundary* is the position just before its first entry. Messages show a position as
+``index@term``.
+
 - A log *continues* a snapshot if there is no gap between them. If the newest snapshot is corrupt, the next
   older snapshot is used, or no snapshot if the log goes back to the first entry.
 - A gap is reported as corruption (exit code 65), which ``repair.py`` may then fix. So is a snapshot without
@@ -55,7 +59,7 @@ class OpenedStorage:
     snapshot: SnapshotMeta | None
     # The file, offset and problem of each corrupt snapshot that was skipped and quarantined.
     quarantined: tuple[str, ...]
-    # The problem with the old manifest, which has since been replaced; "" if there was none.
+    # Why the manifest was unusable (corrupt or missing), or "" if it was fine. It has since been rewritten.
     manifest_corruption: str
 
 
@@ -71,7 +75,8 @@ def open_storage(
     """Recover the state in ``directory``, and open the WAL for appending.
 
     The directory must exist, and the caller must hold its lock. On return, the recovered state and the new
-    incarnation number are durable. See ``wal.py`` for ``repeats_state``.
+    incarnation number (the count of the node's starts) are durable. With ``repeats_state``, every WAL write
+    ends with a copy of the term and vote, for use by a later repair.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 if the
     directory belongs to another node.
@@ -82,6 +87,7 @@ def open_storage(
     choice = choose_snapshot(snapshots, recovery)
     # Do this before writing anything, because temporary files may have filled the disk.
     snapshots.remove_temporary()
+    # If the disk is full, retry for as long as more space can be freed.
     while True:
         try:
             wal = Wal.resume(files, directory, owner, recovery, segment_bytes, repeats_state=repeats_state)
@@ -93,6 +99,7 @@ def open_storage(
         _align_log_with_snapshot(wal, recovery, choice.snapshot)
     for corruption in choice.corrupt:
         snapshots.quarantine(corruption.path)
+    # The marker means that the log may have been discarded on a full disk, but the log has no gap now.
     snapshots.discard_marker.remove()
     quarantined = tuple(f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corrupt)
     return OpenedStorage(wal, recovery, snapshots, choice.snapshot, quarantined, manifest_problem)
@@ -106,8 +113,10 @@ def recover_complete_log(files: FileSystem, directory: Path, owner: FileOwner) -
     recovery = recover(files, directory, owner)
     manifest, manifest_problem = try_read_manifest(files, directory, owner)
     check_log_not_truncated(directory, manifest, recovery.last_scan, recovery.incarnation)
-    # A directory without segments isn't expected to have a manifest.
-    return recovery, manifest_problem if recovery.segments else ""
+    if not recovery.segments:
+        # A directory without segments isn't expected to have a manifest.
+        return recovery, ""
+    return recovery, manifest_problem
 
 
 def _reclaim_space(
@@ -116,8 +125,11 @@ def _reclaim_space(
     """Free disk space by removing files that startup doesn't need, and return whether any were removed."""
     if DiskSpaceReserve(files, directory).release():
         return True
-    # Older snapshots aren't needed if the newest snapshot has just been verified.
-    return choice.snapshot is not None and not choice.corrupt and snapshots.retain_newest(1) > 0
+    # Older snapshots can be removed only if the newest snapshot has just been verified.
+    if choice.snapshot is None or choice.corrupt:
+        return False
+    removed_count = snapshots.retain_newest(1)
+    return removed_count > 0
 
 
 def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> SnapshotChoice:
@@ -139,8 +151,9 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> Snapshot
         except CorruptSnapshotError as error:
             corrupt.append(error)
             continue
-        # If the log begins after an installed snapshot (at ``floor``), only that snapshot or a later one
-        # fits.
+        # If the log was restarted after installing a snapshot, ``floor`` is that snapshot's index, and
+        # otherwise 0. Up to ``floor``, only that very snapshot fits: ``term_at`` is None for earlier indexes.
+        # A later snapshot fits if it reaches the log's boundary.
         if meta.index <= log.summary.floor:
             continues = log.summary.term_at(meta.index) == meta.term
         else:
@@ -150,7 +163,7 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> Snapshot
         raise _log_gap_error(
             snapshots, corrupt, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}"
         )
-    if log.boundary.index:
+    if log.boundary.index > 0:
         raise _log_gap_error(snapshots, corrupt, recovery, "there is no snapshot before it")
     return SnapshotChoice(None, tuple(corrupt))
 
@@ -169,16 +182,21 @@ def _log_gap_error(
 
 
 def _align_log_with_snapshot(wal: Wal, recovery: WalRecovery, snapshot: SnapshotMeta) -> None:
-    """Make the log contain or begin after the snapshot's last entry, and raise its term if it is lower."""
+    """Make the log contain or begin after the snapshot's last entry, and have at least the snapshot's term.
+
+    Any change is written to ``wal`` and also applied to ``recovery``.
+    """
     log = recovery.log
-    hard_state = None
+    new_hard_state = None
     if log.hard_state.current_term < snapshot.term:
         # The state machine was ahead of the WAL. The node can't have voted in the snapshot's term, because a
         # vote would have been made durable first.
-        log.hard_state = hard_state = HardState(snapshot.term, None)
-    boundary = None if log.summary.term_at(snapshot.index) == snapshot.term else snapshot
-    if hard_state is not None or boundary is not None:
-        wal.commit([StorageWrite(hard_state, (), boundary)])
-    if boundary is not None:
-        log.boundary = boundary
+        new_hard_state = HardState(snapshot.term, voted_for=None)
+        log.hard_state = new_hard_state
+    has_snapshot_entry = log.summary.term_at(snapshot.index) == snapshot.term
+    new_boundary = None if has_snapshot_entry else snapshot
+    if new_hard_state is not None or new_boundary is not None:
+        wal.commit([StorageWrite(new_hard_state, entries=(), boundary=new_boundary)])
+    if new_boundary is not None:
+        log.boundary = new_boundary
         log.entries = []

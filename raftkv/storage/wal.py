@@ -70,7 +70,9 @@ from raftkv.storage.segment import (
     temporary_segment_names,
 )
 
+# The default size limit, at which a segment is sealed.
 SEGMENT_BYTES = 16 << 20
+# The maximum disk space to allocate ahead of the appended data.
 PREALLOCATE_BYTES = 1 << 20
 # Preallocate at most 1/16 of the free disk space.
 _PREALLOCATE_SHARE = 16
@@ -79,14 +81,15 @@ _SEGMENT_SHARE = 32
 _MIN_SEGMENT_BYTES = 4096
 # Extra space at the end of a segment file, for the batch that crosses the segment size limit.
 _SPARE_BYTES = 4096
+_SALT_BYTES = 4
 # Upper bound on the size of an entry's record, excluding the entry's data.
 _ENTRY_OVERHEAD_BYTES = 80
 # Upper bound on the size of a write's other records. Also counted once per batch, to cover the closing
 # records and the trailing zeros.
 _WRITE_OVERHEAD_BYTES = 256
 
-# The manifest's term limit is set this far above the current term, so that most elections don't have to
-# rewrite the manifest.
+# The manifest holds a *term limit*: an upper bound on the terms in the log, which a repair relies on. It is
+# set this far above the current term, so that most elections don't have to rewrite the manifest.
 TERMS_AHEAD = 100
 
 
@@ -107,7 +110,9 @@ class Wal:
         self._segment_bytes = segment_bytes
         # How many times this node has started, including this time.
         self.incarnation = recovery.incarnation + 1
+        # The latest term and vote.
         self._hard_state = recovery.log.hard_state
+        # The log's last entry (``tail``) and the term of every entry, for validating new writes.
         self._summary = recovery.log.summary
         # Where the log ended before a repair dropped entries (``repair.py``), or ``NOTHING_LOST``.
         self._lost_end = recovery.log.lost_end
@@ -119,6 +124,7 @@ class Wal:
         # All segments before the active segment, oldest first.
         self._sealed_segments = recovery.segments.copy()
         self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
+        # The number of the next batch. Batches are numbered consecutively across segments.
         self._next_batch = recovery.last_scan.next_batch if recovery.last_scan else 1
         # The active segment's path and header. Both are placeholders until ``resume`` sets them.
         self._path = directory
@@ -261,11 +267,13 @@ class Wal:
         self.durable_position = self._path, self._size_bytes
 
     def drop_before(self, index: Index) -> int:
-        """Remove the oldest segments that hold no entries after ``index``, and return how many were removed.
+        """Make the entries through ``index`` final, and remove the oldest segments that hold no later entry.
 
-        Entries up to and including ``index`` become *final*: they can never be replaced. Two durable
-        snapshots must cover them, in case the newer snapshot turns out to be corrupt. Callers should
-        therefore pass the index of the *older* retained snapshot, minus a margin for slow followers.
+        Return the number of segments removed.
+
+        *Final* entries can never be replaced. Two durable snapshots must cover them, in case the newer
+        snapshot turns out to be corrupt. Callers should therefore pass the index of the *older* retained
+        snapshot, minus a margin for slow followers.
 
         Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
         """
@@ -278,17 +286,18 @@ class Wal:
         return self.remove_before(index)
 
     def remove_before(self, index: Index) -> int:
-        """Remove segments like ``drop_before``, but without syncing the log or making entries final.
+        """Remove the oldest segments that hold no entries after ``index``, and return how many were removed.
 
-        This variant can be called from ``wait_for_space``, in the middle of an append. The pending batch may
-        still replace entries up to ``index``, which recovery handles in ``RecoveredLog.append_or_replace``.
+        This neither syncs the log nor makes entries final, so it can be called from ``wait_for_space``, in
+        the middle of an append. The pending batch may still replace entries up to ``index``, which recovery
+        handles in ``RecoveredLog.append_or_replace``.
         """
         removed_count = 0
         while self._sealed_segments and self._can_remove_oldest_segment(index):
             path = self._sealed_segments.pop(0).path
             try:
                 # Sync after each removal, so that a crash can't leave a gap between segments, which would
-                # look like corruption. The file is already gone if the scrubber reported it as missing.
+                # look like corruption. The file may have been lost already (``scrub.py`` detects that).
                 with suppress(FileNotFoundError):
                     self._files.unlink(path)
                 self._files.sync_directory(self._directory)
@@ -415,6 +424,7 @@ class Wal:
 
     @property
     def _salt(self) -> int:
+        """The active segment's random checksum seed, which keeps client values from passing as records."""
         assert self._header is not None
         return self._header.salt
 
@@ -428,9 +438,9 @@ class Wal:
         commit = CommitPayload(self._next_batch, len(records), sparse_sectors=0)
         self._next_batch += 1
         batch = b"".join([*parts, encode_commit(self._salt, commit)])
-        # Rarely, a batch has *sparse* sectors, which are almost entirely zeros. Recovery needs their count
-        # (``scan.py``, rule 4). Re-encoding the COMMIT record can't change the count, because that record's
-        # sector is never sparse.
+        # Rarely, a batch has *sparse* sectors, which are almost entirely zeros. Recovery needs their count to
+        # tell them from unwritten sectors (``scan.py``, rule 4). Re-encoding the COMMIT record can't change
+        # the count, because that record's sector is never sparse.
         if sparse_count := count_sparse_sectors(batch, offset):
             return b"".join([*parts, encode_commit(self._salt, commit._replace(sparse_sectors=sparse_count))])
         return batch
@@ -492,10 +502,11 @@ class Wal:
         """Seal the active segment, and start a new segment with space for a batch of ``needed_bytes``."""
         assert self._header is not None
         try:
-            # This check ignores sealed segments, so run it one last time before sealing this segment.
+            # ``check_files_not_replaced`` ignores sealed segments, so run it one last time before sealing.
             with suppress(OSError):
                 self.check_files_not_replaced()
         except FatalNodeError:
+            # Record the log's exact end if possible, so that the next startup can tell which data is missing.
             self.close_cleanly()
             raise
         # Free the unused space, but keep a few trailing zeros so that the segment doesn't look truncated.
@@ -512,7 +523,7 @@ class Wal:
         this segment once older segments are removed.
         """
         last_position = self._summary.last_position
-        salt = int.from_bytes(self._files.random_bytes(4), "little")
+        salt = int.from_bytes(self._files.random_bytes(_SALT_BYTES), "little")
         self._header = SegmentHeader(self._owner, number, last_position.index + 1, self._next_batch, salt)
         self._path = self._directory / self._header.name
         records = [encode_boot_record(salt, self.incarnation)]
@@ -546,7 +557,11 @@ class Wal:
             self._rewrite_in_place(valid_data, scan.torn_bytes, boot_batch)
 
     def _rewrite_in_place(self, valid_data: bytes, torn_bytes: int, boot_batch: bytes) -> None:
-        """Rewrite the last segment in place, as a fallback when the disk has no space for a copy."""
+        """Rewrite the last segment in place, as a fallback when the disk has no space for a copy.
+
+        ``valid_data`` is written again, and the ``torn_bytes`` after it are zeroed. Then ``boot_batch``,
+        which records the new incarnation, is appended to ``valid_data``.
+        """
         try:
             if self._temp_path.name in self._files.list_directory(self._directory):
                 self._files.unlink(self._temp_path)
@@ -567,7 +582,10 @@ class Wal:
         self._size_bytes = len(valid_data) + len(boot_batch)
 
     def _write_segment_atomically(self, content: bytes, needed_bytes: int = 0) -> None:
-        """Write ``content`` to ``_path`` atomically and durably, and leave the file open for appending."""
+        """Write ``content`` to ``_path`` atomically and durably, and leave the file open for appending.
+
+        The file gets space for a further batch of at least ``needed_bytes``.
+        """
         temp_path = self._temp_path
         while True:
             try:
