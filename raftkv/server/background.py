@@ -62,6 +62,7 @@ class BackgroundTasks:
             except (Exception, asyncio.CancelledError) as error:
                 if isinstance(error, asyncio.CancelledError) and _is_current_task_cancelling():
                     raise
+                # A task that ran for a while before it failed starts over with the minimum backoff.
                 if loop.time() - started_s > _MAX_BACKOFF_S:
                     backoff_s = _MIN_BACKOFF_S
                 self._failures[name] += 1

@@ -38,13 +38,22 @@ T = TypeVar("T")
 
 
 class LogWriter(Storage, Protocol):
-    """The writer of the write-ahead log. See ``storage.disk.WalWriterThread`` for the methods."""
+    """The writer of the write-ahead log. Implemented by ``storage.disk.WalWriterThread``."""
 
-    def drop_before(self, index: Index, on_done: Callable[[], None]) -> None: ...
+    def drop_before(self, index: Index, on_done: Callable[[], None]) -> None:
+        """Compact the log: queue the removal of segments up to ``index``, which snapshots must cover."""
+        ...
 
-    def discard_before(self, index: Index) -> None: ...
+    def discard_before(self, index: Index) -> None:
+        """Free space on a full disk: remove the segments up to ``index``, although no snapshot covers them.
 
-    def limit_size(self, max_bytes: float) -> None: ...
+        No more entries are written until ``limit_size`` is called.
+        """
+        ...
+
+    def limit_size(self, max_bytes: float) -> None:
+        """Hold back writes whose entries would raise ``DiskStatistics.bytes`` above ``max_bytes``."""
+        ...
 
     def statistics(self) -> DiskStatistics: ...
 
@@ -54,7 +63,7 @@ class LogWriter(Storage, Protocol):
 
 
 class PeerTransport(Transport, Protocol):
-    """The connections to peers. See ``transport.network.PeerNetwork`` for the methods."""
+    """The connections to peers. Implemented by ``transport.network.PeerNetwork``."""
 
     async def start(self) -> None: ...
 
@@ -65,11 +74,21 @@ class PeerTransport(Transport, Protocol):
         peers: Mapping[NodeId, str],
         own_address: str = "",
         incarnations: Mapping[NodeId, Incarnation] | None = None,
-    ) -> None: ...
+    ) -> None:
+        """Set the address of each peer, and connect to the new peers.
 
-    def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]: ...
+        ``own_address`` is this node's address in the membership, or "" if it has none. ``incarnations``
+        identifies each member's latest registered start, so that old copies of a member can be rejected.
+        """
+        ...
 
-    def has_connected(self, node: NodeId, directory: str) -> bool: ...
+    def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
+        """Return the close code and reason of each node that currently rejects this node's connections."""
+        ...
+
+    def has_connected(self, node: NodeId, directory: str) -> bool:
+        """Return whether ``node`` had the data directory id ``directory`` in its latest connection."""
+        ...
 
     def publish_status(self, status: Mapping[str, Any]) -> None: ...
 
@@ -81,25 +100,29 @@ class PeerTransport(Transport, Protocol):
 
     async def send_snapshot(
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
-    ) -> str: ...
+    ) -> str:
+        """Send a snapshot, and return the peer's response text. Raises ``SnapshotTransferError``."""
+        ...
 
     async def query_archive(self, peer: NodeId, request: bytes) -> bytes:
-        """Send an encoded request to the peer's archive, and return the response. Raises ``OSError``."""
+        """Query the peer's archive (on-disk history), and return the response. Raises ``OSError``."""
         ...
 
 
 class IoThread(Protocol):
-    """A worker thread for blocking disk I/O. See ``server.worker.ThreadWorker`` for the methods."""
+    """A worker thread for blocking disk I/O. Implemented by ``server.worker.ThreadWorker``."""
 
     async def run(self, call: Callable[[], T]) -> T: ...
 
-    def submit(self, call: Callable[[], object]) -> None: ...
+    def submit(self, call: Callable[[], object]) -> None:
+        """Queue ``call`` without waiting for its result. The call must not raise."""
+        ...
 
     def close(self) -> None: ...
 
 
 class FrontEnd(Protocol):
-    """A server for client requests."""
+    """A server for client requests. To stop it, call ``close``, ``drain`` and ``shutdown`` in that order."""
 
     async def open(self) -> None:
         """Start accepting connections. Raises ``FatalNodeError``."""
@@ -187,6 +210,7 @@ class TaskIntervals:
     # The maximum delay in detecting an expired lease.
     housekeeping_s: float = 0.1
 
+    # The interval between checks of the free disk space.
     disk_space_s: float = 0.25
 
 

@@ -1,4 +1,4 @@
-"""Reporting of errors in a program's custom state machine."""
+"""Reporting of errors in a custom state machine, which a program supplies when it embeds a node."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ class SkippedCommandMonitor:
         self._next_report_s = -math.inf
 
     def after_turn(self) -> None:
+        """Log the error if it is due. Called after the node has applied entries."""
         if not self._machine.has_skipped_custom_command:
             return
         now_s = asyncio.get_running_loop().time()

@@ -27,7 +27,7 @@ _PROCESS_LIMITS = (
     ("ulimit -d", resource.RLIMIT_DATA, 64 * _MIB),
     ("ulimit -v", resource.RLIMIT_AS, 896 * _MIB),
 )
-_PROC_FILES = ("cgroup", "mountinfo")
+# The files that hold a cgroup's memory limits, by file system type.
 _LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 
 
@@ -42,7 +42,7 @@ class MemoryBudget(NamedTuple):
     store_bytes: float = inf
     history_bytes: float = inf
     log_bytes: float = inf
-    buffer_bytes: float = inf
+    buffer_bytes: float = inf  # for client requests and responses
 
     @staticmethod
     def from_total(memory_bytes: int) -> MemoryBudget:
@@ -50,7 +50,13 @@ class MemoryBudget(NamedTuple):
         if not memory_bytes:
             return MemoryBudget()
         free_bytes = _subtract_reserve(memory_bytes, _PROGRAM_BYTES)
-        return MemoryBudget(free_bytes // 4, free_bytes // 24, free_bytes // 6, free_bytes // 24)
+        # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 = 7/8.
+        return MemoryBudget(
+            store_bytes=free_bytes // 4,
+            history_bytes=free_bytes // 24,
+            log_bytes=free_bytes // 6,
+            buffer_bytes=free_bytes // 24,
+        )
 
 
 def resolve_memory_limit(configured_bytes: int) -> int:
@@ -85,7 +91,8 @@ def _subtract_reserve(size_bytes: int, reserved_bytes: int) -> int:
 def _find_cgroup_limit_files(root: Path) -> Iterator[Path]:
     """Yield the possible paths of memory limit files for this process's cgroup and its ancestors."""
     try:
-        groups, mounts = (os.fsdecode((root / "proc/self" / name).read_bytes()) for name in _PROC_FILES)
+        groups = os.fsdecode((root / "proc/self/cgroup").read_bytes())
+        mounts = os.fsdecode((root / "proc/self/mountinfo").read_bytes())
     except OSError:
         # These files exist only on Linux.
         return
@@ -93,10 +100,12 @@ def _find_cgroup_limit_files(root: Path) -> Iterator[Path]:
     # This process's cgroup, by file system type: "cgroup" (v1) or "cgroup2".
     cgroup_paths: dict[str, PurePosixPath] = {}
     for line in groups.splitlines():
+        # The format is "ID:CONTROLLERS:PATH". With cgroup v2, CONTROLLERS is empty.
         _, controllers, path = line.split(":", 2)
         if not controllers or "memory" in controllers.split(","):
             cgroup_paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
     for line in mounts.splitlines():
+        # The format is "ID PARENT_ID DEVICE ROOT MOUNT_POINT ... - FS_TYPE ...".
         mount_fields, _, fs_fields = line.partition(" - ")
         fs_type = fs_fields.partition(" ")[0]
         if fs_type not in cgroup_paths:

@@ -27,14 +27,14 @@ from raftkv.storage.files import FileLock
 
 logger = get_logger(__name__)
 
-# A node has many objects but few reference cycles, so collect rarely. Keep the middle generation small,
-# because collecting it takes up to 5 ms per 10,000 objects.
+# The thresholds of the young, middle and old generation. A node has many objects but few reference cycles, so
+# collect rarely. Keep the middle generation small, because collecting it takes up to 5 ms per 10,000 objects.
 _GC_THRESHOLDS = (10_000, 1, 150)
 
 _COLLECT_EVERY_S = 60.0
 
-# The periodic full collection is skipped above this object count. The program itself accounts for about half
-# of the objects, and scanning the other half takes up to about 50 ms.
+# The periodic full collection is skipped above this object count. About half of that count is the program
+# itself, which ``gc.freeze`` excludes. Scanning the other half takes up to about 50 ms.
 _MAX_GC_OBJECTS = 600_000
 
 # A second signal within this time is ignored, because `timeout` sends its signal twice: to its child and to
@@ -84,6 +84,7 @@ def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) 
 
     # Only the error's text identifies this case, because that transport's ``is_closing`` returns False.
     is_late_write = context["message"] == "Fatal error on SSL protocol" and "handler is closed" in str(error)
+    # The peer's reset was stored in a plain future that nobody awaits any more.
     is_unread_reset = isinstance(error, ConnectionError) and future and not isinstance(future, asyncio.Task)
     if is_late_write or is_unread_reset:
         logger.debug("An abandoned connection has failed", reason=str(error))
@@ -99,10 +100,11 @@ async def _serve(config: Config, on_loaded: Callable[[NodeSecrets], None] = lamb
     notifier = StartupNotifier()
     notifier_task = asyncio.create_task(notifier.run())
     try:
-        signals = StopSignalHandler(lambda _: None)
+        signals = StopSignalHandler(lambda signal_name: None)
         with deduplicate_logs():
-            while await _run_node(config, lock, secrets, signals, on_loaded, notifier=notifier):
-                pass
+            must_restart = True
+            while must_restart:
+                must_restart = await _run_node(config, lock, secrets, signals, on_loaded, notifier=notifier)
         logger.info("Stopped")
     finally:
         notifier_task.cancel()
@@ -162,14 +164,17 @@ async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
     collections by object count, not by size, so a quiet node could accumulate thousands of such connections
     before its first full collection.
     """
-    # Each key accounts for two objects: the key and its row. Up to Python 3.13, the collector skips them,
-    # because it doesn't track a dictionary that contains only bytes.
+    # Each stored key accounts for two bytes objects: the key and its row (the encoded value and metadata). Up
+    # to Python 3.13, the collector skips them, because it doesn't track a dictionary that contains only
+    # bytes.
     skipped_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
     while True:
         await asyncio.sleep(_COLLECT_EVERY_S)
 
-        # With another allocator, as under PYTHONMALLOC=malloc, Python reports no blocks at all.
-        if 0 < sys.getallocatedblocks() - skipped_per_key * count_keys() < _MAX_GC_OBJECTS:
+        # Estimate one object per memory block. With another allocator, as under PYTHONMALLOC=malloc, Python
+        # reports no blocks at all, so the cost is unknown and the collection is skipped.
+        object_count = sys.getallocatedblocks() - skipped_per_key * count_keys()
+        if 0 < object_count < _MAX_GC_OBJECTS:
             gc.collect()
 
 

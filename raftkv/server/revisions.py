@@ -1,6 +1,7 @@
 """Support for ``min_revision``: delays a read until this node has applied the requested revision.
 
-Waiting reads are checked after each turn, because the revision only advances during a turn.
+Waiting reads are checked after each *turn*, an iteration of the driver loop that applies committed entries.
+The revision advances at no other time.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class RevisionWaiters:
         return len(self._waiting) - self._abandoned_count
 
     async def wait_for_revision(self, revision: int, deadline: float) -> None:
-        """Wait until this node has applied ``revision``.
+        """Wait until this node has applied ``revision``, at most until ``deadline`` (event loop time).
 
         Raises ``RevisionNotReached``, ``ShardMoved``, ``TooManyRequests`` or ``ShuttingDown``.
         """
@@ -67,7 +68,11 @@ class RevisionWaiters:
         """Count an abandoned read, and prune the heap once more than half of its items are abandoned."""
         self._abandoned_count += 1
         if self._abandoned_count * 2 > len(self._waiting):
-            self._waiting = [item for item in self._waiting if not item[2].done()]
+            self._waiting = [
+                (revision, sequence, waiter)
+                for revision, sequence, waiter in self._waiting
+                if not waiter.done()
+            ]
             heapq.heapify(self._waiting)
             self._abandoned_count = 0
 
@@ -75,14 +80,17 @@ class RevisionWaiters:
         """Wake the reads whose revision has been reached."""
         current_revision = self._get_revision() if self._waiting else 0
         while self._waiting and self._waiting[0][0] <= current_revision:
-            waiter = heapq.heappop(self._waiting)[2]
+            _, _, waiter = heapq.heappop(self._waiting)
             if waiter.done():
                 self._abandoned_count -= 1
             else:
                 waiter.set_result(None)
 
     def on_shards_changed(self) -> None:
-        """Fail all waiting reads so that they recheck their shard: their revision may be another group's."""
+        """Fail all waiting reads, so that they check again which Raft group owns their shard.
+
+        After a shard has moved, a read may be waiting for a revision of another group.
+        """
         self._fail_all(lambda: ShardMoved("a shard has moved while this read was waiting", retry_after_ms=10))
 
     def stop(self) -> None:

@@ -1,4 +1,7 @@
-"""Loading of a node's TLS certificates and root tokens, whose files may be replaced while it runs."""
+"""Loading of a node's TLS certificates and root tokens, whose files may be replaced while it runs.
+
+A root token is a bearer token with all permissions.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +34,7 @@ class NodeSecrets:
         # None without TLS.
         self.certificates: CertificateReloader | None = None
 
+        # Called after the root token file has been reloaded. ``NodeRuntime`` assigns the callback.
         self.on_new_root_tokens: Callable[[tuple[str, ...]], None] = lambda tokens: None
         self._root_tokens: _RootTokenFile | None = None
         if config.tls_cert and config.tls_key and config.tls_ca:
@@ -38,6 +42,7 @@ class NodeSecrets:
             self.certificates = CertificateReloader(files, config.peer_host)
         if config.root_token_file is not None:
             self._root_tokens = _RootTokenFile(config.root_token_file, self)
+        # The configured secrets, each of which reloads its own files.
         self.files: list[ReloadableSecret[Any]] = [
             secret for secret in (self.certificates, self._root_tokens) if secret
         ]

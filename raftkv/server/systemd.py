@@ -15,15 +15,17 @@ from raftkv.server.bootstrap.restoring import RestoreInProgress
 
 logger = get_logger(__name__)
 
-# Without this timeout, starting a cluster's first node would block the operator or script that has to start
-# the second node.
+# After waiting this long, typically for a quorum, the node notifies systemd although it isn't ready.
+# Otherwise, starting a cluster's first node would block the operator or script that has to start the second
+# node.
 _QUORUM_TIMEOUT_S = 30.0
 _POLL_S = 0.1
 
 # The status is cleared, because nothing updates it after startup.
 _READY = "READY=1\nSTATUS="
 
-# These states resolve without intervention, so the timeout doesn't apply to them.
+# These results of ``_current_state`` resolve without intervention, so the timeout doesn't apply to them.
+# "behind" (still catching up) and "stopping" come from ``check_readiness``.
 _TRANSIENT_STATES = ("restoring", "loading", "behind", "stopping")
 
 
@@ -43,6 +45,8 @@ class StartupNotifier:
     """
 
     def __init__(self) -> None:
+        # The source of the current state: a fixed description, the bootstrap or restore in progress, or, once
+        # the node accepts requests, its database.
         self._phase: BootstrapPhase | NodeDatabase | str = "loading"
         self._reset_deadline()
 
@@ -89,6 +93,7 @@ class StartupNotifier:
         self._deadline = asyncio.get_running_loop().time() + _QUORUM_TIMEOUT_S
 
     async def _current_state(self) -> str:
+        """Return "ready", or a short description of why the node isn't ready."""
         match self._phase:
             case str(state):
                 return state

@@ -10,6 +10,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 _Result = TypeVar("_Result")
+# A call, and the future for its result (None if nobody waits for it).
 _Job = tuple[Callable[[], Any], "asyncio.Future[Any] | None"]
 
 
@@ -21,6 +22,7 @@ class ThreadWorker:
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
+        # None tells the thread to exit.
         self._queue: SimpleQueue[_Job | None] = SimpleQueue()
         threading.Thread(target=self._process_queue, name=name, daemon=True).start()
 

@@ -29,6 +29,7 @@ from raftkv.storage.startup import choose_snapshot, recover_complete_log
 class SurvivingNodeState:
     """The result of replaying a surviving node's snapshot and log."""
 
+    # The cluster id and node id to which the files belong.
     owner: FileOwner
 
     # The ids of the node's cluster, and of the clusters that its data came from.
@@ -37,7 +38,7 @@ class SurvivingNodeState:
     # The state machine, with every entry applied.
     machine: KvMachine
 
-    # The last entry that was applied.
+    # The index, term and time of the last entry that was applied.
     last_applied: SnapshotMeta
 
     # If this is above ``last_applied.term``, there were elections after the last entry.
@@ -52,7 +53,7 @@ def read_surviving_node(
     With ``allow_shortened_log``, a log that has lost its tail isn't treated as corrupt.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 for disk errors, and 78 if the
-    cluster has a custom state machine.
+    cluster has a custom state machine (an application's own state, replicated alongside the keys).
     """
     try:
         return _replay_data_dir(files, directory, allow_shortened_log)
@@ -107,4 +108,5 @@ def _entries_after_snapshot(log: RecoveredLog, applied: SnapshotMeta) -> Sequenc
     """
     if log.summary.term_at(applied.index) != applied.term:
         return ()
+    # ``log.entries`` starts with the entry after ``log.boundary``.
     return log.entries[applied.index - log.boundary.index :]

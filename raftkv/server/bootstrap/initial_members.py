@@ -1,8 +1,11 @@
 """The bootstrap protocol, as run by each initial member (a node listed in ``--cluster``).
 
-Each initial member polls the others and responds to their polls. Once all are ready, the *creator* (the
-member with the lowest id) creates the cluster and announces it to the others. See ``rules.py`` for the
-decision logic and the safety argument.
+Each initial member polls the others and responds to their polls. Once all are empty, or have restored the
+same backup, the *creator* (the member with the lowest id) creates the cluster and announces it to the others.
+See ``rules.py`` for the decision logic and the safety argument.
+
+A restore at startup is identified by its *fingerprint*, a hash of the restore options. The fingerprint is
+sent as ``InitialMember.restore`` ("" without a restore), and becomes the prefix of the new cluster's id.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ class BootstrapPhase(Protocol):
 
     @property
     def is_ready(self) -> bool:
-        """Whether a rolling restart should proceed to the next node."""
+        """Whether readiness probes should pass, so that a rolling restart proceeds to the next node."""
         ...
 
     def handle_bootstrap_request(self, request: bytes) -> bytes | None:
@@ -113,18 +116,20 @@ class ClusterBootstrap:
         self._addresses = {
             node: str(address) for node, address in config.cluster.items() if node != config.node_id
         }
-        starting_data = identity.starting_data
+        restored_data = identity.starting_data
 
         # The ids of the clusters that the restored data comes from.
-        self._former_ids = starting_data.cluster_ids if starting_data else ()
+        self._former_ids = restored_data.cluster_ids if restored_data else ()
+        # The ids of the clusters that ran on this node before the restore.
         self._replaced_ids = replaces
 
-        self._min_revision = starting_data.min_revision if starting_data else 0
+        # The lowest revision at which the restored data may start, or 0 to keep its revision.
+        self._min_revision = restored_data.min_revision if restored_data else 0
         self._send_request = query_member
         self._create_log = create_log
         self._new_id = new_id
 
-        # The latest request from each initial member.
+        # The latest poll received from each initial member. A poll consists of its sender's description.
         self._last_requests: dict[NodeId, InitialMember] = {}
 
         # The initial members that responded to the latest poll.
@@ -166,10 +171,11 @@ class ClusterBootstrap:
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
     def handle_bootstrap_request(self, request: bytes) -> bytes | None:
-        """Return the response to another initial member, or None if that member must retry.
+        """Handle another initial member's poll, or the creator's announcement of the new cluster.
 
-        Once this node has learned of the new cluster, it must not describe itself as empty. Otherwise, a
-        creator that has since lost its disk would create a second cluster.
+        Return this node's encoded description, or None if the sender must retry. Once this node has learned
+        of the new cluster, it must not describe itself as empty. Otherwise, a creator that has since lost its
+        disk would create a second cluster.
 
         Raises ValueError for an invalid request.
         """
@@ -187,6 +193,7 @@ class ClusterBootstrap:
             and message.node in self._addresses
             and last_requests.get(message.node) != message
         ):
+            # The sender has started or changed, so poll again without waiting for the backoff.
             last_requests[message.node] = message
             self._wakeup.set()
         return encode_bootstrap_message(self._local_member)
@@ -227,14 +234,15 @@ class ClusterBootstrap:
         member_states: dict[NodeId, InitialMember | str] = {}
         for node, response in zip(self._addresses, responses, strict=True):
             if isinstance(response, BootstrapRejected):
-                # During a restore, only a cluster created by that restore counts. Without a restore, the
-                # prefix is empty and every cluster matches.
+                # During a restore, only a cluster whose id starts with that restore's fingerprint counts.
+                # Without a restore, the fingerprint is "" and every cluster matches.
                 if response.cluster_id.startswith(self._local_member.restore):
                     raise ClusterExistsError(response, self._local_member, self._former_ids)
                 member_states[node] = (
                     f"it is still in cluster {response.cluster_id}: restart it with the same options"
                 )
             elif isinstance(response, InitialClusterState):
+                # The creator's response may be a delayed one from before it lost its disk, so check it.
                 if node != cluster_creator_id(self._local_member) or self._can_accept_cluster(response):
                     self._announced_cluster = response
                     return response
@@ -256,14 +264,17 @@ class ClusterBootstrap:
 
     def _compare_restore_points(self, restore_point: RestorePoint) -> None:
         """Update ``is_ready``. Raises ``RestorePointMismatch`` if this node must restore a different time."""
-        restored = [
+        restored_peers = [
             member for member in self._responding_members if member.restore == self._local_member.restore
         ]
-        self.is_ready = len(restored) < len(self._addresses)
-        if self.is_ready:
+        awaits_peer_restores = len(restored_peers) < len(self._addresses)
+
+        # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
+        self.is_ready = awaits_peer_restores
+        if awaits_peer_restores:
             return
         restore_time = choose_common_restore_time(
-            [self._local_member, *restored], restore_point, latest=self._restores_latest
+            [self._local_member, *restored_peers], restore_point, latest=self._restores_latest
         )
         if restore_time:
             raise RestorePointMismatch(restore_time)
@@ -281,12 +292,14 @@ class ClusterBootstrap:
         """Create the cluster, persist it locally, and only then announce it. Runs on the creator only."""
         min_revision = self._min_revision
 
-        # Another restored cluster may have run, and used revisions, since this directory was restored.
+        # Another restored cluster may have run, and used revisions, since this directory was restored. None
+        # of them is known (hence 0), so derive an unused revision from the clock.
         if min_revision:
             min_revision = max(min_revision, choose_unused_revision(0, time.time()))
         initial_members = [self._local_member, *self._responding_members]
         # After a restore at startup, the restore's fingerprint replaces the start of the random id.
-        cluster_id = self._local_member.restore + self._new_id()[len(self._local_member.restore) :]
+        fingerprint = self._local_member.restore
+        cluster_id = fingerprint + self._new_id()[len(fingerprint) :]
         new_cluster = build_new_cluster(
             initial_members, cluster_id, self._former_ids, min_revision, self._replaced_ids
         )

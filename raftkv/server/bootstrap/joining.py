@@ -64,12 +64,17 @@ async def join_or_bootstrap(
     if identity.cluster_id and not _may_change_cluster(config, files, identity):
         return identity
     async with discovery as network:
-        # A sole initial member must prefer joining, because it has no peer to report that the cluster already
-        # exists.
-        can_create = len(config.cluster) > 1 and not identity.cluster_id
         # Joining would delete the data that ``raftkv restore`` has prepared for a new cluster.
-        may_join = bool(config.join) and not (config.cluster and identity.starting_data)
-        if may_join and (not can_create or await _discover_cluster(config.join, network, None)):
+        has_restored_data = bool(config.cluster and identity.starting_data)
+        may_join = bool(config.join) and not has_restored_data
+
+        # If joining is allowed, it is the only choice for a node that already has a cluster id, and for a
+        # sole initial member, which has no peer to report that the cluster already exists. Any other node
+        # joins if the cluster responds now, and bootstraps otherwise.
+        cannot_bootstrap = len(config.cluster) <= 1 or bool(identity.cluster_id)
+        if may_join and (
+            cannot_bootstrap or await _discover_cluster(config.join, network, logged_errors=None)
+        ):
             return await _join_via_urls(config, files, identity, network)
         try:
             return await bootstrap_cluster(
@@ -83,14 +88,19 @@ async def join_or_bootstrap(
 
 def _may_change_cluster(config: Config, files: FileSystem, identity: NodeIdentity) -> bool:
     """Return whether the node has received no data yet, so that ``--join`` may select another cluster."""
-    # With --add-self, a node may have learned a term without ever receiving the data.
+    # With --add-self, a node requests its own addition, and may learn a term without ever receiving the data.
+    # ``any_term`` makes its log count as empty nonetheless.
     return bool(config.join) and has_empty_log(files, config.data_dir, identity, any_term=config.add_self)
 
 
 def join_existing_cluster(
     config: Config, files: FileSystem, identity: NodeIdentity, cluster_id: str, directory: Path
 ) -> NodeIdentity:
-    """Initialize ``directory`` for a node that waits to be added to the cluster at ``config.cluster``."""
+    """Initialize ``directory`` for a node that waits to be added to the cluster ``cluster_id``.
+
+    The other nodes in ``--cluster`` become its *contacts*: the peer addresses that it uses until its log has
+    a membership.
+    """
     contacts = {node: str(address) for node, address in config.cluster.items() if node != config.node_id}
     logger.info("Found the cluster to join", cluster_id=cluster_id, members=contacts)
     return initialize_log(files, directory, identity, InitialClusterState(cluster_id, contacts))
@@ -137,10 +147,11 @@ async def bootstrap_cluster(
     """
 
     async def create_log(new_cluster: InitialClusterState) -> NodeIdentity:
-        def bump_revision(chunks: Iterable[bytes]) -> Iterable[bytes]:
+        def bump_revision(snapshot_chunks: Iterable[bytes]) -> Iterable[bytes]:
+            """Raise the revision in a restored snapshot to the new cluster's minimum, if there is one."""
             if new_cluster.min_revision:
-                return convert_for_new_cluster(chunks, new_cluster.min_revision)
-            return chunks
+                return convert_for_new_cluster(snapshot_chunks, new_cluster.min_revision)
+            return snapshot_chunks
 
         return await run_in_thread_shielded(
             lambda: initialize_log(files, directory, identity, new_cluster, bump_revision)

@@ -1,16 +1,20 @@
 """Restore at startup (``--restore-from``): bootstraps a cluster from a backup, but only once.
 
-- The id of a restored cluster starts with the restore's fingerprint, also called its *mark*
-  (``base/restore_fingerprint.py``). Every member can therefore tell that the restore is done, even if it
-  joined later. A node without that cluster's data finds out from any member.
-- If no member has the fingerprint any more, the restore is still recognized as done by a receipt file next to
-  the backup (``backup/receipts.py``), or by the old data that a later restore has replaced. The node then
-  refuses to start.
-- The backup is restored into a staging directory (``storage/staging.py``). The old data stays untouched until
-  all initial members have the same restored data and have created the cluster.
-- A relative time, or the end of a backup that is still growing, resolves to a different point in time on each
-  member. If their data differs, the members restore again at a common time
-  (``rules.choose_common_restore_time``).
+The option may stay set across restarts, so a node must recognize a restore that is already done:
+
+- The id of a restored cluster starts with the restore's *fingerprint*, a hash of the restore options
+  (``Config.restore_mark``). Every member can check this, even if it joined later. A node without that
+  cluster's data learns the id from any member.
+- If that cluster no longer exists, two traces remain: a *receipt* file next to the backup
+  (``backup/receipts.py``), and the cluster's data, if a later restore has moved it aside. If the node finds
+  either, it refuses to start.
+
+The backup is restored into a staging directory (``storage/staging.py``). The old data stays untouched until
+all initial members (the nodes in ``--cluster``) have the same restored data and have created the cluster.
+
+A relative time, or the end of a backup that is still growing, resolves to a different point in time on each
+member. If their data differs, the members restore again at a common time
+(``rules.choose_common_restore_time``). In files and messages, the field for that time is called ``moment``.
 """
 
 from __future__ import annotations
@@ -61,8 +65,9 @@ _RECEIPT_TIMEOUT_S = 20.0
 
 
 class _RestoreMarker(msgspec.Struct, frozen=True):
-    """The file that records the staged data's restore fingerprint and restore point. It is written last."""
+    """The file that shows that the staged data is complete. It is written after the data."""
 
+    # The restore's fingerprint.
     mark: str
     moment: RestorePoint
 
@@ -82,6 +87,7 @@ class RestoreInProgress:
         self.waiting_for = {"the backup": "it is being restored"}
 
     def handle_bootstrap_request(self, request: bytes) -> None:
+        # None tells the requesting member to retry.
         return None
 
 
@@ -95,6 +101,7 @@ async def restore_or_join(
 
     If no restore is requested, or it is already done, delegate to ``joining.join_or_bootstrap``.
     """
+    # Finish an installation of staged data that a crash has interrupted.
     maybe_install_staged(files, config.data_dir)
     identity = read_identity(files, config.data_dir)
     if not config.restore_from or (identity and identity.cluster_id.startswith(config.restore_mark)):
@@ -153,8 +160,8 @@ async def write_restore_receipt(config: Config) -> None:
 def _receipt_name(config: Config) -> str:
     """Return the name of this restore's receipt.
 
-    The name includes a hash of the first member's address, which distinguishes clusters that restore the same
-    backup, even after they have been scaled.
+    The name includes a hash of an address, to distinguish clusters that restore the same backup. Only the
+    address of the member with the lowest id is used, so that scaling the cluster doesn't change the name.
     """
     address = str(config.cluster[min(config.cluster)])
     return f"{config.restore_mark}-{crc32(address.encode()):08x}"
@@ -162,6 +169,7 @@ def _receipt_name(config: Config) -> str:
 
 async def _run_python_module(module: str, *arguments: str) -> bytes:
     """Run a Python module in a subprocess, and return its stdout. Raises ``_SubprocessFailed``."""
+    # -P keeps the working directory out of the module search path.
     command = [sys.executable, "-P", "-m", module, *arguments]
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
@@ -172,7 +180,8 @@ async def _run_python_module(module: str, *arguments: str) -> bytes:
             child.kill()
         await child.wait()
     if child.returncode:
-        reason = stderr.decode(errors="replace").strip().rpartition("Error: ")[2]
+        # Keep the text after the last "Error: ", or all of the output if there is none.
+        _, _, reason = stderr.decode(errors="replace").strip().rpartition("Error: ")
         raise _SubprocessFailed(reason or f"{module} ended with status {child.returncode}", child.returncode)
     return stdout
 
@@ -204,11 +213,13 @@ class _StartupRestore:
         """Create or join the restored cluster, and return the identity stored in the staging directory."""
         config = self._config
         files = self._files
+        # The clusters that ran on this node so far, which the restored cluster replaces.
         replaces = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
         try:
             restore_point = self._read_staged_restore_point()
             if restore_point is None:
                 restore_point = await self._restore_to_staging(await self._choose_restore_time())
+            # Restore again until all initial members agree on the point in time.
             while True:
                 identity = load_or_create_identity(files, self._staging_dir, config.node_id)
                 try:
@@ -253,6 +264,7 @@ class _StartupRestore:
         """
         config = self._config
         fingerprint = self._config.restore_mark
+        # This description only serves to query the others, so it has a throwaway directory id.
         local_member = build_local_member(config, NodeIdentity(config.node_id, random_id(self._files)))
 
         async def query_member(address: str) -> BootstrapMessage | None:
@@ -278,8 +290,9 @@ class _StartupRestore:
         """Replace the staged data with the backup as of ``restore_time``, and then write the marker file."""
         config = self._config
         phase = RestoreInProgress()
-        replaced_ids = replaced_cluster_ids(self._files, config.data_dir)
-        if any(cluster_id.startswith(config.restore_mark) for cluster_id in replaced_ids):
+        # The clusters whose data earlier restores have moved aside.
+        moved_aside_ids = replaced_cluster_ids(self._files, config.data_dir)
+        if any(cluster_id.startswith(config.restore_mark) for cluster_id in moved_aside_ids):
             raise _restore_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "

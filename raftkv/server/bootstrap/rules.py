@@ -3,7 +3,8 @@
 The initial members are the nodes in ``--cluster``, and the one with the lowest id is the *creator*. Once all
 of them have reported that they are empty, or restored from the same data, the creator generates the cluster
 id and the first log entries. These contain the membership, including each member's data directory id, and the
-feature level. For restored data, the creator also chooses the first revision, based on its clock.
+*feature level*: the version of the command set that all members support. For restored data, the creator also
+chooses the first revision, based on its clock.
 
 The same data directories never form two clusters, because:
 
@@ -12,9 +13,10 @@ The same data directories never form two clusters, because:
 - An initial member accepts the first entries only if they list its own directory. A creator that lost its
   disk has a new directory id, and any member that accepted its first attempt is no longer empty.
 
-An initial member that is late sends the same request, and any running member can respond. The response
-contains the first entries if the requester's directory is listed and has never been started in the cluster.
-Otherwise, it is a rejection with a reason.
+An initial member that has missed the creation keeps sending its description, and any running member can
+respond. The requester is admitted if its directory is listed and has never been started in the cluster, and
+is rejected with a reason otherwise. The membership records this in each member's *incarnation*: its directory
+id and the number of its latest registered startup, which is 0 before the first.
 """
 
 from __future__ import annotations
@@ -42,7 +44,11 @@ from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.storage.identity import NodeIdentity
 
+# The length limit of each string in a received message.
 _MAX_TEXT_CHARS = 2048
+
+# How much of the log is read to find the first entries for a late initial member.
+_MAX_FIRST_ENTRIES_BYTES = 32 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +73,9 @@ class InitialMember:
     level: int
 
     restore: str = ""
-    """The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none."""
+    """A hash of the options of the restore that the member ran at startup (``restoring.py``), or ""."""
     moment: str = ""
-    """The ``time`` of that restore's ``RestorePoint``."""
+    """The point in time that this restore has reached (``RestorePoint.time``), or ""."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,13 +112,13 @@ def build_local_member(
     config: Config, identity: NodeIdentity, restore_point: RestorePoint | None = None
 ) -> InitialMember:
     """Return the description of this node for the other initial members."""
-    starting_data = identity.starting_data
+    restored_data = identity.starting_data
     return InitialMember(
         node=config.node_id,
         directory=identity.directory,
         address=config.peer_address,
         initial_members=tuple(sorted(config.cluster)),
-        checksum="" if starting_data is None else starting_data.checksum,
+        checksum="" if restored_data is None else restored_data.checksum,
         level=FEATURE_LEVEL,
         restore="" if restore_point is None else config.restore_mark,
         moment="" if restore_point is None else restore_point.time,
@@ -120,6 +126,7 @@ def build_local_member(
 
 
 def cluster_creator_id(initial_member: InitialMember) -> NodeId:
+    """Return the creator's node id: the lowest id in the member's ``--cluster`` option."""
     return initial_member.initial_members[0]
 
 
@@ -161,9 +168,14 @@ def choose_common_restore_time(
     """
     times = [member.moment for member in initial_members]
     common_time = max(times) if latest else min(times)
-    if not common_time or len({member.checksum for member in initial_members}) == 1:
+    has_identical_data = len({member.checksum for member in initial_members}) == 1
+    if not common_time or has_identical_data:
         return None
-    return common_time if local_point.is_end or local_point.time != common_time else None
+
+    # A restore to the end of the backup must be repeated even at the same time: it may include later writes.
+    if local_point.is_end or local_point.time != common_time:
+        return common_time
+    return None
 
 
 def build_new_cluster(
@@ -184,17 +196,19 @@ def build_new_cluster(
         base_membership.voters,
         addresses=base_membership.addresses,
         incarnations=tuple(
-            sorted((member.node, Incarnation(member.directory, 0, "")) for member in initial_members)
+            sorted(
+                (member.node, Incarnation(member.directory, number=0, id="")) for member in initial_members
+            )
         ),
         cluster_ids=new_lineage(cluster_id, former_ids, replaces),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
     level = min(member.level for member in initial_members)
 
-    # The id uses the creator's directory with incarnation 0, which precedes its first startup, so no other
-    # batch can have the same id.
+    # The second entry is a command batch that sets the feature level. Its id uses the creator's directory
+    # with incarnation 0, which precedes the first startup, so no other batch can have the same id.
     creator = min(initial_members, key=lambda member: member.node)
-    batch_id = BatchId(creator.directory, 0, 1, 1)
+    batch_id = BatchId(creator.directory, incarnation=0, seq=1, low_watermark=1)
     entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(Level(level))])))
     return InitialClusterState(cluster_id, dict(base_membership.addresses), tuple(entries), min_revision)
 
@@ -206,7 +220,8 @@ def is_listed_in_cluster(new_cluster: InitialClusterState, initial_member: Initi
     """
     if not new_cluster.entries:
         return True
-    incarnation = decode_membership(new_cluster.entries[0][1]).get_incarnation(initial_member.node)
+    _, encoded_membership = new_cluster.entries[0]
+    incarnation = decode_membership(encoded_membership).get_incarnation(initial_member.node)
     return incarnation is not None and incarnation.directory == initial_member.directory
 
 
@@ -240,9 +255,12 @@ def decide_admission(
             return None
         reason, is_member = rejection
         return BootstrapRejected(cluster_id, reason, client_url, is_member=is_member)
+
+    # Include the creator's entries (those of the first term) if the log still starts at index 1 and the
+    # requester has no restored data. Otherwise, the requester gets them through replication.
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
-    if not log.boundary.index and not initial_member.checksum:
-        first_entries = log.slice(Index(1), _MAX_TEXT_CHARS * 16)
+    if log.boundary.index == 0 and not initial_member.checksum:
+        first_entries = log.slice(Index(1), _MAX_FIRST_ENTRIES_BYTES)
         entries = tuple(
             (entry.kind, entry.data) for entry in first_entries if entry.term == first_entries[0].term
         )
@@ -252,7 +270,11 @@ def decide_admission(
 def _find_rejection_reason(
     initial_member: InitialMember, membership: Membership, *, has_started: bool
 ) -> tuple[str, bool] | None:
-    """Return ``(reason, is_member)`` for a ``BootstrapRejected``, or None if the initial member may join."""
+    """Return ``(reason, is_member)`` for a ``BootstrapRejected``, or None if the initial member may join.
+
+    The reason completes the sentence "Cluster X exists already, and ...". ``is_member`` is whether a node
+    with this id has already joined the cluster.
+    """
     node = initial_member.node
     incarnation = membership.get_incarnation(initial_member.node)
     if node not in membership.members:
@@ -274,7 +296,8 @@ def format_rejection_advice(
 ) -> str:
     """Return the message that tells the operator of a rejected initial member what to do.
 
-    ``former_ids`` lists the clusters that the node's restored data descends from.
+    ``former_ids`` lists the clusters that the node's restored data descends from. URLs and commands are
+    followed by a space, so that the period isn't copied with them.
     """
     node = initial_member.node
     url = rejection.client_url
@@ -289,6 +312,7 @@ def format_rejection_advice(
     # Without --cluster, a node that listens on all interfaces doesn't know its own address.
     join_options = f"--join {url} instead of --cluster, set --advertise-peer {address}"
     if rejection.is_member:
+        # Suggest a new node id, with a few characters of the random directory id as a suffix.
         new_id = f"{node}-{initial_member.directory[:4]}"
         text += (
             f"If {node} has run before, start it with its former --data-dir. "
@@ -388,10 +412,13 @@ def _parse_new_cluster(
     if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:
         raise ValueError("not a revision")
     decoded_entries = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
-    if decoded_entries and decoded_entries[0][0] is not EntryKind.CONFIG:
-        raise ValueError("the first log entry must be a membership")
+    if decoded_entries:
+        first_kind, _ = decoded_entries[0]
+        if first_kind is not EntryKind.CONFIG:
+            raise ValueError("the first log entry must be a membership")
     for kind, data in decoded_entries:
         if kind is EntryKind.CONFIG:
+            # Decoded only to validate it.
             decode_membership(data)
     valid_contacts = {_validate_name(node): _validate_address(address) for node, address in contacts.items()}
     return InitialClusterState(_validate_name(cluster_id), valid_contacts, decoded_entries, min_revision)

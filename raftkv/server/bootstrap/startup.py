@@ -1,4 +1,8 @@
-"""Loads a node's data at startup: recovers the log, and restores the newest snapshot."""
+"""Loads a node's data at startup: recovers the log, and restores the newest snapshot.
+
+Each startup from a data directory is a new *incarnation* of the node. Incarnations are numbered, so that the
+cluster can tell a restarted node from an outdated copy of its directory.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ class StartupState:
     files: FileSystem
     wal: Wal
     incarnation: int
+    # The persisted term and vote.
     hard_state: HardState
 
     # The log in memory, without the entries that are no longer needed.
@@ -97,29 +102,25 @@ def load_startup_state(
     """
     directory = config.data_dir
     owner = identity.owner
-    if (
-        not parse_segment_names(files.list_directory(directory))
-        and try_read_manifest(files, directory, owner)[0] is None
-    ):
-        raise FatalNodeError(
-            f"{directory}: the log is missing, including the votes and entries of {owner.node_id}. "
-            f"{replace_member_advice(owner.node_id)}",
-            EXIT_CORRUPT,
-        )
+    _check_log_exists(files, config, identity)
     storage, repaired_finding = _open_or_repair_storage(config, files, identity)
     for finding in storage.quarantined:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=finding)
+    # Collect the descriptions of all corruption, for the node's status.
     findings = (repaired_finding,) if repaired_finding else storage.quarantined
     if storage.manifest_corruption:
         logger.error(
             "The manifest is damaged: replaced it. Check the disk", where=storage.manifest_corruption
         )
         findings += (storage.manifest_corruption,)
+
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
     applied = storage.snapshot or NO_SNAPSHOT
     recovered_log = storage.recovery.log
     entry_count = len(recovered_log.entries)
+
+    # Drop the entries that the snapshot covers from memory, except for a margin for lagging followers.
     log = Log(recovered_log.entries, recovered_log.boundary)
     compaction_index = min(applied.index, log.find_compaction_index(config.snapshot_margin_bytes))
     if compaction_index > log.boundary.index:
@@ -138,6 +139,9 @@ def load_startup_state(
             storage.wal.close()
             raise
     _log_recovery_summary(config, storage, applied, entry_count)
+
+    # Record this startup. That needs the incarnation number that the cluster has registered for this node, or
+    # 0 if there is none.
     latest_membership = MembershipHistory(membership, applied.index, recovered_log.entries).current
     registered = latest_membership.get_incarnation(owner.node_id)
     # Compare directories, because until a new member has caught up, its log may list a former member with the
@@ -166,6 +170,21 @@ def load_startup_state(
     )
 
 
+def _check_log_exists(files: FileSystem, config: Config, identity: NodeIdentity) -> None:
+    """Raise ``FatalNodeError`` if the data directory has neither a WAL segment nor a valid WAL manifest."""
+    directory = config.data_dir
+    owner = identity.owner
+    if parse_segment_names(files.list_directory(directory)):
+        return
+    manifest, _ = try_read_manifest(files, directory, owner)
+    if manifest is None:
+        raise FatalNodeError(
+            f"{directory}: the log is missing, including the votes and entries of {owner.node_id}. "
+            f"{replace_member_advice(owner.node_id)}",
+            EXIT_CORRUPT,
+        )
+
+
 def _open_or_repair_storage(
     config: Config, files: FileSystem, identity: NodeIdentity
 ) -> tuple[OpenedStorage, str]:
@@ -182,6 +201,7 @@ def _open_or_repair_storage(
         owner.cluster_id,
         owner.node_id,
         segment_bytes=config.segment_bytes,
+        # A repair needs a copy of the term and vote at the end of every WAL write.
         repeats_state=config.repair,
     )
     try:
@@ -192,6 +212,8 @@ def _open_or_repair_storage(
 
         # Drop the traceback, because it holds all entries that were read.
         corruption = error.with_traceback(None)
+    # A node with a full disk may have discarded its log on purpose. That needs the same repair, but isn't
+    # reported as corruption.
     is_discarded = isinstance(corruption, DiscardedLogError)
     if is_discarded:
         remove_discarded_files(files, directory, owner)
@@ -210,6 +232,7 @@ def _open_or_repair_storage(
             needs_other_nodes=repair.needs_peers,
         )
     execute_repair(files, directory, owner, repair, config.segment_bytes)
+    # Free the plan's entries before the log is read again.
     del repair
     return open_files(), "" if is_discarded else corruption.finding
 
@@ -240,6 +263,7 @@ def restore_machine(
     """Load a snapshot into ``machine``. Return the snapshot's membership and its file size in bytes."""
     restorer = machine.create_restorer()
     with snapshots.open(meta) as reader:
+        # The file offset of the chunk being processed, for error messages.
         offset = reader.offset
         try:
             membership = decode_membership(reader.extra)

@@ -12,13 +12,14 @@ logger = get_logger(__name__)
 class AlarmMonitor:
     def __init__(self, machine: KvMachine) -> None:
         self._machine = machine
+        # The message of each active alarm that has been logged, by alarm name.
         self._logged: dict[str, str] = {}
 
     def after_turn(self) -> None:
         """Log the alarms that were raised or disarmed since the last call.
 
-        This runs after each turn rather than periodically, so that an alarm is logged even if the node is
-        stopped immediately afterwards.
+        This runs after each *turn* (an iteration of the loop that applies entries) rather than periodically,
+        so that an alarm is logged even if the node is stopped immediately afterwards.
         """
         if not (self._machine.etcd.alarms or self._logged):
             return

@@ -38,6 +38,7 @@ class ClusterConflictMonitor:
         self._should_warn = len(context.config.cluster) == 1 and not context.config.join
 
         # A recovered or restored cluster is meant to replace its predecessor, whose members may still run.
+        # ``cluster_ids`` holds this cluster's id and those of its predecessors.
         has_predecessor = len(self._node.membership.cluster_ids) > 1
         self._stops_on_conflict = is_first_start and self._is_only_member and not has_predecessor
 
@@ -68,5 +69,6 @@ class ClusterConflictMonitor:
         self._stops_on_conflict = False
         other_cluster = f"cluster {hello.cluster_id} (according to {hello.node_id} at {hello.client_url})"
 
-        # This write blocks the event loop on purpose: the node must not serve requests meanwhile.
+        # ``record_conflict`` writes a marker file that prevents restarts, and returns the error to stop with.
+        # The write blocks the event loop on purpose: the node must not serve requests meanwhile.
         self._on_conflict(record_conflict(self._files, self._config.data_dir, other_cluster))

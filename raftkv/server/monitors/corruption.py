@@ -2,8 +2,10 @@
 
 A running node has all its data in memory, so it can replace a corrupt file without its peers: it takes a
 snapshot, and removes the files that the snapshot supersedes. Corruption that is only detected at startup is
-repaired from other nodes instead (``storage/repair.py``). This module waits for such a repair to finish, and
-then deletes the old log.
+*repaired* from other nodes instead (``storage/repair.py``). This module waits for such a repair to finish,
+and then deletes the old log.
+
+Messages for operators call corrupt files "damaged", as the metrics and alerts do.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class CorruptionMonitor:
         # The corrupt files that haven't been replaced yet.
         self._corrupt_paths: set[Path] = set()
 
+        # A finding is a description of corruption: the file, the offset and the problem.
         self._finding_count = len(startup_state.corruption_findings)
         self._last_finding = (
             startup_state.corruption_findings[-1] if startup_state.corruption_findings else None
@@ -70,6 +73,7 @@ class CorruptionMonitor:
 
     @property
     def has_work(self) -> bool:
+        """Whether ``run`` is needed: scrubbing or repairs are enabled, or a repair is in progress."""
         config = self._context.config
         return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
 
@@ -84,6 +88,7 @@ class CorruptionMonitor:
         }
 
     async def run(self) -> None:
+        """Wait for a repair in progress, and then scrub periodically, unless the scrub interval is 0."""
         await self._wait_for_repair()
         while interval_s := self._context.config.scrub_interval_s:
             await asyncio.sleep(min(interval_s, _RETRY_S) if self._corrupt_paths else interval_s)
@@ -97,6 +102,7 @@ class CorruptionMonitor:
                 logger.error("Scrubbing failed, retrying", reason=str(error))
 
     async def _wait_for_repair(self) -> None:
+        """Wait until the node has recovered any entries that it lost, and then remove the old log."""
         if self._node.is_repairing:
             logger.warning(
                 "This node lacks entries because of damage or a full disk, and waits for a leader that has "
@@ -150,16 +156,19 @@ class CorruptionMonitor:
                 await self._worker.run(lambda: write_identity(files, directory, self._context.identity))
             elif path.name == MANIFEST_NAME:
                 # Only the WAL writer thread writes the manifest. Force a new segment, which makes it do so.
-                self._wal.retire_segment(self._wal.durable_position[0])
+                active_segment, _ = self._wal.durable_position
+                self._wal.retire_segment(active_segment)
                 await self._wait_for_disk()
             elif path not in segments:
+                # Any other file that isn't a log segment is a snapshot. Rename it, so that it isn't used.
                 await self._snapshots.quarantine(path)
         if segments:
             await self._discard_log_through(segments[-1])
         elif any(path.suffix == ".snap" for path in paths):
             await self._snapshots.take_snapshot()
-        names = await self._worker.run(self._list_data_dir)
-        self._corrupt_paths = {path for path in segments if path.name in names}
+        # Only log segments can remain, if the snapshot hasn't allowed their removal yet.
+        remaining_names = await self._worker.run(self._list_data_dir)
+        self._corrupt_paths = {path for path in segments if path.name in remaining_names}
         if not self._corrupt_paths:
             logger.info("Damaged files replaced", files=[path.name for path in paths])
 
@@ -171,6 +180,8 @@ class CorruptionMonitor:
 
         # Wait until the current term and vote have been written to a new segment.
         await self._wait_for_disk()
+        # The snapshot must cover every entry of the segment, so wait until the current log is applied. A new
+        # leader may truncate the log meanwhile, hence the ``min``.
         end_index = log.last_index
         while replica.last_applied < min(end_index, log.last_index):  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(_POLL_S)

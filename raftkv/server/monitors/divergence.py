@@ -87,7 +87,7 @@ class DivergenceMonitor:
         # The differing members named in ``alarm``.
         self._alarm_members: tuple[NodeId, ...] = ()
 
-        # Whether a majority has shown that this node's data is wrong.
+        # Whether an earlier check has already found a majority against this node.
         self._is_divergence_confirmed = False
 
         self.alarm: str | None = None
@@ -113,6 +113,7 @@ class DivergenceMonitor:
             for node, checksums in self._checksums.items()
             if node in members and node != local_id
         }
+        # Discard the checksums of nodes that are no longer members.
         self._checksums = {local_id: self._checksums[local_id], **peer_checksums}
         if not members.issuperset(self._alarm_members):
             self.alarm = None
@@ -122,6 +123,7 @@ class DivergenceMonitor:
             self._handle_mismatch(mismatch, majority(len(members)))
 
     def _handle_mismatch(self, mismatch: ChecksumMismatch, quorum: int) -> None:
+        """Set the alarm. Stop the node the second time that a majority contradicts it."""
         local_id = self._node.node_id
         peer_names = ", ".join(mismatch.members)
         problem = f"the data of {local_id} and {peer_names} differs at revision {mismatch.revision}"
@@ -136,7 +138,8 @@ class DivergenceMonitor:
                     )
                 )
 
-            # Defer stopping until the next check, so that the peers still receive the current status report.
+            # The first time, only set this flag, so that the peers receive another status report before this
+            # node stops.
             self._is_divergence_confirmed = True
             verdict = f"a majority agrees that {local_id} is wrong"
         elif mismatch.agreeing_count >= quorum:
@@ -152,6 +155,7 @@ class DivergenceMonitor:
         """Record the checksums in a status report, ignoring invalid fields, as a peer may send any JSON."""
         checksums = self._checksums.setdefault(node, {})
         checkpoint = report.get("mark")
+        # A report has up to two [revision, checksum] pairs: the current state and the checkpoint.
         pairs = [
             [report.get("revision"), report.get("checksum")],
             checkpoint if isinstance(checkpoint, list) else [],
@@ -163,4 +167,5 @@ class DivergenceMonitor:
                 case _:
                     pass
         while len(checksums) > _RETAINED_CHECKSUMS:
-            del checksums[next(iter(checksums))]
+            oldest_revision = next(iter(checksums))
+            del checksums[oldest_revision]

@@ -1,7 +1,8 @@
 """Blocks the removal of a member whose archive has history that the others lack (decision 82).
 
-Each node's status report includes its *coverage*: how far back its archive reaches. Before the leader removes
-a member, it compares the members' coverage with ``find_removal_blocker``.
+A node's *archive* is its on-disk history of changes. A new member fetches the older history from its peers in
+the background. Each node's status report includes its *coverage*: how far back its archive reaches. Before
+the leader removes a member, it compares the members' coverage with ``find_removal_blocker``.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.state_machine.store.row import MAX_REVISION
 
-# Status report fields. ``_BLOCKED_FIELD`` is present only while the node's archive is blocked.
+# Status report fields. ``_BLOCKED_FIELD`` is present only while the node's archive is *blocked*: unusable
+# because of a hang or an error.
 _COVERAGE_FIELD = "history"
 _BLOCKED_FIELD = "history_blocked"
 
@@ -33,15 +35,21 @@ class ArchiveCoverage(NamedTuple):
 
     # The member has the changes after this revision.
     after_revision: int = 0
+
+    # Whether the member is still fetching older history from its peers.
     is_fetching: bool = False
 
     # 0 if the archive has no changes.
     size_bytes: int = 0
 
+    # The maximum size of the archive.
     limit_bytes: int = 0
 
     def as_worst_case(self) -> ArchiveCoverage:
-        """Return the coverage to assume for a blocked archive, which may have dropped changes."""
+        """Return the coverage to assume for a blocked archive: no history yet, and still fetching.
+
+        Such an archive may have dropped changes.
+        """
         return self._replace(after_revision=MAX_REVISION, is_fetching=True)
 
 
@@ -52,6 +60,7 @@ def find_removal_blocker(
 
     ``staying`` maps each remaining member to its coverage, or to None if that isn't known yet.
     """
+    # A full archive shrinks to this ratio of its limit anyway, so a slightly smaller archive is enough.
     needed_bytes = EVICTION_TARGET_RATIO * min(leaving_coverage.size_bytes, leaving_coverage.limit_bytes)
 
     # Only archives that are large enough count: a smaller archive may reach back just as far, but lack
@@ -61,10 +70,11 @@ def find_removal_blocker(
         for node, coverage in staying.items()
         if coverage is None or coverage.limit_bytes >= needed_bytes
     }
-    if not needed_bytes or any(
+    is_covered = any(
         coverage is not None and coverage.after_revision <= leaving_coverage.after_revision
         for coverage in large_enough.values()
-    ):
+    )
+    if not needed_bytes or is_covered:
         return None
     if not large_enough:
         return RemovalBlocker(
@@ -88,9 +98,9 @@ class ArchiveHandoverGuard:
     ``archive`` is the local archive, or None if archiving is disabled.
     """
 
-    def __init__(self, core: NodeContext, archive: Archive | None) -> None:
-        self._core = core
-        self._node = core.replica.node
+    def __init__(self, context: NodeContext, archive: Archive | None) -> None:
+        self._core = context
+        self._node = context.replica.node
         self._archive = archive
         self._node.set_removal_check(self.check_membership_change)
 
@@ -102,7 +112,11 @@ class ArchiveHandoverGuard:
         return report
 
     def learner_status_fields(self, node: NodeId) -> dict[str, str]:
-        """Return the member list fields that explain why the learner can't replace its predecessor yet."""
+        """Return the member list field that explains why the learner ``node`` can't replace a member yet.
+
+        The field is "blocked" if an operator must intervene, and "waiting" otherwise. The result is empty if
+        nothing prevents the replacement, or ``--force`` was used.
+        """
         learner = self._node.membership.get_learner(node)
         if learner is None or learner.is_forced or learner.replaces is None:
             return {}
@@ -119,20 +133,24 @@ class ArchiveHandoverGuard:
             return None
         successors = {learner.node for learner in current.learners if learner.replaces in leaving}
         local_id = self._node.node_id
-        coverages: dict[NodeId, ArchiveCoverage | None] = {local_id: self._local_coverage()}
+        # Collect the coverage of the members that leave and of those that stay. Dead members are ignored,
+        # except for the successor of a leaving member. The local node's entry in the first mapping is only
+        # used if it leaves.
+        leaving_coverages: dict[NodeId, ArchiveCoverage | None] = {local_id: self._local_coverage()}
         staying = (
             {local_id: _parse_guaranteed_coverage(self.status_fields())} if local_id in target.members else {}
         )
         for peer in self._core.network.get_peer_views():
             if peer.node in leaving and _is_alive(peer):
-                coverages[peer.node] = _parse_coverage(peer.status or {})
+                leaving_coverages[peer.node] = _parse_coverage(peer.status or {})
             elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
                 staying[peer.node] = (
                     _parse_guaranteed_coverage(peer.status or {}) if self._is_peer_caught_up(peer) else None
                 )
         for node in leaving:
-            coverage = coverages.get(node)
+            coverage = leaving_coverages.get(node)
             if coverage is None:
+                # The member is dead or reports no coverage, so there is nothing to wait for.
                 continue
             blocker = find_removal_blocker(node, coverage, staying)
             if blocker is not None:
@@ -143,7 +161,8 @@ class ArchiveHandoverGuard:
         if (archive := self._archive) is None:
             return ArchiveCoverage()
         after_revision, is_fetching = archive.coverage
-        size_bytes = archive.size_bytes if after_revision < self._core.machine.store.revision else 0
+        has_changes = after_revision < self._core.machine.store.revision
+        size_bytes = archive.size_bytes if has_changes else 0
         return ArchiveCoverage(after_revision, is_fetching, size_bytes, int(archive.limit_bytes))
 
     def _is_peer_caught_up(self, peer: PeerView) -> bool:
@@ -157,10 +176,12 @@ class ArchiveHandoverGuard:
 
 
 def _is_alive(peer: PeerView) -> bool:
+    """Return whether the peer's last report is recent or, if there is none yet, whether it is connected."""
     return peer.connected if peer.status_age_ms is None else peer.status_age_ms <= _MAX_REPORT_AGE_MS
 
 
 def _parse_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
+    """Return the coverage in a status report, or None if it is missing or invalid."""
     with suppress(msgspec.ValidationError):
         return msgspec.convert(report.get(_COVERAGE_FIELD), ArchiveCoverage)
     return None

@@ -1,8 +1,9 @@
 """Housekeeping commands that the leader proposes periodically.
 
-- ``Level`` raises the feature level once all members support a higher level.
-- ``Tick`` advances the time, so that leases expire and the history gets timestamps.
-- ``Trim`` trims the in-memory history.
+- ``Level`` raises the *feature level* (the version of the command set) once all members support a higher one.
+- ``Tick`` advances the state machine to the current *cluster time* (the replicated clock that runs while
+  there is a leader), so that leases expire and the history gets timestamps.
+- ``Trim`` discards the oldest part of the *history*, the in-memory list of recent changes.
 
 The loop runs on followers too, because every node must free the memory of trimmed history.
 """
@@ -27,6 +28,8 @@ from raftkv.transport.wire.frames import PROTOCOL_VERSION
 logger = get_logger(__name__)
 
 _TIMEOUT_S = 5.0
+
+# The longest interval between ticks while leases exist. See ``_tick_due_ms``.
 _MAX_TIME_LOST_MS = 10_000
 
 # Members that are down for less than this time count as restarting.
@@ -36,14 +39,14 @@ _RESTART_GRACE_S = 30.0
 class LeaderHousekeeper:
     """Proposes the housekeeping commands while this node is the leader."""
 
-    def __init__(self, core: NodeContext) -> None:
+    def __init__(self, context: NodeContext) -> None:
         # The size limit of the in-memory history. Set by ``monitors/memory.py``.
         self.max_history_bytes = float("inf")
 
-        self._core = core
-        self._node = core.replica.node
-        self._machine = core.machine
-        self._level = core.machine.feature_level
+        self._core = context
+        self._node = context.replica.node
+        self._machine = context.machine
+        self._level = context.machine.feature_level
 
         # Whether to drop the entire in-memory history because the disks are full.
         self._drops_history = False
@@ -54,7 +57,7 @@ class LeaderHousekeeper:
         self.trim_revision = 0
 
     def after_turn(self) -> None:
-        """Log the feature level, if the turn has raised it."""
+        """Log the feature level if it has changed. Called after each iteration of the apply loop."""
         if self._machine.feature_level != self._level:
             self._level = self._machine.feature_level
             logger.info("Enabled the features that all members support", feature_level=self._level)
@@ -93,7 +96,8 @@ class LeaderHousekeeper:
                 while (command := self._next_command()) is not None:
                     await self._core.driver.propose(encode(command), loop.time() + _TIMEOUT_S)
 
-                    # Repeat only if one command wasn't enough for all expired leases.
+                    # One command expires only a limited number of leases. Continue only if overdue ones
+                    # remain.
                     if machine.next_expiry_ms > machine.time_ms:
                         break
             except RaftkvError as error:
@@ -105,6 +109,7 @@ class LeaderHousekeeper:
         machine = self._machine
         now_ms = node.cluster_time_ms
         if now_ms is None:
+            # Only the leader has the current cluster time.
             return None
         if machine.feature_level < FEATURE_LEVEL:
             others = [member for member in node.membership.members if member != node.node_id]
@@ -113,6 +118,7 @@ class LeaderHousekeeper:
                 return Level(level)
         if _tick_due_ms(machine) <= now_ms:
             return Tick()
+        # Any command gives the history a timestamp, so a ``Trim`` makes this ``Tick`` unnecessary.
         needs_timestamp = machine.timeline.needs_timestamp(machine.wall_clock(), now_ms)
         trim = self._next_trim_command(now_ms)
         if trim is not None:
@@ -120,14 +126,16 @@ class LeaderHousekeeper:
         return Tick() if needs_timestamp else None
 
     def _next_trim_command(self, now_ms: int) -> Trim | None:
+        """Return a ``Trim`` if the history exceeds its limits or disk space is needed, otherwise None."""
         machine = self._machine
         history = self._machine.store.history
         if self._drops_history:
             return Trim(machine.store.revision) if len(history) else None
         config = self._core.config
         last_import = machine.etcd.last_import
-        if last_import.is_running or (last_import.id and now_ms < last_import.time_ms + config.history_ms):
-            # The whole history is needed to compare the imported copy with etcd.
+        has_recent_import = bool(last_import.id) and now_ms < last_import.time_ms + config.history_ms
+        if last_import.is_running or has_recent_import:
+            # After an import from etcd, the whole history is needed to compare the copy with its source.
             return None
         revision = history.compactable_revision(
             config.history_changes, now_ms - config.history_ms, self.max_history_bytes
@@ -144,9 +152,9 @@ def _tick_due_ms(machine: KvMachine) -> float:
     expiry, or after 10 s if that is sooner.
     """
     until_expiry_ms = machine.next_expiry_ms - machine.time_ms
-    if until_expiry_ms < float("inf"):
-        return machine.time_ms + min(until_expiry_ms / 4, _MAX_TIME_LOST_MS)
-    return until_expiry_ms
+    if until_expiry_ms == float("inf"):
+        return float("inf")
+    return machine.time_ms + min(until_expiry_ms / 4, _MAX_TIME_LOST_MS)
 
 
 def build_version_report() -> VersionReport:
@@ -155,7 +163,10 @@ def build_version_report() -> VersionReport:
 
 
 def common_feature_level(other_members: Iterable[NodeId], peers: Sequence[PeerView]) -> int:
-    """Return the highest feature level supported by this node and all of ``other_members``."""
+    """Return the highest feature level supported by this node and all of ``other_members``.
+
+    A member that hasn't reported a level is assumed to support only the oldest.
+    """
     reports = {peer.node: peer.status or {} for peer in peers}
     levels = [reports.get(node, {}).get("supported_level") for node in other_members]
     return min([FEATURE_LEVEL, *(level if type(level) is int else OLDEST_LEVEL for level in levels)])

@@ -1,9 +1,12 @@
 """Idle follower detection, which lets the leader send entries less often to unused nodes (decision 129).
 
+The leader *defers* entries for a follower that the quorum doesn't need: it sends at most one message per
+``RaftTiming.pace_ms``, and even fewer if the follower is idle. A ``pace_ms`` of 0 disables both.
+
 - A node is *idle* if, for ``RaftTiming.idle_after_ms``, it has served no watch, no stale read, and no request
-  that waits for a lock or a revision. The node announces this in its status report.
-- When such a request arrives, the node immediately notifies the leader by requesting a read barrier, which
-  leaders of every release understand.
+  that waits for a lock or a revision. The node announces this in its periodic status report.
+- When such a request arrives, the node immediately notifies the leader by requesting a read barrier
+  (ReadIndex), which leaders of every release understand. The barrier completes when the node has caught up.
 - Writes and linearizable reads need no tracking here, because they reach the leader anyway.
 - A node that sends no report is never considered idle.
 """
@@ -31,16 +34,17 @@ _CATCH_UP_PACES = 2
 class IdleMonitor:
     """Reports whether this node is idle, and tells the consensus node which peers are idle."""
 
-    def __init__(self, core: NodeContext, has_waiters: Callable[[], bool]) -> None:
+    def __init__(self, context: NodeContext, has_waiters: Callable[[], bool]) -> None:
         """``has_waiters`` returns whether any client is currently waiting for changes on this node."""
-        self._core = core
-        self._node = core.replica.node
+        self._core = context
+        self._node = context.replica.node
         self._has_waiters = has_waiters
         self._loop = asyncio.get_running_loop()
 
         # Whether this node last reported itself as idle, and has had no client activity since.
         self._is_idle = False
 
+        # Whether there was client activity since the last report.
         self._had_client = False
         self._busy_until_s = -inf
 
@@ -86,14 +90,15 @@ class IdleMonitor:
             barrier = self._core.driver.barrier(now_s + _BARRIER_TIMEOUT_S)
             barrier.add_done_callback(self._on_caught_up)
 
-            # The leader defers entries only while it is also sending some, so stale reads need to wait only
-            # if the log has changed recently.
-            if self._node.log.last_index != self._last_indexes[0]:
+            # The leader defers entries only for a short time after sending some. If none has arrived since
+            # the second-to-last report, none is deferred, and stale reads needn't wait.
+            earlier_last_index = self._last_indexes[0]
+            if self._node.log.last_index != earlier_last_index:
                 self._catch_up_barrier = barrier
                 self._catch_up_until_s = now_s + _CATCH_UP_PACES * self._node.timing.pace_ms / 1000
 
     async def before_stale_read(self, deadline: float) -> None:
-        """Wait briefly for deferred entries. See ``UnprivilegedNode.prepare_stale_read``."""
+        """Record client activity, and wait briefly for any entries that the leader has deferred."""
         self.on_client_activity()
         if self._catch_up_barrier is None:
             return

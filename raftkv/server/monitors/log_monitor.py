@@ -17,6 +17,7 @@ from raftkv.server.environment import NodeContext
 
 logger = get_logger(__name__)
 
+# The log counts as stuck after this long without progress, or after ``_STUCK_TIMEOUTS`` if that is longer.
 _MIN_STUCK_S = 5.0
 
 # Wait for this many election timeouts, because within one timeout another leader may solve the problem.
@@ -29,14 +30,14 @@ _STUCK_FIELD: Final = "log_stuck"
 class StuckLogMonitor:
     """Tracks how long the leader has gone without applying a pending entry."""
 
-    def __init__(self, core: NodeContext) -> None:
-        self._replica = core.replica
-        self._node = core.replica.node
-        self._network = core.network
+    def __init__(self, context: NodeContext) -> None:
+        self._replica = context.replica
+        self._node = context.replica.node
+        self._network = context.network
         self._limit_s = max(_MIN_STUCK_S, _STUCK_TIMEOUTS * self._node.timing.election_timeout_max_ms / 1000)
 
         # The applied index at the last check.
-        self._applied = core.replica.last_applied
+        self._applied = context.replica.last_applied
 
         # How long this node, as the leader, has waited to apply the next entry.
         self._waited_s = 0.0
@@ -68,10 +69,12 @@ class StuckLogMonitor:
         node = self._node
         applied = self._replica.last_applied
         was_stuck = self._waited_s >= self._limit_s
-        is_waiting = node.leader == node.node_id and self._applied == applied < node.log.last_index
+        is_leader = node.leader == node.node_id
+        has_pending_entries = applied < node.log.last_index
 
-        # Each slice of a long entry counts as progress.
-        is_waiting = is_waiting and not self._replica.is_mid_entry
+        # A large entry is applied in several steps, so being in the middle of one counts as progress.
+        has_progressed = applied != self._applied or self._replica.is_mid_entry
+        is_waiting = is_leader and has_pending_entries and not has_progressed
         self._applied = applied
         self._waited_s = self._waited_s + interval_s if is_waiting else 0.0
         if self._waited_s >= self._limit_s and not was_stuck:

@@ -17,12 +17,15 @@ logger = get_logger(__name__)
 
 
 class LostMajorityMonitor:
-    """Detects a lost majority by counting the voters that this node rejects for having the wrong data."""
+    """Detects a lost majority by counting the voters whose connections this node rejects for *wrong data*.
 
-    def __init__(self, core: NodeContext) -> None:
-        self._config = core.config
-        self._node = core.replica.node
-        self._network = core.network
+    Such a peer has a voter's id, but a different data directory or an outdated copy of the right one.
+    """
+
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._node = context.replica.node
+        self._network = context.network
         self._has_logged = False
 
     def check(self) -> None:
@@ -39,11 +42,8 @@ class LostMajorityMonitor:
             if peer.node in voters
             and peer.rejection_reason.startswith(format_wrong_data_prefix(local_id, peer.node))
         ]
-        if (
-            self._has_logged
-            or local_id not in voters
-            or len(voters) - len(lost_voters) >= majority(len(voters))
-        ):
+        can_form_quorum = len(voters) - len(lost_voters) >= majority(len(voters))
+        if self._has_logged or local_id not in voters or can_form_quorum:
             return
         self._has_logged = True
         old_dir = shlex.quote(str(self._config.data_dir))

@@ -1,5 +1,8 @@
 """Membership tracking: connects to the members, registers this node, and stops it once it is removed.
 
+An *incarnation* identifies one startup of a node: the id of its data directory, and a startup counter. The
+membership records each member's latest incarnation.
+
 - Like consensus messages, connections follow the latest membership, whether or not it is committed.
 - Only voters check a peer's data directory against the membership. A new member can't, because its log starts
   with old memberships, and the member that is now the leader may have been replaced since then.
@@ -40,6 +43,8 @@ _REGISTER_RETRY_S = 1.0
 # A healthy member's last status report is at most this old. Reports are sent four times a second.
 _MAX_REPORT_AGE_MS = 2_000.0
 
+_UNLIMITED_BYTES = 1 << 62
+
 
 class MemberTracker:
     """Reacts to membership changes on behalf of this node, and builds the member list for clients."""
@@ -51,7 +56,7 @@ class MemberTracker:
         self._driver = core.driver
         self._network = core.network
 
-        # Empty if unknown.
+        # The address at which peers reach this node, or "" if unknown.
         self._peer_address = core.config.peer_address
 
         self._on_removed = on_removed
@@ -100,7 +105,7 @@ class MemberTracker:
             await asyncio.gather(self._register_task, return_exceptions=True)
 
     def after_turn(self, ready: Ready) -> None:
-        """If the membership changed in this turn, log the change and update the peer connections."""
+        """Log a membership change, and update the peer connections. Called after each driver iteration."""
         membership = ready.membership
         if membership is None:
             return
@@ -118,7 +123,7 @@ class MemberTracker:
             logger.info("Members of the cluster", **roles, index=self._node.membership_index)
         self._update_peer_connections()
 
-        # This node may be a member again.
+        # The new membership may have added this node back, in which case this call cancels the pending stop.
         if self._removed_at is not None:
             self._stop_if_removed()
 
@@ -140,11 +145,16 @@ class MemberTracker:
         # A node without a membership only knows the addresses that it received when it joined.
         addresses = dict(membership.addresses if membership.members else self._core.identity.contacts)
         local_address = addresses.pop(self._node.node_id, "")
+        # The network rejects peers that conflict with these incarnations. Only voters make that check.
         incarnations = (dict(membership.incarnations) | self._replaced) if self._node.can_campaign else {}
         self._network.set_peers(addresses, local_address, incarnations)
 
     def _stop_if_removed(self) -> None:
-        """Reject requests while this node appears to be removed, and stop it after the grace period."""
+        """Reject requests while this node appears to be removed, and stop it after the grace period.
+
+        The grace period restarts whenever an entry is applied. A node that is added back in time accepts
+        requests again.
+        """
         node = self._node
         applied = self._core.replica.last_applied
         is_removed = self._was_member and not self.is_member and applied >= node.membership_index
@@ -154,14 +164,16 @@ class MemberTracker:
         if not is_removed or node.is_repairing or self._has_triggered_stop:
             if self._removed_at is not None and not self._has_triggered_stop:
                 self._removed_at = None
+                # None means that requests are accepted again.
                 self._driver.reject_new_requests(None)
             return
         now_s = asyncio.get_running_loop().time()
-        if self._removed_at is None or self._removed_at[0] != applied:
-            # The leader ignores this node's messages now.
+        seen_index, seen_at_s = self._removed_at or (None, now_s)
+        if seen_index != applied:
+            # Requests can't succeed, because the leader ignores a removed node's messages.
             self._driver.reject_new_requests("this node was removed from the cluster; use another one")
             self._removed_at = (applied, now_s)
-        elif now_s - self._removed_at[1] >= _REMOVAL_GRACE_S:
+        elif now_s - seen_at_s >= _REMOVAL_GRACE_S:
             self._has_triggered_stop = True
             logger.warning(
                 "This node was removed from the cluster, stopping",
@@ -205,6 +217,7 @@ class MemberTracker:
             )
 
     async def _register_incarnation(self, change: RegisterIncarnation) -> None:
+        """Try once to commit the registration. After a failure, a later ``check`` retries it."""
         deadline = asyncio.get_running_loop().time() + _REGISTER_TIMEOUT_S
         try:
             await self._driver.change_members(change, force=False, deadline=deadline)
@@ -253,7 +266,8 @@ class MemberTracker:
                 peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
             )
 
-            # The leader uses the same criterion as for membership changes.
+            # A leader judges by replication responses instead of status reports, as it does when it validates
+            # a membership change.
             if member in progress:
                 silent_ms = now_ms - progress[member].last_contact_ms
                 is_responsive = (
@@ -288,7 +302,7 @@ def _was_ever_member(node: ConsensusNode) -> bool:
     if any(local_id in membership.members for membership in node.possible_memberships):
         return True
     log = node.log
-    entries = log.slice(Index(log.boundary.index + 1), 1 << 62)
+    entries = log.slice(Index(log.boundary.index + 1), max_bytes=_UNLIMITED_BYTES)
     changes = (entry for entry in entries if entry.kind is EntryKind.CONFIG)
     return any(local_id in decode_membership(entry.data).members for entry in changes)
 

@@ -36,13 +36,15 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 logger = get_logger(__name__)
 
 
-# The status report field that is set while the node's log is full (``MemoryReport``).
+# The status report field that is set while the node's log is full (``MemoryReport``). Despite its name, the
+# report's other field, "log_full", means more: that this full log blocks writes on all nodes.
 _AT_LIMIT_FIELD: Final = "log_at_limit"
 
 # A member whose last report is older than this is considered hung.
 _MAX_REPORT_AGE_MS = 2_000.0
 
-# A member is catching up if it lacks entries that were committed this many checks (two seconds) ago.
+# A member is catching up if it lacks entries that were committed this many calls to ``check`` (two seconds)
+# ago.
 _BEHIND_CHECKS = 8
 
 
@@ -56,6 +58,8 @@ class MemoryMonitor:
         self._core = core
         self._snapshots = snapshots
         self._housekeeping = housekeeping
+
+        # (memory size in bytes, id) of the member with the least memory, or None until a size is known.
         self._smallest_member: tuple[int, NodeId] | None = None
 
         # Whether the local log was full at the last call to ``_update_backpressure``.
@@ -65,7 +69,7 @@ class MemoryMonitor:
         self._blocks_writes = False
 
         # The commit index at each recent check, oldest first.
-        self._commit_indexes = deque([Index(0)], _BEHIND_CHECKS + 1)
+        self._commit_indexes = deque([Index(0)], maxlen=_BEHIND_CHECKS + 1)
 
     def check(self) -> None:
         """Update the limits from the members' memory and reports. Called several times a second."""
@@ -81,6 +85,7 @@ class MemoryMonitor:
         self.after_turn()
 
     def _apply_budget(self, memory_bytes: int, member: NodeId) -> None:
+        """Divide the memory of ``member``, the smallest member, among the log, the history and the store."""
         budget = MemoryBudget.from_total(memory_bytes)
         self._snapshots.set_log_budget(budget.log_bytes)
         self._housekeeping.max_history_bytes = budget.history_bytes
@@ -93,6 +98,7 @@ class MemoryMonitor:
         """Update the quota's overhead estimate and the backpressure. Called after entries are applied."""
         quota = self.quota
         machine = self._core.machine
+        # Overhead counts only towards a quota that is derived from memory, not towards ``--quota-bytes``.
         if quota.limiting_member is not None:
             key_overhead = KEY_OVERHEAD_BYTES * len(machine.store)
             lease_overhead = LEASE_OVERHEAD_BYTES * len(machine.leases)
@@ -110,8 +116,10 @@ class MemoryMonitor:
             **_recent_reports(self._core.network.get_peer_views()),
             local_id: {_AT_LIMIT_FIELD: self._is_log_full},
         }
-        blocking = members_blocking_writes(node.membership, node.leader, reports, self._commit_indexes[0])
+        required_index = self._commit_indexes[0]
+        blocking = members_blocking_writes(node.membership, node.leader, reports, required_index)
         self._blocks_writes = local_id in blocking
+        # Writes that add data wait as long as ``full_log_members`` isn't empty.
         if blocking:
             self.quota.full_log_members = " and ".join(
                 f"{member} ({reason})" for member, reason in blocking.items()
@@ -124,6 +132,7 @@ class MemoryMonitor:
         is_leader = node.leader == local_id
         is_unhealthy = self._is_log_full and (snapshots.is_stalled or not is_leader)
         node.avoid_leadership("memory", "its log is full" if is_unhealthy else None)
+        # An overfull log has grown past its share, and past the hard limit above that share.
         self._set_replication_paused(snapshots.is_log_overfull and not is_leader)
 
     def _set_replication_paused(self, is_paused: bool) -> None:
@@ -187,6 +196,7 @@ def members_blocking_writes(
 
 
 def _is_quorum(membership: Membership, nodes: Sequence[NodeId]) -> bool:
+    """Return whether ``nodes`` include a majority of every voter set (two during joint consensus)."""
     return joint_majority_value(
         membership.voter_sets, {voter: voter in nodes for voter in membership.all_voters}
     )

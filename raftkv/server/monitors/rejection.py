@@ -61,20 +61,28 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     if _members_index(latest) <= node.membership_index or not isinstance(directories, dict):
         return {}
     return {
-        member: Incarnation(directories[member], 0, "")
+        # Reports contain only the directory, so the other fields have their "not registered yet" values.
+        member: Incarnation(directory=directories[member], number=0, id="")
         for member, incarnation in node.membership.incarnations
         if type(directories.get(member)) is str and directories[member] != incarnation.directory
     }
 
 
 class RejectionMonitor:
-    """Detects that this node was rejected or removed, and records the index each peer has acknowledged."""
+    """Detects that this node was rejected or removed.
+
+    It also records the log index that each peer has acknowledged. The transport uses that index to reject a
+    peer that returns with a shorter log, and therefore has lost data.
+    """
 
     def __init__(
         self, core: NodeContext, on_rejected: Callable[[FatalNodeError], None], on_removed: Callable[[], None]
     ) -> None:
-        """At most one callback is called, once: ``on_rejected`` if a majority rejects this node, or
-        ``on_removed`` if it was removed while it was down.
+        """At most one of the callbacks is called, and only once.
+
+        Args:
+            on_rejected: Called if a majority of the voters rejects this node.
+            on_removed: Called if this node was removed while it was down or partitioned.
         """
         self._replica = core.replica
         self._node = core.replica.node
@@ -85,6 +93,7 @@ class RejectionMonitor:
         # For each data directory id, the highest committed index that its node has acknowledged.
         self._acknowledged: dict[str, int] = {}
 
+        # The event loop time since which peers have reported a membership without this node, or None.
         self._omitted_since_s: float | None = None
         self._has_triggered_stop = False
 
@@ -133,6 +142,7 @@ class RejectionMonitor:
             return False
         problem = f"a majority of the members rejects this node's data: {'; '.join(reasons.values())}"
         advice = replace_member_advice(local_id)
+        # Peers give this reason if another process was started from a copy of this node's data directory.
         if any("another process" in reason for reason in reasons.values()):
             advice = (
                 "If that process is running, it is the member: don't start this one again. "
@@ -166,6 +176,7 @@ def _latest_membership_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
 
 
 def _members_index(status: Mapping[str, Any]) -> int:
+    """Return the log index of the membership in a status report, or -1 if the report has none."""
     index = status.get("members_index")
     return index if type(index) is int else -1
 

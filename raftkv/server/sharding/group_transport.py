@@ -1,5 +1,8 @@
 """The HTTP transport to other groups, for forwarded user requests and for the RPCs that move shards.
 
+A *group* is one of the Raft clusters of a sharded store. The time until a request's deadline has two parts:
+an optional ``wait``, for which a long-polling request may block, and the ``timeout`` after it.
+
 Rules (decision 38):
 
 - Each request identifies its sending and receiving group in headers. A response that doesn't identify the
@@ -89,12 +92,16 @@ class _RemoteNode:
     """The health state of a node in another group. Times are on the event loop's clock."""
 
     url: str
+    # The group that the node must belong to, or None to accept any cluster.
     group: GroupIdentity | None
 
     # When the node last responded. ``record_failure`` resets this to -inf.
     responded_s: float = -inf
 
+    # When the node last failed, returned a node-specific error, or was slower than another node. Nodes are
+    # tried in ascending order of this time.
     failed_s: float = -inf
+    # The reason for the last failure, for error messages.
     failure: str = "no response in time"
     health_check: asyncio.Task[None] | None = None
 
@@ -107,6 +114,7 @@ class _RemoteNode:
 class HttpGroupTransport:
     """Implements ``database.sharding.locator.GroupTransport`` over HTTP."""
 
+    # Returns the identity of this node's group. The node's ``Database`` sets it after construction.
     get_local_identity: Callable[[], GroupIdentity]
 
     def __init__(
@@ -123,10 +131,11 @@ class HttpGroupTransport:
         self._credentials = Credentials(root_tokens)
         self._has_certificate = tls is not None
 
-        # Streams and other waiting requests may occupy only part of the forwarding pool.
+        # The limit on streams and long-polling requests, so that they can't fill the forwarding pool. The
+        # caller enforces it.
         self.max_waiting = max_connections // 2
 
-        # The RPCs that move shards have a separate pool.
+        # The RPCs that move shards have a separate pool, with a quarter of the connections.
         self._rpc_pool = GroupConnectionPool(tls, max(1, max_connections // 4))
         self._forwarding_pool = GroupConnectionPool(tls, max_connections - max_connections // 4)
         self._health_check_pool = GroupConnectionPool(tls, _MAX_CHECKS)
@@ -141,10 +150,17 @@ class HttpGroupTransport:
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
     ) -> GroupResponse:
-        """Send ``request`` to one of the nodes at ``urls``, with failover (see the module docstring)."""
+        """Send ``request`` to one of the nodes at ``urls``, with failover (see the module docstring).
+
+        ``identity`` is the group that must respond, or None for any cluster. An error response is normally
+        returned, not raised. However, if an attempt at a write may have been applied, and no later response
+        settles its outcome, that attempt's error is raised. Otherwise, raises ``NoQuorum`` if no node
+        responds, or ``Overloaded`` if no connection becomes free.
+        """
         is_rpc = FORWARDED_HEADER not in request.headers
         if not is_rpc and (auth_headers := self._credentials.get_headers()):
-            # Send all tokens, because the other node may know only one of them.
+            # Send all root tokens, without duplicates or the "Bearer" prefix, because the other node may know
+            # only one of them.
             all_auth_headers = (auth_headers, *self._credentials.iter_fallback_headers())
             tokens = dict.fromkeys(headers[AUTHORIZATION].partition(" ")[2] for headers in all_auth_headers)
             request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: " ".join(tokens)})
@@ -154,12 +170,12 @@ class HttpGroupTransport:
 
         # Don't try another node once nearly all the time is used up, because a write sent that late could
         # only end with an unknown outcome.
-        retry_deadline = (
-            deadline - (deadline - _now() - request.remaining_wait_s(_now())) * _MIN_SHARE_FOR_RETRY
-        )
+        timeout_s = deadline - _now() - request.remaining_wait_s(_now())
+        retry_deadline = deadline - timeout_s * _MIN_SHARE_FOR_RETRY
 
         # Set once an attempt at a write may have been applied. Later failures must not hide that.
         unknown_outcome_error: RaftkvError | None = None
+        # The latest node-specific error response, which is returned if no other node succeeds.
         rejection: GroupResponse | None = None
         while node := await self._find_live_node(
             untried, deadline - request.remaining_wait_s(_now()), _NEXT_CHECK_S
@@ -182,6 +198,7 @@ class HttpGroupTransport:
                     f"{node.url}: {error}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN
                 )
             else:
+                # The write was applied despite the error, so it must not be retried.
                 if response.error is not None and response.error.outcome is Outcome.APPLIED:
                     return response
                 if response.error is None or not _is_node_specific_error(response.error):
@@ -191,6 +208,8 @@ class HttpGroupTransport:
                 node.failed_s = _now()
                 rejection = response
                 failure = response.error
+
+            # This attempt has failed. Decide whether another node may be tried.
             if failure.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD"):
                 unknown_outcome_error = failure
                 if not request.is_idempotent:
@@ -237,6 +256,7 @@ class HttpGroupTransport:
         headers_timeout_s = max(0.0, remaining_s) + _DEADLINE_GRACE_S
         watchdog = None
         try:
+            # This timeout has no deadline of its own. The watchdog expires it to abort the attempt.
             async with asyncio.timeout(None) as attempt:
                 if request.is_idempotent and fallback_nodes:
                     watchdog = asyncio.create_task(self._abort_if_hung(node, fallback_nodes, attempt))
@@ -248,6 +268,7 @@ class HttpGroupTransport:
                 watchdog.cancel()
         status = response.status
         headers = response.headers
+        # Only raftkv's error responses are read and parsed here. Any other body is streamed to the caller.
         if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
             return GroupResponse(status, headers, _stream_body(node, request, response), response.close)
         with closing(response):
@@ -257,7 +278,7 @@ class HttpGroupTransport:
         # A HEAD response has no body, so a moved shard can be recognized only by the header.
         if not body and MOVED_HEADER in headers:
             error = ShardMoved("another group serves the shard")
-        return GroupResponse(status, headers, _single_chunk_stream(body), lambda: None, error)
+        return GroupResponse(status, headers, _single_chunk_stream(body), close=lambda: None, error=error)
 
     async def _send_and_verify_responder(
         self,
@@ -284,6 +305,7 @@ class HttpGroupTransport:
         # The request may have been applied, because the response may come from a proxy that forwarded it.
         if responder is None:
             raise NoResponse(f"the response (status {response.status}) isn't from a raftkv node")
+        # A node that has rejected the request as misaddressed hasn't applied it.
         error_type = RequestNotSent if response.status == WRONG_CLUSTER_STATUS else NoResponse
         raise error_type(f"the node belongs to another cluster ({responder.incarnation})")
 
@@ -311,10 +333,12 @@ class HttpGroupTransport:
             checks = [node.health_check for node in nodes[:candidate_count] if node.health_check is not None]
             if checks and not any(map(is_alive, nodes[:candidate_count])):
                 remaining_s = deadline - _now()
+                # While more nodes remain to be checked, leave at least half of the time for them.
                 wait_s = min(remaining_s / 2, stagger_s) if candidate_count < len(nodes) else remaining_s
                 await asyncio.wait(checks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
             for position, node in enumerate(nodes[:candidate_count]):
                 if is_alive(node):
+                    # Later requests try the slower nodes last.
                     for slower in nodes[:position]:
                         slower.failed_s = _now()
                     return node
@@ -325,6 +349,7 @@ class HttpGroupTransport:
         return None
 
     async def _check_health(self, node: _RemoteNode) -> None:
+        """Probe ``node``, and record the response or failure in it."""
         try:
             response = None
             while response is None:
@@ -365,6 +390,7 @@ class _HttpGroupRpcChannel:
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         body = bytes(msgpack.packb((method, *arguments)))
         deadline = min(deadline, _now() + _MAX_RPC_TIMEOUT_S)
+        # Try each root token until the other group accepts one.
         for credentials in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
             # The RPC is idempotent, because every step of a shard move can safely run twice.
             request = ForwardedRequest(
@@ -381,8 +407,8 @@ class _HttpGroupRpcChannel:
 def _is_definitive_response(response: GroupResponse) -> bool:
     """Return whether the response to a retried write also settles the outcome of the earlier attempts.
 
-    ``IdempotencyKeyReleased`` doesn't, because the write may have been applied before its idempotency key was
-    released, which a copy of the client process can do.
+    ``IdempotencyKeyReleased`` doesn't. It means that the stored result is gone, for example because a copy of
+    the client process has released it, so an earlier attempt may still have been applied.
     """
     is_released = isinstance(response.error, IdempotencyKeyReleased)
     return response.status < 500 and response.status not in _RETRYABLE_STATUSES and not is_released

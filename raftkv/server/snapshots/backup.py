@@ -1,4 +1,7 @@
-"""The server side of backups: streams the state machine as a snapshot file, and serves log excerpts."""
+"""The server side of backups: streams the state machine as a snapshot file, and serves log excerpts.
+
+An *excerpt* is a range of applied log entries, which a continuous backup fetches to extend its snapshot.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,9 @@ _LOOP_SHARE = 0.2
 class StateMachineBackup(Iterator[bytes]):
     """An iterator over the chunks of a snapshot file, which are encoded on demand.
 
-    Implements ``database.node_interface.StreamingBackup``. ``owner`` identifies this node, and ``meta`` is
-    the last entry applied to the exported state.
+    Implements ``database.node_interface.StreamingBackup``. ``owner`` identifies this node, ``meta`` is the
+    last entry applied to the exported state, and ``members`` is the encoded membership at that entry. An
+    empty chunk means that no data is ready yet.
     """
 
     def __init__(
@@ -46,6 +50,7 @@ class StateMachineBackup(Iterator[bytes]):
 
     @property
     def retained_bytes(self) -> int:
+        """The size of the old values that are held for this backup, because their keys have since changed."""
         return self._export.retained_bytes
 
     def __next__(self) -> bytes:
@@ -83,6 +88,7 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
         log_machine_error(message, error)
         raise SnapshotFailed(message) from error
     except RuntimeError as error:
+        # Too many exports are open.
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
     return StateMachineBackup(owner, meta, export, encode_membership(replica.node.membership_at(applied)))
 
@@ -108,8 +114,9 @@ def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirm
     entries = log.slice(Index(after + 1), EXCERPT_BYTES, Index(min(applied, after + EXCERPT_ENTRIES)))
     has_more = after + len(entries) < applied
 
-    # A truncated excerpt is complete only until just before its last timestamp, because the next entry may
-    # have the same timestamp.
+    # The excerpt's ``confirmed_ms`` promises that no write acknowledged before that time is missing. If the
+    # excerpt is truncated, that holds only until just before its last timestamp, because the next entry may
+    # have the same timestamp. A timestamp of 0 means unknown.
     if has_more:
         timestamps = map(entry_wall_ms, reversed(entries))
         confirmed_ms = next((wall_ms - 1 for wall_ms in timestamps if wall_ms), 0)
@@ -117,9 +124,9 @@ def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirm
 
 
 def _encode_snapshot(
-    encoder: SnapshotEncoder, extra: bytes, export: StateExporter
+    encoder: SnapshotEncoder, members: bytes, export: StateExporter
 ) -> Generator[bytes, None, None]:
-    yield encoder.encode_header(extra)
+    yield encoder.encode_header(members)
     for chunk in export:
         yield encoder.encode_chunk(chunk) if chunk else b""
     yield encoder.encode_trailer()

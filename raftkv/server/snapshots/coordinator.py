@@ -44,7 +44,8 @@ _RESEND_TIMEOUT_S = 10.0
 class SnapshotCoordinator:
     """Runs the snapshot task, and tracks the snapshots on disk.
 
-    Everything except file access runs on the event loop. ``after_turn`` must be called after every turn.
+    Everything except file access runs on the event loop. ``after_turn`` must be called after every *turn*,
+    which is one iteration of the node's driver loop.
     """
 
     def __init__(self, core: NodeContext, startup: StartupState, worker: IoThread) -> None:
@@ -61,6 +62,7 @@ class SnapshotCoordinator:
         self._task: asyncio.Task[DurableSnapshot | SnapshotFailed] | None = None
         self._stopped = False
 
+        # The newest usable snapshot on disk. Its index is 0 if there is none.
         self.newest = DurableSnapshot(startup.applied, startup.snapshot_bytes)
 
         # The approximate size of the older retained snapshot.
@@ -69,7 +71,8 @@ class SnapshotCoordinator:
         # The index of the newest snapshot when ``_verify_newest_and_prune`` last succeeded.
         self._verified_index = Index(0)
 
-        # The index up to which the WAL was discarded; None once a snapshot covers it.
+        # The index up to which ``discard_log`` has deleted the WAL without a snapshot. Normally None, and
+        # reset to None once a snapshot covers that index.
         self.discarded_index: Index | None = None
 
         # Whether a snapshot from the leader is being written.
@@ -103,7 +106,8 @@ class SnapshotCoordinator:
 
     async def take_snapshot(self) -> DurableSnapshot:
         """Take a snapshot now, or wait for the snapshot in progress. Raises ``SnapshotFailed``."""
-        if self._task is None and self.newest.meta.index == self._replica.last_applied > 0:
+        has_data = self._replica.last_applied > 0
+        if self._task is None and has_data and self.newest.meta.index == self._replica.last_applied:
             return self.newest
         task = self._ensure_task()
         if task is None:
@@ -124,10 +128,12 @@ class SnapshotCoordinator:
             self._task.cancel()
 
     def stop(self) -> None:
+        """Cancel the snapshot in progress, and start no more snapshots."""
         self._stopped = True
         self.abort()
 
     def _ensure_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
+        """Return the snapshot task, starting it if necessary. A stopping or empty node starts none."""
         if self._task is None and not self._stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
             self._task = asyncio.create_task(self._run(), name="snapshot")
@@ -165,7 +171,7 @@ class SnapshotCoordinator:
     # -- snapshots from the leader -------------------------------------------------------------------------
 
     def create_file(self, meta: SnapshotMeta, extra: bytes) -> AsyncSnapshotWriter:
-        """Start writing a snapshot file; see ``SnapshotStore.create_writer``."""
+        """Return a writer for a new snapshot file. ``extra`` is the encoded membership for its header."""
         return AsyncSnapshotWriter(self._worker, self.files, meta, extra)
 
     def record_disk_full_rejection(self) -> None:
@@ -227,6 +233,7 @@ class SnapshotCoordinator:
         if retain == 1:
             self.older_bytes = 0
         retained = await self._worker.run(self.files.list_metadata)
+        # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
         if len(retained) >= retain:
             self._core.disk.drop_before(self.policy.wal_prune_index(retained, compactable), lambda: None)
 
@@ -257,8 +264,8 @@ class SnapshotCoordinator:
     def discard_log(self, index: Index) -> None:
         """Delete the WAL up to ``index``, although no snapshot covers it (decision 114).
 
-        The last segment still records the term, the vote and the end of the log. If the node restarts before
-        the next snapshot, it needs a repair.
+        This is a last resort on a full disk. The last segment still records the term, the vote and the end of
+        the log. If the node restarts before the next snapshot, it must recover its data from the leader.
         """
         self.discarded_index = index
         self.newest = NO_DURABLE_SNAPSHOT
@@ -266,7 +273,10 @@ class SnapshotCoordinator:
         self._core.disk.discard_before(index)
 
     async def remove_discarded_snapshots(self) -> None:
-        """Remove the snapshots from before ``discard_log``. Raises ``FatalNodeError``."""
+        """Remove the snapshots that ``discard_log`` has made useless.
+
+        Raises ``FatalNodeError`` if the disk fails.
+        """
         if self.is_log_discarded and not self.is_writing:
             await self._worker.run(self.files.remove_all)
 

@@ -19,11 +19,13 @@ class SnapshotJobs:
         writer = environment.create_io_thread("raftkv-snapshots")
         reader = environment.create_io_thread("raftkv-snapshot-reader")
         self._workers = writer, reader
+        # Takes this node's own snapshots.
         self.local = SnapshotCoordinator(core, startup, writer)
         self._sender = SnapshotSender(core, self.local, reader)
         self.receiver = SnapshotReceiver(core, self.local)
 
     def after_turn(self, ready: Ready) -> None:
+        """Start the snapshots and transfers that are due. Called after each driver iteration."""
         self.local.after_turn(ready)
         self._sender.after_turn(ready)
 

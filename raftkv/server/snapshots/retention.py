@@ -31,6 +31,7 @@ class _InflightSnapshot:
 
     peer: NodeId
     index: Index
+    # When the retention ends. Infinite until the snapshot has been sent.
     expires_s: float = float("inf")
 
 
@@ -47,7 +48,8 @@ class LogRetention:
 
     def record_backup_progress(self, index: Index) -> None:
         """Record that a continuous backup has requested the entries after ``index``."""
-        if BACKUP_PEER_ID not in self._last_progress or self._last_progress[BACKUP_PEER_ID][0] != index:
+        last_index, _ = self._last_progress.get(BACKUP_PEER_ID, (None, None))
+        if last_index != index:
             self._last_progress[BACKUP_PEER_ID] = index, self._clock()
 
     @contextmanager
@@ -67,9 +69,10 @@ class LogRetention:
         snapshot.expires_s = self._clock() + STALL_TIMEOUT_S
 
     def retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
-        """Return, for each member, the index after which it still needs the log.
+        """Return, for each member and the backup, the index after which it still needs the log.
 
-        Members that are behind ``log_boundary`` are omitted, because they need a snapshot anyway.
+        ``log_boundary`` is the index of the last compacted entry. Members that are behind it are omitted,
+        because they need a snapshot anyway.
         """
         now_s = self._clock()
         needed = self._member_retention_indexes(role, now_s) if isinstance(role, Leader) else {}
@@ -80,6 +83,7 @@ class LogRetention:
         return {peer: index for peer, index in needed.items() if index >= log_boundary}
 
     def _member_retention_indexes(self, role: Leader, now_s: float) -> dict[NodeId, Index]:
+        """Record the followers' progress, and return the index after which each active one needs the log."""
         needed: dict[NodeId, Index] = {}
         for peer, progress in role.progress.items():
             index, since_s = self._last_progress.get(peer, (None, now_s))
@@ -89,6 +93,7 @@ class LogRetention:
             if progress.has_responded and now_s - since_s < STALL_TIMEOUT_S:
                 needed[peer] = progress.match_index
         self._inflight = [snapshot for snapshot in self._inflight if now_s < snapshot.expires_s]
+        # Until a peer has installed its snapshot, it needs the entries after that snapshot.
         for snapshot in self._inflight:
             if (
                 snapshot.peer not in role.progress
